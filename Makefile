@@ -100,6 +100,9 @@ fix: ## Format, and apply what clippy can mend by itself
 
 release: setup ## Build what is shipped (not jepsen, whose simulation wants another tokio)
 	cargo build --release -p boomerang -p boomtool --bins
+	@mkdir -p $(BENCH_BIN)/completions
+	@$(BENCH_BIN)/boomtool manual $(BENCH_BIN)/man1
+	@for shell in bash zsh fish; do $(BENCH_BIN)/boomtool completions $$shell >$(BENCH_BIN)/completions/boomtool.$$shell; done
 
 bench: release ## Measure: scripts/bench.sh, release build, results as JSON lines
 	@BIN=$(BENCH_BIN) scripts/bench.sh

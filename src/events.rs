@@ -35,6 +35,8 @@ pub enum What {
     Retried,
     /// The last attempt has failed.
     Dead,
+    /// Due instants at which it could not start were left out, or merged into another.
+    Missed,
     /// This node leads a shard from now on.
     Leads,
     /// It does not any more.

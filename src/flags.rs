@@ -43,3 +43,13 @@ pub fn duration_ms(flag: &str, text: Option<&str>) -> Result<Option<u64>, WrongF
     let duration = duration(flag, text)?;
     Ok(duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
 }
+
+/// A setting as people read it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShownSetting {
+    /// The flag, without dashes.
+    pub name: String,
+    pub value: String,
+    /// By a flag, a variable or a file.
+    pub is_given: bool,
+}

@@ -61,6 +61,8 @@ pub struct Metrics {
     pub clock_offset_seconds: Gauge<f64, AtomicU64>,
     pub store_damaged: Gauge,
     certificate_expires: Family<[(&'static str, &'static str); 1], Gauge>,
+    namespace_tasks: Family<[(&'static str, String); 1], Gauge>,
+    namespace_dead_letters: Family<[(&'static str, String); 1], Gauge>,
 }
 
 impl Metrics {
@@ -69,6 +71,11 @@ impl Metrics {
         let mut registry = Registry::with_prefix("boomerang");
         let r = &mut registry;
         let certificate_expires = Family::default();
+        let (namespace_tasks, namespace_dead_letters) = (Family::default(), Family::default());
+        let help = "Tasks waiting in the shards that this node leads, by namespace; at most 100 of these";
+        r.register("namespace_tasks", help, namespace_tasks.clone());
+        let help = "Dead letters in the shards that this node leads, by namespace";
+        r.register("namespace_dead_letters", help, namespace_dead_letters.clone());
         let clock_offset_seconds = Gauge::<f64, AtomicU64>::default();
         r.register("clock_offset_seconds", "How far the wall clock is ahead", clock_offset_seconds.clone());
         let (ended, lease_age_seconds) = (Family::default(), Gauge::<f64, AtomicU64>::default());
@@ -136,8 +143,17 @@ impl Metrics {
                 "1 if something that had been on disk was missing when the node started",
             ),
             certificate_expires,
+            namespace_tasks,
+            namespace_dead_letters,
             registry,
         }
+    }
+
+    /// What there is in a namespace.
+    pub fn set_namespace(&self, name: &str, tasks: i64, dead_letters: i64) {
+        let label = [("namespace", name.to_owned())];
+        self.namespace_tasks.get_or_create(&label).set(tasks);
+        self.namespace_dead_letters.get_or_create(&label).set(dead_letters);
     }
 
     /// How an attempt has ended.

@@ -70,10 +70,12 @@ pub enum Fault {
     TrustLog,
     /// A schedule that was replaced goes on beside the one that took its place (`shard::tests`).
     KeepReplaced,
+    /// Room for registrations is given by what one node leads, whatever the others have (`tests/it/quotas.rs`).
+    CountHereOnly,
 }
 
 impl Fault {
-    pub const ALL: [Fault; 24] = [
+    pub const ALL: [Fault; 25] = [
         Fault::SkipFsync,
         Fault::IgnoreWatermark,
         Fault::SkipLease,
@@ -98,6 +100,7 @@ impl Fault {
         Fault::ForgetArmed,
         Fault::TrustLog,
         Fault::KeepReplaced,
+        Fault::CountHereOnly,
     ];
 
     pub fn name(self) -> &'static str {
@@ -126,6 +129,7 @@ impl Fault {
             Fault::ForgetArmed => "forget-armed",
             Fault::TrustLog => "trust-log",
             Fault::KeepReplaced => "keep-replaced",
+            Fault::CountHereOnly => "count-here-only",
         }
     }
 

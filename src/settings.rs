@@ -10,6 +10,7 @@
 use std::ffi::OsString;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _};
@@ -19,7 +20,7 @@ use crate::callback::flags::CallbackFlags;
 use crate::callback::guard::Allowed;
 use crate::firing::FiringSettings;
 use crate::firing::flags::FiringFlags;
-use crate::flags::{WrongFlag, within, wrong};
+use crate::flags::{ShownSetting, WrongFlag, within, wrong};
 use crate::placement::Placement;
 use crate::placement::flags::PlacementFlags;
 use crate::raft::flags::{CatchUpFlags, PeerFlags, PeerSettings};
@@ -123,6 +124,38 @@ pub fn flags_in_file(path: &Path, given: &ArgMatches) -> Result<Vec<OsString>, W
     Ok(flags.into_iter().filter(|(id, _)| !is_given(id)).map(|(_, flag)| flag).collect())
 }
 
+/// All settings that a command line has given, or that are as `--help` says; secrets are not shown.
+pub fn shown(given: &ArgMatches) -> Arc<[ShownSetting]> {
+    let known = Given::augment_args(clap::Command::new("boomerang"));
+    let shown = known.get_arguments().filter(|flag| !flag.is_hide_set()).filter_map(|flag| {
+        let (name, id) = (flag.get_long()?, flag.get_id().as_str());
+        let is_given = given.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
+        let is_secret = ["password", "secret"].iter().any(|word| name.contains(word)) && !name.ends_with("-file");
+        let value = if !is_given {
+            default_of(flag)
+        } else if is_secret {
+            "***".to_owned()
+        } else if flag.get_action().takes_values() {
+            let values = given.get_raw(id).into_iter().flatten();
+            values.map(|value| value.to_string_lossy()).collect::<Vec<_>>().join(",")
+        } else {
+            "true".to_owned()
+        };
+        Some(ShownSetting { name: name.to_owned(), value, is_given })
+    });
+    shown.collect()
+}
+
+/// As its help says it.
+fn default_of(flag: &clap::Arg) -> String {
+    if !flag.get_action().takes_values() {
+        return "false".to_owned();
+    }
+    let help = flag.get_help().map(ToString::to_string).unwrap_or_default();
+    let default = help.rsplit_once("[default: ").and_then(|(_, rest)| rest.strip_suffix(']'));
+    default.unwrap_or_default().to_owned()
+}
+
 /// What a node runs with.
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -153,6 +186,8 @@ pub struct Settings {
     pub test_clock: Option<PathBuf>,
     /// The newest format that this node knows, as if it were of an older release.
     pub test_format: Option<u8>,
+    /// All of them, for people.
+    pub shown: Arc<[ShownSetting]>,
 }
 
 impl Settings {
@@ -206,6 +241,7 @@ impl Settings {
             accept_loss: given.accept_loss,
             test_clock: given.test_clock,
             test_format: given.test_format,
+            shown: Arc::new([]),
         };
         for (flag, address) in [
             ("--tcp-addr", settings.tcp_addr),

@@ -10,6 +10,8 @@
 //! - `front`: connections of clients. What they ask for is read, checked, and refused if there is too much of it, while
 //!   what was taken on is stored and fired elsewhere. A request that another node has to answer, or several, is looked
 //!   after here
+//! - `departures`: what is due leaves here, and its answer is waited for; what comes of that is stored elsewhere, which is most of
+//!   the work
 //! - `readers`: pages of lists are read and passwords are checked, which takes long and is urgent to nobody: they give way
 //!   to what is at work
 
@@ -21,13 +23,14 @@ use std::time::Duration;
 
 use rustix::process::{getpriority_process, setpriority_process};
 use tokio::net::TcpListener;
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 
 use crate::sabotage::Fault;
 
 /// Two, so that one connection that has much to say does not hold up another.
 const URGENT: usize = 2;
-const FRONT_MIN: usize = 2;
+/// Of those that need more where there are more cores.
+const THREADS_MIN: usize = 2;
 pub const READERS: usize = 2;
 const STOP_WITHIN: Duration = Duration::from_secs(2);
 /// Steps of niceness. A thread at work gets half of the processor time of one that is not nicer, while both want it.
@@ -59,6 +62,10 @@ fn be_nicer(steps: i32) {
     }
 }
 
+fn half_of_the_cores() -> usize {
+    THREADS_MIN.max(available_parallelism().map_or(1, NonZeroUsize::get) / 2)
+}
+
 /// The runtime of some threads. They end when it is dropped.
 pub struct Threads {
     runtime: Option<Runtime>,
@@ -75,7 +82,11 @@ impl Threads {
     }
 
     pub fn front() -> io::Result<Self> {
-        Self::start("front", FRONT_MIN.max(available_parallelism().map_or(1, NonZeroUsize::get) / 2), || {})
+        Self::start("front", half_of_the_cores(), || {})
+    }
+
+    pub fn departures() -> io::Result<Self> {
+        Self::start("departures", half_of_the_cores(), || {})
     }
 
     pub fn readers() -> io::Result<Self> {
@@ -111,9 +122,13 @@ impl Threads {
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        // Where a runtime must not be waited for: whoever drops this may be a task of another one.
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
+        let Some(runtime) = self.runtime.take() else { return };
+        // Of a node that has not come up, something here may still hold the database, which must not be in use when the process
+        // takes its statics down.
+        match Handle::try_current().map(|current| current.runtime_flavor()) {
+            Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(|| runtime.shutdown_timeout(STOP_WITHIN)),
+            // Where a runtime must not be waited for.
+            _ => runtime.shutdown_background(),
         }
     }
 }

@@ -6,13 +6,14 @@ use std::ffi::OsString;
 use std::io::{BufWriter, IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use boomerang::certs::make as certs;
-use boomerang::flags::WrongFlag;
+use boomerang::flags::{ShownSetting, WrongFlag};
 use boomerang::inspect::{Asked, inspect};
 use boomerang::node::{Node, NodeError, files};
-use boomerang::settings::{Given, Settings, flags_in_file};
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use boomerang::settings::{Given, Settings, flags_in_file, shown};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
@@ -97,8 +98,8 @@ const DEV_DATA_DIR: &str = ".boomerang-dev";
 const THREADS_MIN: usize = 4;
 
 fn main() -> ExitCode {
-    let cli = match with_file() {
-        Ok(cli) => cli,
+    let (cli, shown) = match with_file() {
+        Ok(read) => read,
         Err(error) => return usage(&error.to_string()),
     };
     let filter = match EnvFilter::try_new(&cli.log) {
@@ -118,7 +119,7 @@ fn main() -> ExitCode {
         Command::Certs(asked) => return make_certs(&asked),
     };
     let settings = match Settings::build(given, open) {
-        Ok(settings) => settings,
+        Ok(settings) => Settings { shown, ..settings },
         Err(error) => return usage(&error.to_string()),
     };
     // RocksDB makes a thread wait when it has too much to flush: a few more threads than cores keep the rest going.
@@ -135,18 +136,24 @@ fn main() -> ExitCode {
     }
 }
 
-/// The command line, with what the file named by `--config` adds to it.
-fn with_file() -> Result<Cli, WrongFlag> {
+/// The command line, with what the file named by `--config` adds to it; and the settings that follow from both, for people.
+fn with_file() -> Result<(Cli, Arc<[ShownSetting]>), WrongFlag> {
     let matches = Cli::command().get_matches();
+    let shown_in = |matches: &ArgMatches| match matches.subcommand() {
+        Some(("dev" | "serve", given)) => shown(given),
+        _ => Arc::new([]),
+    };
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match (&cli.config, matches.subcommand()) {
         (Some(path), Some((_, given))) if matches!(cli.command, Command::Dev(_) | Command::Serve(_)) => {
             let mut line: Vec<OsString> = std::env::args_os().collect();
             let end = line.iter().position(|word| word == "--").unwrap_or(line.len());
             line.splice(end..end, flags_in_file(path, given)?);
-            Ok(Cli::parse_from(line))
+            let matches = Cli::command().get_matches_from(line);
+            let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+            Ok((cli, shown_in(&matches)))
         }
-        _ => Ok(cli),
+        _ => Ok((cli, shown_in(&matches))),
     }
 }
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::FiringParts;
 use super::ledger::Handed;
@@ -72,13 +73,18 @@ pub(super) fn armer(parts: Arc<FiringParts>) -> impl Fn(GroupId, u64, InstantMs)
     }
 }
 
-/// Dispatches what is due, whenever the lease is valid; until the term is over, which ends it from outside.
-pub(super) async fn run(
-    group: &Group,
-    term: u64,
-    mut handed: mpsc::UnboundedReceiver<Handed>,
-    parts: &Arc<FiringParts>,
-) {
+/// Dispatches what is due, whenever the lease is valid, until it is dropped: at the end of the term.
+pub(super) async fn run(group: &Group, term: u64, handed: mpsc::UnboundedReceiver<Handed>, parts: &Arc<FiringParts>) {
+    let (group, parts, departures) = (group.clone(), parts.clone(), parts.departures.clone());
+    let running = departures.spawn(async move {
+        let _alarm = parts.groups.alarm("who dispatches what is due");
+        dispatch(&group, term, handed, &parts).await;
+    });
+    // If it has panicked, that was the node's end.
+    let _ = AbortOnDropHandle::new(running).await;
+}
+
+async fn dispatch(group: &Group, term: u64, mut handed: mpsc::UnboundedReceiver<Handed>, parts: &Arc<FiringParts>) {
     let mut dispatcher = dispatcher(group.id, term, parts);
     let mut messages = Vec::with_capacity(MESSAGES_AT_ONCE);
     while handed.recv_many(&mut messages, MESSAGES_AT_ONCE).await > 0 {
@@ -218,7 +224,14 @@ async fn fail(tickets: Vec<Ticket>, down: Arc<Down>, group: GroupId, term: u64, 
 async fn deliver(group: GroupId, term: u64, departure: Departure, parts: Arc<FiringParts>) {
     let _alarm = parts.groups.alarm("a delivery");
     let ended = attempt(departure, &parts.callbacks, &parts.metrics, &*parts.clock).await;
-    settle(&parts, group, term, ended).await;
+    let (work, deliveries) = (parts.work.clone(), parts.deliveries.clone());
+    deliveries.spawn_on(
+        async move {
+            let _alarm = parts.groups.alarm("who settles a delivery");
+            settle(&parts, group, term, ended).await;
+        },
+        &work,
+    );
 }
 
 /// Returns how it ended.

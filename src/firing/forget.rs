@@ -1,5 +1,5 @@
 //! Looks for what has been kept long enough, and asks for it to be removed: expired deduplication keys, senders of
-//! registrations that were not seen for long, old history, and what [`letters`](super::letters) finds. Has [`history`](super::history)
+//! registrations that were not seen for long, old history, and what [`dead_letters`](super::dead_letters) finds. Has [`history`](super::history)
 //! look along the way, which only tells.
 //!
 //! Finding is done here, from what is stored; whether each of them goes is decided by the state machine.
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::FiringParts;
-use super::history::Told;
-use super::letters::Letters;
+use super::dead_letters::DeadLetterExpiry;
+use super::history::FullHistories;
 use crate::blocking;
 use crate::propose::Ask;
 use crate::shard::{Forget, Look, Request};
@@ -36,8 +36,8 @@ const SENDER_KEPT_MS: u64 = 10 * 60_000;
 /// Runs as long as this node leads the shard.
 pub(super) async fn run(group: GroupId, parts: &Arc<FiringParts>) -> Result<Infallible, StoreError> {
     let mut from = Key::dedup_end_range(group, 0).0;
-    let mut letters = Letters::of(group, parts);
-    let mut told = Told::nothing(group);
+    let mut letters = DeadLetterExpiry::of(group, parts);
+    let mut told = FullHistories::nothing(group);
     let mut owned = parts.proposer.slots().owned(group)?;
     loop {
         let now_owned = parts.proposer.slots().owned(group)?;

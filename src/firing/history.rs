@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::FiringParts;
-use super::letters::NEARLY_FULL_PERCENT;
+use super::dead_letters::NEARLY_FULL_PERCENT;
 use crate::blocking;
 use crate::propose::part_of_shard;
 use crate::store::keys::{Key, Parsed, history_hour, parse_state};
@@ -15,14 +15,14 @@ use crate::store::{Store, StoreError, codec};
 use crate::task::{ClientNumber, GroupId, InstantMs, Owner};
 
 /// What was told of one shard for as long as this node leads it.
-pub(super) struct Told {
+pub(super) struct FullHistories {
     group: GroupId,
     hour: InstantMs,
     /// In this hour, and whether some were left out by then.
     of: HashMap<Owner, bool>,
 }
 
-impl Told {
+impl FullHistories {
     pub fn nothing(group: GroupId) -> Self {
         Self { group, hour: 0, of: HashMap::new() }
     }
@@ -114,9 +114,10 @@ mod tests {
         let found = fullest(group, &store, 2 * HOUR + 5, 10).unwrap();
         assert_eq!(found, [(of(1), 3, 30), (of(2), 8, 80), (of(3), 25, 250)]);
 
-        let mut told = Told::nothing(group);
+        let mut told = FullHistories::nothing(group);
         let news = [(1, false), (1, false), (1, true), (1, true), (2, true)];
-        let told_in = |told: &mut Told, hour| news.map(|(client, out)| told.is_news(hour * HOUR, of(client), out));
+        let told_in =
+            |told: &mut FullHistories, hour| news.map(|(client, out)| told.is_news(hour * HOUR, of(client), out));
         assert_eq!(told_in(&mut told, 2), [true, false, true, false, true]);
         assert_eq!(told_in(&mut told, 3), [true, false, true, false, true], "another hour");
     }

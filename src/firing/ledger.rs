@@ -5,8 +5,8 @@
 //! the order of the log, and answers the proposer's question about a dispatch ([`Dispatches`]).
 //!
 //! What it knows of a shard lasts as long as the term. While the lease is not valid, leading is only *suspended*: nothing is
-//! handed over and nothing begins, what had been handed over and has not begun is in the wheel again, ahead of all that
-//! is due, and what is out stays known as out. No entry of another leader can be applied meanwhile without the term ending.
+//! handed over and nothing begins, what had been handed over and has not begun is in the wheel again, and what is out stays
+//! known as out. No entry of another leader can be applied meanwhile without the term ending.
 //!
 //! What is in the wheel may be stale (the window is read beside `apply`), what is not loaded is never dispatched: the
 //! dispatcher checks each id against the state before it goes out.
@@ -20,6 +20,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use super::FiringSettings;
 use super::held::Held;
+use super::lines::{Lines, Timer};
 use crate::callback::{DestinationName, Permit, Ticket, Waiters};
 use crate::clock::Clock;
 use crate::propose::Dispatches;
@@ -35,8 +36,15 @@ use crate::task::locks::{Condvar, Mutex};
 use crate::task::{Failure, Fence, GroupId, InstantMs, SHARDS_MAX, Slot, SlotSet, TaskId};
 use crate::wheel::Wheel;
 
-/// The most a shard hands over at a time, so that none keeps the others waiting.
-const DUE_PER_TURN_MAX: usize = 1_024;
+/// Attempts that are given up at a time, under the lock.
+const GIVEN_UP_AT_ONCE: usize = 1_024;
+/// Handed over by all shards, and not looked at by their dispatchers: about so many at most, the same for each. Whoever is due next
+/// is behind no more than these, whatever else is due.
+const HANDED_MAX: usize = 256;
+/// Of one shard, however many there are: to look at them one by one would take longer.
+const HANDED_EACH_MIN: usize = 8;
+/// Taken out of the wheel at a time, when more is due than there is room for.
+const LINED_UP_MAX: usize = 8_192;
 /// Timers given up at a time, under the lock: a few milliseconds.
 const MOVED_IN_AT_ONCE: usize = 16_384;
 const SOON_MS_MAX: u64 = 10_000;
@@ -47,7 +55,7 @@ const EARLY_MS: u64 = 250;
 /// The watermark is asked for this long before something is due.
 const ARM_BEFORE_MS: u64 = 500;
 
-/// Ids that are due now, in due order.
+/// Ids that are due now; those of one client in due order.
 pub type DueIds = Vec<(InstantMs, TaskId)>;
 
 /// What the dispatcher of a shard is handed.
@@ -102,7 +110,11 @@ pub(super) struct News {
 /// One shard this node leads.
 struct Leading {
     term: u64,
-    wheel: Wheel<TaskId>,
+    wheel: Wheel<Timer>,
+    /// What is due and was not handed over yet.
+    lines: Lines,
+    /// Handed over, and not looked at by the dispatcher.
+    handed: usize,
     /// The end of the window: what is scheduled before it comes to the wheel by itself.
     horizon: Horizon,
     /// What was stored before here is in the wheel, or out, or done. While more is being read, that is not yet the whole window.
@@ -175,11 +187,14 @@ impl Shard {
 }
 
 impl Leading {
-    /// There is something at the beginning of the timeline that the wheel does not have.
-    fn read_anew(&mut self) {
+    /// There is something at the beginning of the timeline that the wheel does not have. Returns how many timers went: what is in
+    /// line is read again as well.
+    #[must_use]
+    fn read_anew(&mut self) -> usize {
         self.loaded = (0, None);
         self.is_new_to_read = true;
         self.news.moved_in.notify_one();
+        std::mem::take(&mut self.lines).len()
     }
 
     /// After something has come back.
@@ -197,13 +212,29 @@ impl Leading {
 
     /// What takes memory: the timers, and what waits.
     fn kept(&self) -> usize {
-        self.wheel.len() + self.waiting.len()
+        self.timers() + self.waiting.len()
+    }
+
+    fn timers(&self) -> usize {
+        self.wheel.len() + self.lines.len()
     }
 
     /// Whether it takes all of `room`. Half of it is left for timers when many wait for their destinations, unless these take
     /// twice the room.
     fn takes(&self, room: usize) -> bool {
-        self.kept() >= room && (self.wheel.len() >= room / 2 || self.waiting.len() >= 2 * room)
+        self.kept() >= room && (self.timers() >= room / 2 || self.waiting.len() >= 2 * room)
+    }
+
+    /// What is due and armed, and is to go next: at most `room`.
+    fn next_due(&mut self, now_ms: InstantMs, room: usize) -> DueIds {
+        let mut due = Vec::new();
+        // Nothing that is not armed leaves the wheel, however due it is.
+        self.wheel.expire(now_ms.min(self.armed_ms), LINED_UP_MAX, &mut due);
+        if self.lines.is_empty() && due.len() <= room {
+            return due.into_iter().map(|(due_ms, timer)| (due_ms, timer.id)).collect();
+        }
+        due.into_iter().for_each(|(due_ms, timer)| self.lines.push(due_ms, timer));
+        std::iter::from_fn(|| self.lines.pop()).take(room).collect()
     }
 
     /// Marks what leaves the wheel as out, unless it is out already.
@@ -278,7 +309,7 @@ pub struct Ledger {
     led: AtomicUsize,
     /// Attempts that take room: without those of shards that are suspended, which may be so for hours.
     in_flight: AtomicUsize,
-    /// In all wheels.
+    /// In all wheels, and due.
     timers: AtomicUsize,
     /// The group to begin the next turn with, or one behind it, so that none is always the last to get what room there is.
     first: AtomicUsize,
@@ -334,13 +365,26 @@ impl Ledger {
         &self.shards[..self.shards_end.load(Ordering::Acquire)]
     }
 
-    fn has_room_in_flight(&self) -> bool {
-        self.in_flight.load(Ordering::SeqCst) < self.settings.in_flight_max
+    /// How many of a shard may be handed over now.
+    fn room(&self, leading: &Leading) -> usize {
+        let in_flight = self.settings.in_flight_max.saturating_sub(self.in_flight.load(Ordering::SeqCst));
+        let each_max = HANDED_MAX / self.led.load(Ordering::Relaxed).max(1);
+        in_flight.min(each_max.max(HANDED_EACH_MIN).saturating_sub(leading.handed))
     }
 
     /// `many` attempts have come back, or take no room any more. If there was none for more, now there is.
     fn give_room(&self, many: usize) {
         if many > 0 && self.in_flight.fetch_sub(many, Ordering::SeqCst) >= self.settings.in_flight_max {
+            self.sleep.wake_at(0);
+        }
+    }
+
+    /// The dispatcher has done with so many of those that were due what there was to do.
+    pub(super) fn looked_at(&self, group: GroupId, term: u64, many: usize) {
+        let mut shard = self.shard(group);
+        let Some(leading) = shard.led(term) else { return };
+        leading.handed -= many;
+        if many > 0 && !leading.lines.is_empty() {
             self.sleep.wake_at(0);
         }
     }
@@ -363,7 +407,7 @@ impl Ledger {
     fn drop_leading(&self, shard: &mut Shard) -> Option<Box<Leading>> {
         let gone = shard.leading.take()?;
         self.led.fetch_sub(1, Ordering::Relaxed);
-        self.remove_timers(gone.wheel.len());
+        self.remove_timers(gone.timers());
         self.give_room(gone.room_of(gone.in_flight.len()));
         shard.fence = (gone.term, gone.fence_seq);
         Some(gone)
@@ -403,6 +447,8 @@ impl Ledger {
             term,
             // What is overdue in the wheel leaves it at once, so its clock begins where the watermark is.
             wheel: Wheel::new(self.settings.wheel, now_ms.min(armed_ms)),
+            lines: Lines::default(),
+            handed: 0,
             horizon: begins,
             loaded: begins,
             in_flight,
@@ -451,7 +497,7 @@ impl Ledger {
 
     /// Puts rows of the timeline into the wheel, in due order: all there are before `upto`. Returns whether there is room for
     /// more; if there is none, the window ends there, or where it has moved in to meanwhile.
-    pub(super) fn load(&self, group: GroupId, term: u64, rows: &[(InstantMs, TaskId)], upto: Horizon) -> Option<bool> {
+    pub(super) fn load(&self, group: GroupId, term: u64, rows: &[(InstantMs, Timer)], upto: Horizon) -> Option<bool> {
         let mut shard = self.shard(group);
         let (leading, held) = shard.led_and_held(term)?;
         if leading.is_new_to_read {
@@ -463,14 +509,14 @@ impl Ledger {
         let upto = upto.min(leading.horizon);
         let added: usize = rows
             .iter()
-            .filter(|(due_ms, id)| (*due_ms, Some(*id)) <= upto && leading.slots.contains(id.slot()))
+            .filter(|(due_ms, timer)| (*due_ms, Some(timer.id)) <= upto && leading.slots.contains(timer.id.slot()))
             // A held task comes back by itself if its cancellation fails.
-            .filter(|(_, id)| !leading.in_flight.contains_key(id) && !held.is_held(term, *id))
-            .map(|(due_ms, id)| {
-                let is_new = leading.wheel.insert(*due_ms, *id);
+            .filter(|(_, timer)| !leading.in_flight.contains_key(&timer.id) && !held.is_held(term, timer.id))
+            .map(|(due_ms, timer)| {
+                let is_new = leading.wheel.insert(*due_ms, *timer);
                 // It was elsewhere meanwhile, and is due earlier than when it left.
-                if !is_new && leading.wheel.due_of(id).is_some_and(|known_ms| known_ms > *due_ms) {
-                    leading.wheel.reschedule(*due_ms, *id);
+                if !is_new && leading.wheel.due_of(timer).is_some_and(|known_ms| known_ms > *due_ms) {
+                    leading.wheel.reschedule(*due_ms, *timer);
                 }
                 usize::from(is_new)
             })
@@ -508,9 +554,9 @@ impl Ledger {
         while leading.kept() > share
             && leading.wheel.len() > share / 2
             && before - leading.wheel.len() < MOVED_IN_AT_ONCE
-            && let Some((due_ms, id)) = leading.wheel.last().filter(|(due_ms, _)| *due_ms > soon_ms)
+            && let Some((due_ms, timer)) = leading.wheel.last().filter(|(due_ms, _)| *due_ms > soon_ms)
         {
-            leading.wheel.cancel(&id);
+            leading.wheel.cancel(&timer);
             // Others of the same slot may be due earlier, and stay; whatever is read again is known.
             leading.horizon = leading.horizon.min((due_ms, None));
         }
@@ -579,7 +625,7 @@ impl Ledger {
             self.give_room(leading.room_of(1));
             // A held task comes back by itself.
             if !held.is_held(term, *id) {
-                self.add_timers(usize::from(leading.wheel.give_back(*due_ms, *id)));
+                self.add_timers(usize::from(leading.wheel.give_back(*due_ms, (*id).into())));
             }
         }
         leading.tell_come_back();
@@ -610,29 +656,26 @@ impl Ledger {
                 self.first.store(usize::from(group.0) + 1, Ordering::Relaxed);
                 moved_on = true;
             }
-            let taken = self.in_flight.load(Ordering::SeqCst);
-            let room = self.settings.in_flight_max.saturating_sub(taken).min(DUE_PER_TURN_MAX);
-            if room > 0 {
-                let mut due = DueIds::new();
-                // Nothing that is not armed leaves the wheel, however due it is.
-                leading.wheel.expire(now_ms.min(leading.armed_ms), room, &mut due);
-                if !due.is_empty() {
-                    self.remove_timers(due.len());
-                    due.retain(|(_, id)| {
-                        leading.slots.contains(id.slot()) && !held.is_held(leading.term, *id) && leading.hand_over(*id)
-                    });
-                    self.take_room(due.len());
-                    // The receiver goes only when the leadership does, and then this is void.
-                    let _ = leading.due.send(Handed::Due(due));
-                    leading.news.room.notify_one();
-                }
+            let room = self.room(leading);
+            let mut due = leading.next_due(now_ms, room);
+            if !due.is_empty() {
+                self.remove_timers(due.len());
+                due.retain(|(_, id)| {
+                    leading.slots.contains(id.slot()) && !held.is_held(leading.term, *id) && leading.hand_over(*id)
+                });
+                self.take_room(due.len());
+                leading.handed += due.len();
+                // The receiver goes only when the leadership does, and then this is void.
+                let _ = leading.due.send(Handed::Due(due));
+                leading.news.room.notify_one();
+            }
+            if !leading.lines.is_empty() && self.room(leading) > 0 {
+                sleep_until_ms = now_ms;
             }
             let Some(wake_ms) = leading.wheel.next_wake_ms() else { continue };
             if wake_ms <= leading.armed_ms {
-                // Without room, the next settled attempt wakes us.
-                if self.has_room_in_flight() {
-                    sleep_until_ms = sleep_until_ms.min(wake_ms);
-                }
+                // Also without room: so that whoever is due then has its turn when there is some.
+                sleep_until_ms = sleep_until_ms.min(wake_ms);
             } else if wake_ms > now_ms + ARM_BEFORE_MS {
                 sleep_until_ms = sleep_until_ms.min(wake_ms - ARM_BEFORE_MS);
             } else if !leading.arming {
@@ -749,7 +792,7 @@ impl Ledger {
     fn wait_in_wheel(&self, group: GroupId, term: u64, id: TaskId) -> Result<(), StoreError> {
         // Read only now: whoever resumed it before left it to us, whoever moves it from now on puts it into the wheel, where it
         // stays as it is.
-        let Some((_, cursor)) = shard::read_task(&self.store, group, id)? else { return Ok(()) };
+        let Some((task, cursor)) = shard::read_task(&self.store, group, id)? else { return Ok(()) };
         let mut shard = self.shard(group);
         let Some((leading, held)) = shard.led_and_held(term) else { return Ok(()) };
         if is_before(cursor.due_ms, id, leading.horizon)
@@ -757,7 +800,8 @@ impl Ledger {
             && !leading.in_flight.contains_key(&id)
             && !held.is_held(term, id)
         {
-            self.add_timers(usize::from(leading.wheel.insert(cursor.due_ms, id)));
+            let timer = Timer::new(id, task.owner.client);
+            self.add_timers(usize::from(leading.wheel.insert(cursor.due_ms, timer)));
             self.sleep.wake_at(cursor.due_ms.saturating_sub(ARM_BEFORE_MS));
         }
         Ok(())
@@ -876,7 +920,8 @@ impl Ledger {
             Some(_) => return,
             None => {}
         }
-        self.add_timers(usize::from(!is_held && leading.wheel.insert(ticket.due_ms, ticket.task)));
+        let timer = Timer::new(ticket.task, ticket.client);
+        self.add_timers(usize::from(!is_held && leading.wheel.insert(ticket.due_ms, timer)));
     }
 
     /// Nothing more of `group` is handed over in `term`. Returns who is told when nothing is out any more; `None` when
@@ -911,7 +956,7 @@ impl Ledger {
             && leading.slots != leading.owned.slots
         {
             leading.slots = leading.owned.slots.clone();
-            leading.read_anew();
+            self.remove_timers(leading.read_anew());
         }
     }
 
@@ -1047,7 +1092,7 @@ impl Observer for Ledger {
                 match armed_ms {
                     Some(armed_ms) => {
                         leading.armed_before_ms = leading.armed_before_ms.max(*armed_ms);
-                        leading.read_anew();
+                        self.remove_timers(leading.read_anew());
                     }
                     // Whoever has them now dispatches again what is out; what is in the wheel stays there.
                     None => {
@@ -1061,24 +1106,29 @@ impl Observer for Ledger {
             // Either way the attempt before is settled.
             settled += usize::from(leading.in_flight.remove(id).is_some());
             match effect {
-                Effect::Scheduled { id, due_ms } => {
+                Effect::Scheduled { id, due_ms, client } => {
                     if !held.is_held(leading.term, *id) && is_before(*due_ms, *id, leading.horizon) {
-                        self.add_timers(usize::from(leading.wheel.reschedule(*due_ms, *id).is_none()));
+                        let timer = Timer::new(*id, *client);
+                        self.add_timers(usize::from(leading.wheel.reschedule(*due_ms, timer).is_none()));
                         wake_ms = wake_ms.min(due_ms.saturating_sub(ARM_BEFORE_MS));
                         if *due_ms <= leading.armed_ms {
                             wake_ms = wake_ms.min(*due_ms);
                         }
                     }
                 }
-                Effect::Ended { id } => self.remove_timers(usize::from(leading.wheel.cancel(id).is_some())),
+                Effect::Ended { id } => {
+                    self.remove_timers(usize::from(leading.wheel.cancel(&(*id).into()).is_some()));
+                }
                 Effect::ClientChanged { .. }
                 | Effect::KeyChanged { .. }
                 | Effect::SealingChanged
+                | Effect::QuotasChanged
                 | Effect::Owns { .. }
                 | Effect::SlotsChanged
                 | Effect::Marked { .. }
                 | Effect::SetBack
-                | Effect::StillOut(_) => {}
+                | Effect::StillOut(_)
+                | Effect::Trouble(_) => {}
             }
         }
         self.move_in(leading, meta.now_ms);
@@ -1107,7 +1157,7 @@ impl Dispatches for Ledger {
                 // This node leads the shard, but what it knows is of another term, or not there yet.
                 return if ignored { Claim::NotDispatched } else { Claim::Unknown };
             };
-            self.remove_timers(usize::from(leading.wheel.cancel(&id).is_some()));
+            self.remove_timers(usize::from(leading.wheel.cancel(&id.into()).is_some()));
             match leading.in_flight.get(&id) {
                 Some(Stage::Out { occurrence, attempt }) => {
                     return Claim::MayBeOut { occurrence: *occurrence, attempt: *attempt };
@@ -1135,8 +1185,8 @@ impl Dispatches for Ledger {
 
     fn release(&self, group: GroupId, term: u64, id: TaskId) {
         // The state, not the ledger, says when it is due: it may not have been in the wheel, or have moved.
-        let due_ms = match shard::read_task(&self.store, group, id) {
-            Ok(found) => found.map(|(_, cursor)| cursor.due_ms),
+        let due = match shard::read_task(&self.store, group, id) {
+            Ok(found) => found.map(|(task, cursor)| (cursor.due_ms, Timer::new(id, task.owner.client))),
             Err(error) => {
                 tracing::error!(%error, "cannot read a task");
                 None
@@ -1148,10 +1198,10 @@ impl Dispatches for Ledger {
         }
         // In another term the timeline has been read, or will be.
         let Some(leading) = shard.led(term) else { return };
-        if let Some(due_ms) = due_ms.filter(|due_ms| is_before(*due_ms, id, leading.horizon))
+        if let Some((due_ms, timer)) = due.filter(|(due_ms, _)| is_before(*due_ms, id, leading.horizon))
             && !leading.in_flight.contains_key(&id)
         {
-            self.add_timers(usize::from(leading.wheel.reschedule(due_ms, id).is_none()));
+            self.add_timers(usize::from(leading.wheel.reschedule(due_ms, timer).is_none()));
             self.sleep.wake_at(due_ms.saturating_sub(ARM_BEFORE_MS));
         }
     }
@@ -1196,7 +1246,7 @@ impl Waiters for Ledger {
 
     fn again(&self, tickets: Vec<Ticket>) {
         // There may be very many, and others want the lock as well.
-        for tickets in tickets.chunks(DUE_PER_TURN_MAX) {
+        for tickets in tickets.chunks(GIVEN_UP_AT_ONCE) {
             for some in tickets.chunk_by(|one, other| one.group == other.group) {
                 let mut shard = self.shard(some[0].group);
                 for ticket in some {

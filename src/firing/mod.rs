@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Everything here is a cache of the shard's state and dies with the term: a new leader reads the timeline from
-//! its start, so what was overdue goes out first, in due order, while the rest of the window is still loading. Whether
+//! its start, so what was overdue goes out first, each client's in due order, while the rest of the window is still loading. Whether
 //! an attempt may go out is decided by replicated state, the armed watermark; that this node may still lead is checked
 //! before every batch, which keeps duplicates rare and is not what correctness rests on (the fence is). While it may not
 //! be sure, and the term goes on, all of this stands still and stays: within a term no attempt leaves twice.
@@ -18,12 +18,14 @@
 //! the node's end ([`Alarm`](crate::raft::groups::Alarm)).
 //!
 //! - [`ledger`]: what this node knows as leader, shard by shard; it hears what is applied. [`held`]: what is held back
+//! - [`lines`]: whose turn it is when more is due than there is room for
 //! - [`driver`]: what sleeps to the next busy slot
 //! - [`window`]: follows leadership, and reads the timeline ahead
 //! - [`dispatch`]: from a due id to a delivery and its outcome; [`steps`]: what of it needs no waiting
-//! - [`forget`]: what has been kept long enough; [`letters`]: dead letters, also when they are too many
+//! - [`forget`]: what has been kept long enough; [`dead_letters`]: those that are too old or too many
 //! - [`hand_over`]: when another replica is to lead; [`flags`]: its settings
 
+pub mod dead_letters;
 mod dispatch;
 mod driver;
 pub mod flags;
@@ -32,7 +34,7 @@ pub mod hand_over;
 mod held;
 mod history;
 mod ledger;
-pub mod letters;
+mod lines;
 #[cfg(test)]
 mod panics;
 #[cfg(test)]
@@ -46,10 +48,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dead_letters::{AuditNotes, DeadLettersKept};
 use driver::Driver;
 use futures::future::BoxFuture;
 pub use ledger::Ledger;
-use letters::{AuditNotes, LettersKept};
 
 use crate::callback::Callbacks;
 use crate::clock::Clock;
@@ -62,6 +64,7 @@ use crate::store::keys::HISTORY_BUCKET_MS;
 use crate::store::space::DiskSpace;
 use crate::task::GroupId;
 use crate::wheel::WheelConfig;
+use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
 
 /// How long it is kept what became of occurrences, unless somebody wants it otherwise.
@@ -85,7 +88,7 @@ pub struct FiringSettings {
     pub history_ms: u64,
     /// Of each client, so many that end within an hour are recorded, by all shards together.
     pub history_each: u64,
-    pub letters: LettersKept,
+    pub letters: DeadLettersKept,
 }
 
 impl FiringSettings {
@@ -111,7 +114,7 @@ impl Default for FiringSettings {
             in_flight_max: 16_384,
             history_ms: HISTORY_MS,
             history_each: u64::MAX,
-            letters: LettersKept::default(),
+            letters: DeadLettersKept::default(),
         }
     }
 }
@@ -131,6 +134,11 @@ pub struct FiringParts {
     pub proposer: Proposer,
     pub callbacks: Callbacks,
     pub metrics: Arc<Metrics>,
+    /// Where attempts leave, and are waited for: not behind the work that comes of them, or one client's tasks would keep those of
+    /// another waiting.
+    pub departures: Handle,
+    /// Where everything else is done.
+    pub work: Handle,
     /// The attempts that are out.
     pub deliveries: TaskTracker,
     pub audit: AuditNotes,

@@ -113,6 +113,8 @@ impl Node {
                 Arc::default(),
             ),
             metrics: Arc::new(Metrics::new()),
+            departures: tokio::runtime::Handle::current(),
+            work: tokio::runtime::Handle::current(),
             deliveries: TaskTracker::new(),
             audit: mpsc::unbounded_channel().0,
             next_leader: Arc::new(Nobody),

@@ -30,6 +30,7 @@ use tokio::sync::mpsc;
 
 use super::dispatch::{MESSAGES_AT_ONCE, attempt};
 use super::ledger::{Handed, Ledger, Turn};
+use super::lines::Timer;
 use super::steps::{Departure, Dispatcher, Done, Means, Move, Ready, Work};
 use super::window::{Loaded, Reading};
 use super::{FiringSettings, forget};
@@ -227,7 +228,7 @@ enum Lease {
     Over,
 }
 
-type Rows = Vec<(InstantMs, TaskId)>;
+type Rows = Vec<(InstantMs, Timer)>;
 
 struct World<'r> {
     rng: StdRng,
@@ -514,6 +515,7 @@ impl<'r> World<'r> {
                 payload: large(b'1'),
                 headers: None,
                 schedule,
+                without_room: false,
             },
             Ask::Trigger(id) => propose::Ask::Trigger { id, reach },
             Ask::Cancel(id) => propose::Ask::Cancel { id, reach },

@@ -80,6 +80,8 @@ pub(super) enum Work {
     /// Nothing of this begins, because leading is suspended. The places go, since other shards may want them and that may
     /// last for hours.
     TakeBack(DueIds, Vec<Permit>),
+    /// With so many that were due, there is nothing more to do here.
+    LookedAt(usize),
 }
 
 /// How a task comes to be looked up.
@@ -124,11 +126,11 @@ pub(super) struct Departure {
     pub attempt: Attempt,
     pub delivery: Delivery,
     pub permit: Permit,
-    pub told: Option<Told>,
+    pub told: Option<EventsOfAttempt>,
 }
 
 /// Whom the events of an attempt are about.
-pub(super) struct Told {
+pub(super) struct EventsOfAttempt {
     owner: Owner,
     /// `None` when there was no room to say it.
     subject: Option<Subject>,
@@ -137,7 +139,7 @@ pub(super) struct Told {
     is_last: bool,
 }
 
-impl Told {
+impl EventsOfAttempt {
     /// `None` for the copy of a dead letter, which is no task of anybody's.
     fn about(
         id: TaskId,
@@ -231,17 +233,20 @@ impl Dispatcher {
                 }
             }
         }
-        let firsts = due.iter().map(|_| How::Due).collect();
-        self.work.extend([Work::MarkRead(admitted, permits), Work::MarkRead(due, firsts)]);
+        let (firsts, many) = (due.iter().map(|_| How::Due).collect(), due.len());
+        self.work.extend([Work::MarkRead(admitted, permits), Work::MarkRead(due, firsts), Work::LookedAt(many)]);
         down
     }
 
     /// The same while leading is suspended: all of it goes back.
     pub fn give_back(&mut self, messages: &mut Vec<Handed>) {
-        let (mut due, mut permits) = (DueIds::new(), Vec::new());
+        let (mut due, mut permits, mut many) = (DueIds::new(), Vec::new(), 0);
         for message in messages.drain(..) {
             match message {
-                Handed::Due(more) => due.extend(more),
+                Handed::Due(more) => {
+                    many += more.len();
+                    due.extend(more);
+                }
                 Handed::Admitted(more) => {
                     for (ticket, permit) in more {
                         due.push((ticket.due_ms, ticket.task));
@@ -256,7 +261,7 @@ impl Dispatcher {
                 }
             }
         }
-        self.work.push_back(Work::TakeBack(due, permits));
+        self.work.extend([Work::TakeBack(due, permits), Work::LookedAt(many)]);
     }
 
     /// Takes on attempts that fail without being sent.
@@ -335,7 +340,7 @@ impl Dispatcher {
                     self.with.metrics.attempt_ended(policy.callback.protocol, false);
                     let outcome = Outcome::Failed(down.failure.clone());
                     let (now_ms, events) = (self.with.clock.now_ms(), &self.with.metrics.events);
-                    if let Some(told) = Told::about(id, task, occurrence, attempt, policy, now_ms, events) {
+                    if let Some(told) = EventsOfAttempt::about(id, task, occurrence, attempt, policy, now_ms, events) {
                         told.end(now_ms, &outcome, events);
                     }
                     return Ok(Some(Done::Fails(Settle { id, occurrence, attempt, outcome, dispatched_ms: 0 })));
@@ -355,6 +360,7 @@ impl Dispatcher {
                 ledger.take_back(group, term, &due);
                 drop(permits);
             }
+            Work::LookedAt(many) => ledger.looked_at(group, term, many),
         }
         Ok(Some(Done::Here))
     }
@@ -386,8 +392,8 @@ impl Dispatcher {
         metrics.dispatches.inc();
         let (shown, shown_occurrence) = shard::shown_as(id, &task, occurrence);
         let now_ms = now_us / 1000;
-        let told = Told::about(id, &task, occurrence, attempt, &policy, now_ms, &metrics.events);
-        if let Some(Told { owner, subject, details, .. }) = &told {
+        let told = EventsOfAttempt::about(id, &task, occurrence, attempt, &policy, now_ms, &metrics.events);
+        if let Some(EventsOfAttempt { owner, subject, details, .. }) = &told {
             metrics.events.tell(now_ms, What::Dispatched, *owner, subject.clone(), details.clone());
         }
         let dead_letter = match &task.role {
@@ -579,8 +585,10 @@ mod tests {
                 ids.iter().map(|id| (Key::task(GROUP, *id), Write::PutOnce(codec::encode(Format::NEWEST, &row))));
             self.store.write_state(rows).unwrap();
             let meta = ShardMetaRow { armed_ms: InstantMs::MAX, ..ShardMetaRow::default() };
-            let scheduled: Vec<Effect> =
-                ids.iter().map(|id| Effect::Scheduled { id: *id, due_ms: first_due_ms }).collect();
+            let scheduled: Vec<Effect> = ids
+                .iter()
+                .map(|id| Effect::Scheduled { id: *id, due_ms: first_due_ms, client: crate::task::ClientNumber(0) })
+                .collect();
             self.ledger.applied(GROUP, &meta, &scheduled);
             ids
         }

@@ -85,7 +85,7 @@ impl Bench {
     }
 
     fn schedule(&self, n: u64, due_ms: InstantMs) {
-        self.applied(&[Effect::Scheduled { id: id(n), due_ms }]);
+        self.applied(&[Effect::Scheduled { id: id(n), due_ms, client: ClientNumber(0) }]);
     }
 
     fn arm(&mut self, armed_ms: InstantMs) {
@@ -117,15 +117,23 @@ impl Bench {
     /// Moves the clock, and returns what is handed over, until the driver would sleep.
     fn at(&mut self, now_ms: InstantMs) -> Vec<u64> {
         self.clock.advance(Duration::from_millis(now_ms - self.clock.now_ms()));
-        while let super::ledger::Turn::Again = self.ledger.turn(&|_, _, up_to| self.arms.lock().push(up_to)) {}
         let mut handed_over = Vec::new();
-        while let Ok(handed) = self.dues.try_recv() {
-            for (due_ms, id) in due_of(handed) {
-                assert!(due_ms <= now_ms && due_ms <= self.meta.armed_ms, "{due_ms} is early");
-                handed_over.push(number(id));
+        loop {
+            while let super::ledger::Turn::Again = self.ledger.turn(&|_, _, up_to| self.arms.lock().push(up_to)) {}
+            let before = handed_over.len();
+            while let Ok(handed) = self.dues.try_recv() {
+                let due = due_of(handed);
+                // There is room for more when the dispatcher has looked at these.
+                self.ledger.looked_at(GROUP, TERM, due.len());
+                for (due_ms, id) in due {
+                    assert!(due_ms <= now_ms && due_ms <= self.meta.armed_ms, "{due_ms} is early");
+                    handed_over.push(number(id));
+                }
+            }
+            if handed_over.len() == before {
+                return handed_over;
             }
         }
-        handed_over
     }
 
     /// The dispatcher looks it up, and it stands there.
@@ -237,7 +245,7 @@ fn what_lies_in_a_slot_fires_where_that_is_owned() {
     assert_eq!(bench.ledger.counts().in_flight, 0, "whoever has it now dispatches it again");
     assert_eq!(bench.at(1_200), NOTHING);
     bench.applied(&[owns(&[Slot(0)], Some(5_000))]);
-    let reading = bench.ledger.load(GROUP, TERM, &[(1_300, id(4))], (1_300, Some(id(4))));
+    let reading = bench.ledger.load(GROUP, TERM, &[(1_300, id(4).into())], (1_300, Some(id(4))));
     assert_eq!(reading, Some(false), "it began behind what has come");
     assert!(bench.ledger.has_room(GROUP, TERM), "and is begun anew at once");
     assert_eq!(bench.ledger.widen(GROUP, TERM, (1_000_000, None)), Some((0, None)));
@@ -277,10 +285,10 @@ fn the_window_moves_in_when_too_much_is_new() {
     assert!(moved_in(), "whoever reads ahead is told");
     drop(moved_in);
     assert_eq!(bench.ledger.counts().timers, 1_000);
-    let read = [(600_000, id(2))];
+    let read = [(600_000, id(2).into())];
     let late = bench.ledger.load(GROUP, TERM, &read, (600_000, Some(id(2))));
     assert_eq!((late, bench.ledger.counts().timers), (Some(false), 1_000), "it was read for a window that is no more");
-    let read = [(400_000, id(3)), (600_000, id(2))];
+    let read = [(400_000, id(3)), (600_000, id(2))].map(|(due_ms, id)| (due_ms, id.into()));
     bench.ledger.load(GROUP, TERM, &read, (600_000, Some(id(2))));
     assert_eq!(bench.ledger.counts().timers, 1_001, "what is before its end counts");
     bench.applied(&[Effect::Ended { id: id(3) }]);
@@ -301,7 +309,8 @@ fn the_window_moves_in_when_too_much_is_new() {
 fn load(ledger: &Ledger, group: GroupId, term: u64, rows: &[(InstantMs, TaskId)]) -> Option<bool> {
     let upto = rows.last().map_or((0, None), |(due_ms, id)| (*due_ms, Some(*id)));
     ledger.widen(group, term, upto)?;
-    ledger.load(group, term, rows, upto)
+    let rows: Vec<_> = rows.iter().map(|(due_ms, id)| (*due_ms, (*id).into())).collect();
+    ledger.load(group, term, &rows, upto)
 }
 
 /// Polls a future once.
@@ -687,7 +696,8 @@ fn a_suspended_shard_takes_no_room_from_others() {
     }
     assert_eq!(bench.at(1_100), [0]);
     assert_eq!(bench.at(1_200).len(), 9);
-    let scheduled: Vec<_> = (0..20).map(|n| Effect::Scheduled { id: id(100 + n), due_ms: 1_150 }).collect();
+    let scheduled: Vec<_> =
+        (0..20).map(|n| Effect::Scheduled { id: id(100 + n), due_ms: 1_150, client: ClientNumber(0) }).collect();
     bench.ledger.applied(other, &bench.meta, &scheduled);
     bench.at(1_200);
     assert!(dues.try_recv().is_err(), "there is no room");
@@ -851,14 +861,22 @@ fn feeding_from_several_threads_while_the_clock_runs() {
                 for n in 0..TASKS {
                     let id = id(thread * TASKS + n);
                     let due_ms = clock.now_ms() + n % 200;
-                    ledger.applied(GROUP, &meta(), &[Effect::Scheduled { id, due_ms }]);
+                    ledger.applied(GROUP, &meta(), &[Effect::Scheduled { id, due_ms, client: ClientNumber(0) }]);
                     last.insert(number(id), due_ms);
                     if n % 10 == 9 {
                         // Far away, so that it is not out yet; then it is gone.
                         let far = TaskId::new(1, Slot(0), number(id));
                         let due_ms = clock.now_ms() + 500_000;
-                        ledger.applied(GROUP, &meta(), &[Effect::Scheduled { id: far, due_ms }]);
-                        ledger.applied(GROUP, &meta(), &[Effect::Scheduled { id: far, due_ms: due_ms + 5 }]);
+                        ledger.applied(
+                            GROUP,
+                            &meta(),
+                            &[Effect::Scheduled { id: far, due_ms, client: ClientNumber(0) }],
+                        );
+                        ledger.applied(
+                            GROUP,
+                            &meta(),
+                            &[Effect::Scheduled { id: far, due_ms: due_ms + 5, client: ClientNumber(0) }],
+                        );
                         ledger.applied(GROUP, &meta(), &[Effect::Ended { id: far }]);
                     }
                 }
@@ -874,7 +892,9 @@ fn feeding_from_several_threads_while_the_clock_runs() {
             let due = tokio::time::timeout(Duration::from_secs(20), dues.recv()).await;
             let due = due.expect("the driver goes on").expect("the shard is led");
             let now_ms = clock.now_ms();
-            for (due_ms, id) in due_of(due) {
+            let due = due_of(due);
+            ledger.looked_at(GROUP, TERM, due.len());
+            for (due_ms, id) in due {
                 assert!(due_ms <= now_ms, "{due_ms} was handed over at {now_ms}");
                 assert!(handed_over.insert(number(id), due_ms).is_none(), "handed over twice");
             }
@@ -916,7 +936,7 @@ fn shards_side_by_side_miss_no_turn() {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
                 for round in 0..ROUNDS {
                     let due_ms = clock.now_ms() + round % 2;
-                    let scheduled = |n| Effect::Scheduled { id: id(n), due_ms };
+                    let scheduled = |n| Effect::Scheduled { id: id(n), due_ms, client: ClientNumber(0) };
                     ledger.applied(group, &meta, &(0..AT_ONCE).map(scheduled).collect::<Vec<_>>());
                     let mut left = AT_ONCE;
                     while left > 0 {
@@ -924,6 +944,7 @@ fn shards_side_by_side_miss_no_turn() {
                         let due = runtime.block_on(due);
                         let due = due_of(due.expect("the driver goes on").expect("the shard is led"));
                         assert!(due.len() <= 3, "no more than there is room for");
+                        ledger.looked_at(group, TERM, due.len());
                         left -= u64::try_from(due.len()).unwrap();
                         let ended: Vec<_> = due.into_iter().map(|(_, id)| Effect::Ended { id }).collect();
                         ledger.applied(group, &meta, &ended);
@@ -953,7 +974,8 @@ fn shards_side_by_side_get_as_many_turns() {
     let mut handed = LED.map(|group| {
         let (dues, _) = ledger.lead(group, TERM).unwrap();
         ledger.widen(group, TERM, (InstantMs::MAX, None)).unwrap();
-        let scheduled: Vec<Effect> = (0..100).map(|n| Effect::Scheduled { id: id(n), due_ms: 1_000 + n }).collect();
+        let scheduled: Vec<Effect> =
+            (0..100).map(|n| Effect::Scheduled { id: id(n), due_ms: 1_000 + n, client: ClientNumber(0) }).collect();
         ledger.applied(group, &meta, &scheduled);
         dues
     });

@@ -18,6 +18,7 @@ use openraft::rt::WatchReceiver as _;
 use tokio::task::JoinSet;
 
 use super::ledger::{Horizon, Ledger, News};
+use super::lines::Timer;
 use super::{FiringParts, dispatch, forget};
 use crate::blocking;
 use crate::events::What;
@@ -25,9 +26,9 @@ use crate::raft::Group;
 use crate::sabotage::Fault;
 use crate::store::keys::{Key, Parsed, parse_state};
 use crate::store::overlay::get_row;
-use crate::store::rows::ShardMetaRow;
-use crate::store::{Store, StoreError};
-use crate::task::{GroupId, InstantMs, TaskId};
+use crate::store::rows::{ShardMetaRow, TimelineRow};
+use crate::store::{Store, StoreError, codec};
+use crate::task::{GroupId, InstantMs};
 
 /// Rows read and handed to the wheel at a time: the lock is held for well below a millisecond.
 const ROWS_PER_CHUNK: usize = 2_048;
@@ -216,7 +217,7 @@ impl Reading {
     }
 
     /// The next rows, as they are at this moment.
-    pub fn read(&self, store: &Store) -> Result<Vec<(InstantMs, TaskId)>, StoreError> {
+    pub fn read(&self, store: &Store) -> Result<Vec<(InstantMs, Timer)>, StoreError> {
         let until = Key::timeline_from(self.group, self.until.0);
         // What is scheduled before it from now on comes to the wheel by itself, as it is before the horizon.
         let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(self.group))?;
@@ -226,20 +227,23 @@ impl Reading {
             return Ok(Vec::new());
         }
         let rows = store.scan_state(&from, &until, self.rows_max)?;
-        let place = |key: &[u8]| match parse_state(key) {
-            Some((_, Parsed::Timeline(due_ms, id))) => Ok((due_ms, id)),
+        let timer = |key: &[u8], value: &[u8]| match parse_state(key) {
+            Some((_, Parsed::Timeline(due_ms, id))) => {
+                let row: TimelineRow = codec::decode(value)?;
+                Ok((due_ms, Timer::new(id, row.client)))
+            }
             other => Err(StoreError::damaged("the timeline", format!("it holds {other:?}"))),
         };
-        rows.iter().map(|(key, _)| place(key)).collect()
+        rows.iter().map(|(key, value)| timer(key, value)).collect()
     }
 
-    pub fn load(&mut self, ledger: &Ledger, rows: &[(InstantMs, TaskId)]) -> Loaded {
+    pub fn load(&mut self, ledger: &Ledger, rows: &[(InstantMs, Timer)]) -> Loaded {
         let more = rows.last().filter(|_| rows.len() == self.rows_max);
-        let upto = more.map_or(self.until, |(due_ms, id)| (*due_ms, Some(*id)));
+        let upto = more.map_or(self.until, |(due_ms, timer)| (*due_ms, Some(timer.id)));
         match (ledger.load(self.group, self.term, rows, upto), more) {
-            (Some(true), Some((due_ms, id))) => {
-                // Read again from the last one: the wheel knows it already.
-                self.from = Key::timeline(self.group, *due_ms, *id);
+            (Some(true), Some((due_ms, timer))) => {
+                // Read again from the last one. If it has left the wheel meanwhile, it is in line twice, and leaves once.
+                self.from = Key::timeline(self.group, *due_ms, timer.id);
                 Loaded::More
             }
             (Some(false), _) => Loaded::Full,

@@ -163,7 +163,13 @@ mod tests {
         put(
             &store,
             Key::timeline(GROUP, 5, id()),
-            &TimelineRow { occurrence: 1, attempt: 3, recurring: false, namespace: NamespaceId::DEFAULT },
+            &TimelineRow {
+                occurrence: 1,
+                attempt: 3,
+                recurring: false,
+                namespace: NamespaceId::DEFAULT,
+                client: crate::task::ClientNumber::default(),
+            },
         );
         assert_ne!(digest(&store, GROUP).unwrap().hash, before.hash);
     }

@@ -22,8 +22,8 @@ use crate::store::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
 use crate::store::memory::MemoryDisk;
 use crate::store::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, ClientRow, CursorRow, DeadLetterRow, DedupRow, HistoryRow,
-    HistoryUseRow, NamespaceRow, OwnedRow, PayloadRow, PayloadUsesRow, PolicyRow, ScheduleRow, SenderRow, ShardMetaRow,
-    SlotsRow, StandInsRow, TaskRow, TimelineRow, UsageRow,
+    HistoryUseRow, LabelUseRow, NamespaceRow, OwnedRow, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, ScheduleRow,
+    SenderRow, ShardMetaRow, SlotsRow, StandInsRow, TaskRow, TimelineRow, UsageRow,
 };
 use crate::task::DedupHash;
 
@@ -70,7 +70,7 @@ fn again(family: &str, key: &[u8], value: &[u8]) -> Vec<u8> {
     decode_state(&key, value).unwrap();
     match key {
         Parsed::Task(_) => same::<TaskRow>(value),
-        Parsed::Timeline(..) | Parsed::ByClient(..) => same::<TimelineRow>(value),
+        Parsed::Timeline(..) | Parsed::ByClient(..) | Parsed::ByLabel(..) => same::<TimelineRow>(value),
         Parsed::Cursor(_) => same::<CursorRow>(value),
         Parsed::Policy(_) => same::<PolicyRow>(value),
         Parsed::DeadLetter(_) => same::<DeadLetterRow>(value),
@@ -94,6 +94,8 @@ fn again(family: &str, key: &[u8], value: &[u8]) -> Vec<u8> {
         Parsed::PayloadUses(_) => same::<PayloadUsesRow>(value),
         Parsed::Usage(_) => same::<UsageRow>(value),
         Parsed::HistoryUse(_) => same::<HistoryUseRow>(value),
+        Parsed::Quota(_) => same::<QuotaRow>(value),
+        Parsed::LabelUse(..) => same::<LabelUseRow>(value),
         // The log has one as well.
         Parsed::Membership | Parsed::NodeOpened => value.to_vec(),
     }

@@ -23,11 +23,12 @@ use crate::store::engine::Family;
 use crate::store::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
 use crate::store::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, ClientRow, CursorRow, DeadLetterRow, DedupRow, HistoryRow,
-    HistoryUseRow, MovingRow, NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, Role,
-    ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StandInsRow, TaskRow, TimelineRow, UsageRow,
+    HistoryUseRow, LabelUseRow, MovingRow, NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow,
+    PolicyRow, QuotaRow, Role, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StandInsRow, TaskRow, TimelineRow,
+    UsageRow,
 };
 use crate::store::{Store, StoreError, codec};
-use crate::task::{DedupHash, GroupId, Headers, NamespaceId, Owner, Policy, PolicyId, SlotMove, SlotSet};
+use crate::task::{DedupHash, GroupId, Headers, NamespaceId, Owner, Policy, PolicyId, Quota, SlotMove, SlotSet};
 
 /// What is shown of a payload; it may be half a megabyte.
 const PAYLOAD_BYTES_SHOWN: usize = 32;
@@ -165,6 +166,8 @@ pub enum StateRow {
     PayloadUses(PayloadUsesRow),
     Usage(UsageRow),
     HistoryUse(HistoryUseRow),
+    Quota(QuotaRow),
+    LabelUse(LabelUseRow),
     NodeOpened,
 }
 
@@ -172,7 +175,7 @@ pub enum StateRow {
 pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> {
     Ok(match key {
         Parsed::Task(_) => StateRow::Task(read(value)?),
-        Parsed::Timeline(..) | Parsed::ByClient(..) => StateRow::Timeline(read(value)?),
+        Parsed::Timeline(..) | Parsed::ByClient(..) | Parsed::ByLabel(..) => StateRow::Timeline(read(value)?),
         Parsed::Cursor(_) => StateRow::Cursor(read(value)?),
         Parsed::Policy(_) => StateRow::Policy(read(value)?),
         Parsed::DeadLetter(_) => StateRow::DeadLetter(Box::new(read(value)?)),
@@ -197,6 +200,8 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::PayloadUses(_) => StateRow::PayloadUses(read(value)?),
         Parsed::Usage(_) => StateRow::Usage(read(value)?),
         Parsed::HistoryUse(_) => StateRow::HistoryUse(read(value)?),
+        Parsed::Quota(_) => StateRow::Quota(read(value)?),
+        Parsed::LabelUse(..) => StateRow::LabelUse(read(value)?),
         // Written at every start, and empty.
         Parsed::NodeOpened => StateRow::NodeOpened,
     })
@@ -233,6 +238,9 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::PayloadUses(_) => "payload-uses",
         Parsed::Usage(_) => "usage",
         Parsed::HistoryUse(_) => "history-use",
+        Parsed::Quota(_) => "quota",
+        Parsed::ByLabel(..) => "by-label",
+        Parsed::LabelUse(..) => "label-use",
         Parsed::NodeOpened => "node opened",
     }
 }
@@ -250,13 +258,15 @@ fn state_name(key: &Parsed) -> String {
         Parsed::DedupEnd(at, first) => format!("{kind} {at} {}", HEXLOWER.encode(&first.0)),
         Parsed::History(id, n, ended_ms) => format!("{kind} {id} {n} ended={ended_ms}"),
         Parsed::ByClient(of, due_ms, id) => format!("{kind} {} {due_ms} {id}", owner(*of)),
+        Parsed::ByLabel(of, label, due_ms, id) => format!("{kind} {} {label:?} {due_ms} {id}", owner(*of)),
+        Parsed::LabelUse(of, label) => format!("{kind} {} {label:?}", owner(*of)),
         Parsed::LetterOfClient(of, letter) => format!("{kind} {} {letter}", owner(*of)),
         Parsed::Client(name) | Parsed::ApiKey(name) | Parsed::Namespace(name) => format!("{kind} {name:?}"),
         Parsed::Audit(number) => format!("{kind} {number}"),
         Parsed::Payload(PayloadId { task, version }) | Parsed::PayloadUses(PayloadId { task, version }) => {
             format!("{kind} {task} version={version}")
         }
-        Parsed::Usage(of) | Parsed::HistoryUse(of) => format!("{kind} {}", owner(*of)),
+        Parsed::Usage(of) | Parsed::HistoryUse(of) | Parsed::Quota(of) => format!("{kind} {}", owner(*of)),
         Parsed::Applied
         | Parsed::Membership
         | Parsed::ShardMeta
@@ -291,12 +301,16 @@ impl StateRow {
             Self::Client(row) => client(*row),
             Self::ApiKey(row) => api_key(row),
             Self::AccessMeta(row) => access_meta(row),
-            Self::Namespace(row) => format!("number={} since={} note={:?}", row.id.0, row.since_ms, row.note),
+            Self::Namespace(row) => namespace(row),
             Self::Audit(row) => audit(row),
             Self::Payload(PayloadRow(payload)) => bytes(&payload),
             Self::PayloadUses(PayloadUsesRow(uses)) => format!("rows={uses}"),
-            Self::Usage(UsageRow { dead_letters, dead_letter_bytes }) => {
-                format!("dead-letters={dead_letters} dead-letter-bytes={dead_letter_bytes}")
+            Self::Usage(UsageRow { dead_letters, dead_letter_bytes, tasks, task_bytes }) => format!(
+                "dead-letters={dead_letters} dead-letter-bytes={dead_letter_bytes} tasks={tasks} task-bytes={task_bytes}"
+            ),
+            Self::Quota(QuotaRow(quota)) => quota_shown(quota),
+            Self::LabelUse(LabelUseRow { scheduled, retrying, paused }) => {
+                format!("scheduled={scheduled} retrying={retrying} paused={paused}")
             }
             Self::HistoryUse(HistoryUseRow { ended }) => format!("ended={ended}"),
             Self::Index | Self::NodeOpened => String::new(),
@@ -440,7 +454,7 @@ fn slots_of_cluster(row: SlotsRow) -> String {
 }
 
 fn timeline(row: TimelineRow) -> String {
-    let TimelineRow { occurrence, attempt, recurring, namespace: _ } = row;
+    let TimelineRow { occurrence, attempt, recurring, namespace: _, client: _ } = row;
     format!("occurrence={occurrence} attempt={attempt}{}", if recurring { " recurring" } else { "" })
 }
 
@@ -458,8 +472,9 @@ fn sender(row: SenderRow) -> String {
 }
 
 fn dedup(row: DedupRow) -> String {
-    let DedupRow { id, due_ms, expires_ms } = row;
-    format!("task={id} due={due_ms} expires={expires_ms}")
+    let DedupRow { id, due_ms, expires_ms, said } = row;
+    let said = said.map_or_else(String::new, |said| format!(" said={}", HEXLOWER.encode(&said)));
+    format!("task={id} due={due_ms} expires={expires_ms}{said}")
 }
 
 fn history(row: HistoryRow) -> String {
@@ -563,6 +578,20 @@ fn client(row: ClientRow) -> String {
     format!("number={number} roles={roles:?} since={since_ms} api-keys={api_keys:?} {limits:?} {policy}")
 }
 
+fn namespace(row: NamespaceRow) -> String {
+    let NamespaceRow { id, note, since_ms, notices } = row;
+    let notices = notices.map_or_else(String::new, |policy| format!(" notices={}", policy_text(&policy)));
+    format!("number={} since={since_ms} note={note:?}{notices}", id.0)
+}
+
+fn quota_shown(quota: Quota) -> String {
+    let Quota { tasks, payload_bytes, dead_letters, registrations_per_second } = quota;
+    format!(
+        "tasks={tasks:?} payload-bytes={payload_bytes:?} dead-letters={dead_letters:?} \
+         registrations-per-second={registrations_per_second:?}"
+    )
+}
+
 fn api_key(row: ApiKeyRow) -> String {
     let ApiKeyRow { client, label, secret_hash: _, since_ms, expires_ms, used_ms } = row;
     format!("client={client} label={label:?} since={since_ms} expires={expires_ms:?} used={used_ms}")
@@ -647,7 +676,7 @@ mod tests {
         let text = lines.join("\n");
         assert!(!text.contains('?'), "{text}");
         // Membership is the one kind of `state` that is not here; see the tests of `raft`, which dump real groups.
-        assert_eq!(lines.len(), 27 + 1 + 6, "{text}");
+        assert_eq!(lines.len(), 30 + 1 + 6, "{text}");
         for wanted in [
             "state g1 task ",
             "payload=100 bytes \"xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx\"...",
@@ -674,12 +703,13 @@ mod tests {
             "state g0 slots shards=3 ranges=0:0,300:1 turn=4 come=7-8,300 from=0 to=1",
             "state g1 owned slots=7-8,300 turn=4 coming=3 fence-base=9",
             "state g0 namespace \"shop\" number=3",
+            "state g0 quota #2@3 tasks=Some(1)",
             "state g1 payload ",
             "version=2 100 bytes \"xxx",
             "state g1 payload-uses ",
             "version=2 rows=2",
             "payload=100 bytes of ",
-            "state g1 usage #2@3 dead-letters=1 dead-letter-bytes=100",
+            "state g1 usage #2@3 dead-letters=1 dead-letter-bytes=100 tasks=2 task-bytes=40",
             "state g0 audit 1 at=1 client=\"admin\" #1 from=None",
             "state g0 api-key \"k1\" client=orders",
             "state node opened",

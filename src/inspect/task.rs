@@ -97,6 +97,7 @@ fn key_names(key: &Parsed, id: TaskId) -> bool {
         | Parsed::History(task, ..)
         | Parsed::ByClient(_, _, task)
         | Parsed::ByTag(_, task)
+        | Parsed::ByLabel(.., task)
         | Parsed::StandIns(task) => *task == id,
         Parsed::DeadLetter(letter) | Parsed::LetterOfClient(_, letter) => letter.task == id,
         Parsed::Payload(payload) | Parsed::PayloadUses(payload) => payload.task == id,
@@ -117,6 +118,8 @@ fn key_names(key: &Parsed, id: TaskId) -> bool {
         | Parsed::Audit(_)
         | Parsed::Usage(_)
         | Parsed::HistoryUse(_)
+        | Parsed::Quota(_)
+        | Parsed::LabelUse(..)
         | Parsed::NodeOpened => false,
     }
 }
@@ -153,6 +156,8 @@ fn value_names(row: &StateRow, id: TaskId) -> bool {
         | StateRow::PayloadUses(_)
         | StateRow::Usage(_)
         | StateRow::HistoryUse(_)
+        | StateRow::Quota(_)
+        | StateRow::LabelUse(_)
         | StateRow::NodeOpened => false,
     }
 }

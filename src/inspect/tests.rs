@@ -18,15 +18,15 @@ use crate::store::keys::{Key, TagKind};
 use crate::store::overlay::Write as StateWrite;
 use crate::store::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow, Ended,
-    HistoryRow, HistoryUseRow, MovingRow, NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow,
-    PolicyRow, Role, Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StandInsRow, StoredRow, TaskRow,
-    TimelineRow, UsageRow,
+    HistoryRow, HistoryUseRow, LabelUseRow, MovingRow, NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow,
+    PayloadUsesRow, PolicyRow, QuotaRow, Role, SaidHash, Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow,
+    StandInsRow, StoredRow, TaskRow, TimelineRow, UsageRow,
 };
 use crate::store::{LogWrite, Store, codec};
 use crate::task::{
     Callback, CallbackOptions, ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Failure, FailureClass,
-    Grants, GroupId, Headers, NamespaceId, Outcome, Owner, Policy, Protocol, Reach, Recurrence, Retry, Secret, ShardId,
-    Slot, SlotMove, Tags, TaskId,
+    Grants, GroupId, Headers, NamespaceId, Outcome, Owner, Policy, Protocol, Quota, Reach, Recurrence, Retry, Secret,
+    ShardId, Slot, SlotMove, Tags, TaskId,
 };
 
 pub const GROUP: GroupId = GroupId(1);
@@ -119,11 +119,12 @@ fn every_request(format: Format) -> Vec<Request> {
             due_ms: 5,
             recurrence: Some(Recurrence::every(9)),
             tags: Some(Tags::new("nightly", [("env".into(), "test".into())]).unwrap()),
-            dedup: Some(Dedup { hash, expires_ms: 50 }),
+            dedup: Some(Dedup { hash, expires_ms: 50, said: said(format) }),
             numbered: Some(Numbered { sender: hash, number: 4, answered_below: 3 }),
             payload,
             headers: headers(format),
             schedule: schedule(format, hash).map(|of| NewSchedule { of, goes_on: true }),
+            without_room: format >= Format::QUOTAS,
         }),
         Request::Seen(Seen {
             keys: vec![("k1".into(), 4)],
@@ -162,7 +163,7 @@ fn every_request(format: Format) -> Vec<Request> {
         let steps = [MapStep::Begin(slot_move()), MapStep::Come(4), MapStep::End(4)];
         requests.extend(steps.map(|step| Request::Map(Box::new(Map { began_with: 2, step }))));
         let act = Act::Spread(3, 2);
-        requests.push(Request::Administer(Box::new(Administer { act, entry, within: None })));
+        requests.push(Request::Administer(Box::new(Administer { act, entry: entry.clone(), within: None })));
     }
     if format >= Format::PAYLOADS_APART {
         requests.push(Request::Look(Look { looks: 2, first_ms: 5 }));
@@ -176,11 +177,30 @@ fn every_request(format: Format) -> Vec<Request> {
         let (from_ms, until_ms, stand_ins) = (5, 6, vec![id()]);
         requests.push(Request::Backfill(Backfill { id: id(), reach, from_ms, until_ms, stand_ins }));
     }
+    if format >= Format::QUOTAS {
+        let acts = [Act::PutQuota(owner, quota()), Act::PutNotices("shop".parse().unwrap(), Some(policy()))];
+        requests.extend(
+            acts.map(|act| Request::Administer(Box::new(Administer { act, entry: entry.clone(), within: None }))),
+        );
+    }
     requests
 }
 
 fn schedule(format: Format, name: DedupHash) -> Option<Schedule> {
     (format >= Format::SCHEDULES).then_some(Schedule { name, definition: [9; 16] })
+}
+
+fn said(format: Format) -> Option<SaidHash> {
+    (format >= Format::QUOTAS).then_some([8; 8])
+}
+
+fn quota() -> Quota {
+    Quota {
+        tasks: Some(1),
+        payload_bytes: Some(2_000),
+        dead_letters: None,
+        registrations_per_second: Some(u64::from(u32::MAX)),
+    }
 }
 
 fn slot_move() -> SlotMove {
@@ -222,16 +242,33 @@ pub fn fill_in(format: Format, store: &Store) {
             schedule: schedule(format, DedupHash::new(owner, "nightly").unwrap()),
         },
     );
-    let row = TimelineRow { occurrence: 1, attempt: 2, recurring: true, namespace: owner.namespace };
+    let is_counted = format >= Format::QUOTAS;
+    let row = TimelineRow {
+        occurrence: 1,
+        attempt: 2,
+        recurring: true,
+        namespace: owner.namespace,
+        client: if is_counted { owner.client } else { ClientNumber::default() },
+    };
     put_in(format, store, Key::timeline(GROUP, 5, id()), &row);
     put_in(format, store, Key::by_client(GROUP, owner, 5, id()), &row);
     put_in(format, store, Key::by_tag(GROUP, owner, TagKind::Name, "nightly", id()), &());
+    if format >= Format::QUOTAS {
+        put_in(format, store, Key::by_label(GROUP, owner, "env=test", 5, id()), &row);
+        let uses = LabelUseRow { scheduled: 1, retrying: 300, paused: 0 };
+        put_in(format, store, Key::label_use(GROUP, owner, "env=test"), &uses);
+    }
     let failure = Failure::new(FailureClass::Refused, "refused");
     let failed = Some((failure.clone(), 4));
     let cursor = CursorRow { due_ms: 5, occurrence: 1, attempt: 2, failure: failed, out_due_ms: None };
     put_in(format, store, Key::cursor(GROUP, id()), &cursor);
     let key = DedupHash::new(owner, "key").unwrap();
-    put_in(format, store, Key::dedup(GROUP, key), &DedupRow { id: id(), due_ms: 5, expires_ms: 50 });
+    put_in(
+        format,
+        store,
+        Key::dedup(GROUP, key),
+        &DedupRow { id: id(), due_ms: 5, expires_ms: 50, said: said(format) },
+    );
     put_in(format, store, Key::dedup_end(GROUP, 50, key), &vec![key]);
     if let Some(schedule) = schedule(format, key) {
         put_in(format, store, Key::schedule(GROUP, schedule.name), &ScheduleRow(id()));
@@ -256,7 +293,9 @@ pub fn fill_in(format: Format, store: &Store) {
             let apart = PayloadId { task: id(), version: 2 };
             put_in(format, store, Key::payload(GROUP, apart), &PayloadRow(payload));
             put_in(format, store, Key::payload_uses(GROUP, apart), &PayloadUsesRow(2));
-            put_in(format, store, Key::usage(GROUP, owner), &UsageRow { dead_letters: 1, dead_letter_bytes: 100 });
+            let (tasks, task_bytes) = if is_counted { (2, 40) } else { (0, 0) };
+            let usage = UsageRow { dead_letters: 1, dead_letter_bytes: 100, tasks, task_bytes };
+            put_in(format, store, Key::usage(GROUP, owner), &usage);
             if format >= Format::HISTORY_COUNTED {
                 put_in(format, store, Key::history_use(GROUP, 4, owner), &HistoryUseRow { ended: 300 });
             }
@@ -313,8 +352,11 @@ pub fn fill_in(format: Format, store: &Store) {
         Key::access_meta(),
         &AccessMetaRow { last_client: ClientNumber(2), secret, ..Default::default() },
     );
-    let row = NamespaceRow { id: NamespaceId(3), note: String::new(), since_ms: 1 };
+    let row = NamespaceRow { id: NamespaceId(3), note: String::new(), since_ms: 1, notices: is_counted.then(policy) };
     put_in(format, store, Key::namespace(&"shop".parse().unwrap()), &row);
+    if is_counted {
+        put_in(format, store, Key::quota(owner), &QuotaRow(quota()));
+    }
     let row = AuditRow {
         at_ms: 1,
         client: "admin".into(),

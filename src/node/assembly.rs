@@ -17,14 +17,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::task::TaskTracker;
 
 use crate::callback::Callbacks;
 use crate::clock::Clock;
+use crate::firing::dead_letters::AuditNotes;
 use crate::firing::hand_over::hand_over;
-use crate::firing::letters::AuditNotes;
 use crate::firing::{self, Firing, FiringSettings, Ledger};
 use crate::metrics::Metrics;
 use crate::placement::outcomes::Outcomes;
@@ -138,7 +139,8 @@ impl Foundation {
     }
 
     /// From here on this node takes on work, as far as `disk` lets it, and whatever it leads fires.
-    pub fn build(self, disk: watch::Receiver<DiskState>, callbacks: Callbacks) -> Rooms {
+    /// What is due leaves on `departures`.
+    pub fn build(self, disk: watch::Receiver<DiskState>, callbacks: Callbacks, departures: Handle) -> Rooms {
         let Self { groups, cluster, ledger, slots, outcomes, store, clock, firing, audit, metrics, helpers } = self;
         let proposer = Proposer::start(propose::ProposerParts {
             groups: groups.clone(),
@@ -158,6 +160,8 @@ impl Foundation {
             proposer: proposer.clone(),
             callbacks,
             metrics,
+            departures,
+            work: Handle::current(),
             deliveries: TaskTracker::new(),
             audit,
             next_leader: outcomes,

@@ -48,7 +48,9 @@ use crate::server::access::sessions::{Ending, Sessions};
 use crate::server::access::sightings::{self, Sightings};
 use crate::server::access::tokens::Tokens;
 use crate::server::http::HttpSettings;
+use crate::server::notices::{self, Notices};
 use crate::server::peer::Forwarding;
+use crate::server::quotas::{self, Quotas};
 use crate::server::readers::Readers;
 use crate::server::rest::RestSettings;
 use crate::server::routing::Router;
@@ -155,6 +157,7 @@ pub struct Node {
     urgent: Threads,
     front: Threads,
     readers: Threads,
+    departures: Threads,
     /// For clients and for people.
     listeners: Listening,
     /// For other nodes.
@@ -232,6 +235,7 @@ impl Node {
         let urgent = Threads::urgent().map_err(NodeError::Threads)?;
         let front = Threads::front().map_err(NodeError::Threads)?;
         let readers = Threads::readers().map_err(NodeError::Threads)?;
+        let departures = Threads::departures().map_err(NodeError::Threads)?;
         let peers = match peer_listener {
             None => None,
             Some(listener) => {
@@ -252,6 +256,7 @@ impl Node {
         let sessions = Arc::new(Sessions::new(settings.server.session_lifetime_ms, settings.server.sessions_max));
         let keyring = settings.server.keyring.clone();
         let ending = Ending { sessions: sessions.clone(), store: store.clone(), keyring: keyring.clone() };
+        let (quotas, notices) = (Quotas::new(store.clone())?, Arc::new(Notices::default()));
         let (audit, mut to_audit) = mpsc::unbounded_channel();
         let mut foundation = Foundation::lay(assembly::NodeParts {
             cluster: settings.cluster.clone(),
@@ -266,7 +271,7 @@ impl Node {
             firing: settings.firing.on_disk_of(folder.path()),
             audit,
             metrics: metrics.clone(),
-            observers: vec![marks.clone(), Arc::new(ending)],
+            observers: vec![marks.clone(), Arc::new(ending), quotas.clone(), notices.clone()],
         })
         .await?;
         compare_with_stamps(&store, &foundation.groups, clock.now_ms())?;
@@ -308,7 +313,7 @@ impl Node {
         let callbacks =
             Callbacks::new(settings.callback, Guard::new(settings.callback_allowed.clone(), ours), keyring.clone());
         let Rooms { groups, cluster, ledger, proposer, firing, mut helpers } =
-            foundation.build(disk.clone(), callbacks.clone());
+            foundation.build(disk.clone(), callbacks.clone(), departures.handle().clone());
         marks.propose_with(proposer.clone());
         let here =
             Here { groups: groups.clone(), store: store.clone(), ledger: ledger.clone(), proposer: proposer.clone() };
@@ -343,7 +348,10 @@ impl Node {
             keyring,
             metrics: metrics.clone(),
             limits: settings.server.limits,
+            quotas,
+            notices,
             frame_bytes_max: settings.server.tcp.frame_bytes_max,
+            settings: settings.shown.clone(),
             cluster: cluster.clone(),
             digests: marks.clone(),
             control: placement.control(),
@@ -378,6 +386,7 @@ impl Node {
         let peers = Listening { stop: stop_peers, running: peers.into_iter().collect() };
         helpers.spawn(groups.alarmed("who moves slots", rebalance::run(leaders)));
         helpers.spawn(groups.alarmed("who looks after the sealing key", sealing_key::run(service.clone())));
+        helpers.spawn(groups.alarmed("who tells operators", notices::run(service.clone())));
         let reports = sightings::run(service.clone(), settings.server.audit);
         helpers.spawn(groups.alarmed("who reports what was seen", reports));
         let noting = service.clone();
@@ -401,6 +410,7 @@ impl Node {
             urgent,
             front,
             readers,
+            departures,
             listeners,
             peers,
             helpers,
@@ -433,7 +443,7 @@ impl Node {
         self.proposer.end(SETTLED_WITHIN).await;
         self.groups.stop().await?;
         let (writer, digests) = (self.writer, self.digests);
-        let threads = [self.front, self.readers, self.urgent];
+        let threads = [self.front, self.readers, self.departures, self.urgent];
         let ended = tokio::task::spawn_blocking(move || {
             threads.into_iter().for_each(Threads::stop);
             drop((writer, digests));
@@ -767,6 +777,9 @@ impl http::Watched for Watched {
         metrics.peer_messages.set(shown(self.service.cluster.network().messages()));
         metrics.lease_age_seconds.set(self.groups.lease_age().as_secs_f64());
         metrics.memtable_bytes.set(shown(self.store.memtable_bytes()));
+        for (namespace, tasks, dead_letters) in quotas::of_namespaces(&self.service) {
+            metrics.set_namespace(namespace.as_str(), shown(tasks), shown(dead_letters));
+        }
         metrics.text()
     }
 }

@@ -196,6 +196,7 @@ impl Maker {
                     payload,
                     headers,
                     schedule,
+                    without_room,
                 } => {
                     // Sessions share their policy, so most neighbours have the very same.
                     let position = match &last_policy {
@@ -209,7 +210,11 @@ impl Maker {
                     let any = any_slot(self.random.next_u32());
                     let slot = schedule.map_or(any, |schedule| schedule.of.name.slot());
                     let (id, due_ms) = (self.new_id(now_ms, slot), due.at(now_ms));
-                    let dedup = dedup.map(|(hash, ttl_ms)| Dedup { hash, expires_ms: now_ms.saturating_add(ttl_ms) });
+                    let dedup = dedup.map(|(hash, ttl_ms, said)| Dedup {
+                        hash,
+                        expires_ms: now_ms.saturating_add(ttl_ms),
+                        said: Some(said),
+                    });
                     let policy = position;
                     Request::Register(Register {
                         id,
@@ -224,6 +229,7 @@ impl Maker {
                         payload,
                         headers,
                         schedule,
+                        without_room,
                     })
                 }
                 Ask::Cancel { id, reach } => {

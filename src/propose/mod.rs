@@ -45,6 +45,7 @@ use crate::raft::{Group, Groups};
 use crate::random;
 use crate::shard::{Change, Claim, MapStep, MoveStep, NewSchedule, Numbered, Reply, Request, STAND_INS_MAX, Settle};
 use crate::store::Store;
+use crate::store::rows::SaidHash;
 use crate::task::locks::Mutex;
 use crate::task::{
     ClientId, DeadLetterId, DedupHash, Due, GroupId, Headers, InstantMs, Owner, Policy, Reach, Recurrence, SHARDS_MAX,
@@ -101,12 +102,14 @@ pub enum Ask {
         due: Due,
         recurrence: Option<Recurrence>,
         tags: Option<Tags>,
-        /// The key, and how long it is remembered.
-        dedup: Option<(DedupHash, u64)>,
+        /// The key, how long it is remembered, and a hash of all that the client said.
+        dedup: Option<(DedupHash, u64, SaidHash)>,
         numbered: Option<Numbered>,
         payload: Bytes,
         headers: Option<Box<Headers>>,
         schedule: Option<NewSchedule>,
+        /// Its client has all that it may have: it is only answered what was stored before.
+        without_room: bool,
     },
     Cancel {
         id: TaskId,

@@ -19,7 +19,7 @@ use crate::task::{GroupId, ShardId, SlotSet, Slots};
 
 /// Which shard of the cluster owns which slots.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Spread {
+pub struct ShardsAndSlots {
     pub slots: Arc<Slots>,
     /// How many shards there are to be. Some may own nothing yet.
     pub shards: u16,
@@ -29,7 +29,7 @@ pub struct Spread {
     pub epoch: u64,
 }
 
-impl Spread {
+impl ShardsAndSlots {
     fn new(slots: Slots, shards: u16, epoch: u64) -> Self {
         let mut owners: Vec<GroupId> = slots.ranges().iter().map(|range| GroupId::of_shard(range.shard)).collect();
         owners.sort_unstable();
@@ -47,7 +47,7 @@ impl Spread {
 pub struct SlotOwners {
     store: Store,
     began_with: u16,
-    spread: watch::Sender<Arc<Spread>>,
+    spread: watch::Sender<Arc<ShardsAndSlots>>,
     /// Of each shard that this node holds, once it was asked for.
     owned: RwLock<BTreeMap<GroupId, Arc<SlotSet>>>,
 }
@@ -55,7 +55,7 @@ pub struct SlotOwners {
 impl SlotOwners {
     /// Of a cluster that began with so many shards.
     pub fn new(store: Store, began_with: u16) -> Result<Arc<Self>, StoreError> {
-        let spread = watch::Sender::new(Arc::new(Spread::even(began_with)));
+        let spread = watch::Sender::new(Arc::new(ShardsAndSlots::even(began_with)));
         let owners = Self { store, began_with, spread, owned: RwLock::default() };
         owners.read_spread()?;
         Ok(Arc::new(owners))
@@ -66,11 +66,11 @@ impl SlotOwners {
     }
 
     /// Of all shards, as group 0 has it.
-    pub fn spread(&self) -> Arc<Spread> {
+    pub fn spread(&self) -> Arc<ShardsAndSlots> {
         self.spread.borrow().clone()
     }
 
-    pub fn changes(&self) -> watch::Receiver<Arc<Spread>> {
+    pub fn changes(&self) -> watch::Receiver<Arc<ShardsAndSlots>> {
         self.spread.subscribe()
     }
 
@@ -95,9 +95,9 @@ impl SlotOwners {
         let spread = match stored {
             Some(row) => {
                 let is_coming = row.moving.as_ref().is_some_and(|moving| !moving.has_come);
-                Spread::new(row.slots()?, row.shards, row.turn - u64::from(is_coming))
+                ShardsAndSlots::new(row.slots()?, row.shards, row.turn - u64::from(is_coming))
             }
-            None => Spread::even(self.began_with),
+            None => ShardsAndSlots::even(self.began_with),
         };
         self.spread.send_if_modified(|known| {
             let is_news = **known != spread;
@@ -137,12 +137,12 @@ impl Observer for SlotOwners {
 }
 
 /// The group of a shard that owns slots: each in turn.
-pub(super) fn any_owner(spread: &Spread, turn: u64) -> GroupId {
+pub(super) fn any_owner(spread: &ShardsAndSlots, turn: u64) -> GroupId {
     let owners = &spread.owners;
     owners[usize::try_from(turn % owners.len() as u64).expect("an index")]
 }
 
 /// The shards there are, with and without slots.
-pub fn all_shards(spread: &Spread) -> impl Iterator<Item = GroupId> + use<> {
+pub fn all_shards(spread: &ShardsAndSlots) -> impl Iterator<Item = GroupId> + use<> {
     (0..spread.shards).map(|shard| GroupId::of_shard(ShardId(shard)))
 }

@@ -153,8 +153,8 @@ async fn connection(
     let scheme = Scheme(if stream.is_encrypted() { "https" } else { "http" });
     let (known, mut is_known) = watch::channel(None);
     let closing = CancellationToken::new();
-    let connected =
-        Connected { from: Origin { address: peer, certified: stream.client() }, known, closing: closing.clone() };
+    let from = Origin { address: peer, certified: stream.client() };
+    let connected = Connected { from, scheme: scheme.0, known, closing: closing.clone() };
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         has_asked.cancel();
         request.extensions_mut().insert(scheme);

@@ -13,6 +13,7 @@
 //! - [`tcp`], [`peer`], [`http`] with [`rest`] and [`health`]: listeners; what they read becomes a request of [`api`], what it answers goes back
 //! - [`api`]: what can be asked for; [`problem`]: what can go wrong with it
 //! - [`routing`]: which node leads what, and how a request gets there
+//! - [`quotas`]: how much somebody may have; [`notices`]: who is told when something has gone wrong
 //! - [`access`]: who somebody is, what it may do, and until when; [`guests`]: how many may be connected; [`tls`]: what they
 //!   speak in
 //! - [`scan`]: an index of all shards as one; [`readers`]: who reads it; [`flags`]: the room's settings
@@ -23,8 +24,10 @@ pub mod flags;
 pub mod guests;
 mod health;
 pub mod http;
+pub mod notices;
 pub mod peer;
 mod problem;
+pub mod quotas;
 pub mod readers;
 pub mod rest;
 pub mod routing;
@@ -36,6 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::Clock;
+use crate::flags::ShownSetting;
 use crate::metrics::Metrics;
 use crate::placement::verify::Marks;
 use crate::placement::{Cluster, Control};
@@ -50,7 +54,9 @@ use access::auth::Auth;
 use access::sessions::{Session, Sessions};
 use access::sightings::Sightings;
 use access::tokens::Tokens;
+use notices::Notices;
 use problem::Problem;
+use quotas::Quotas;
 use readers::Readers;
 use routing::Router;
 
@@ -79,8 +85,13 @@ pub struct Service {
     pub sightings: Sightings,
     pub metrics: Arc<Metrics>,
     pub limits: Limits,
+    pub quotas: Arc<Quotas>,
+    /// What the operators of a namespace are to be told.
+    pub notices: Arc<Notices>,
     /// No answer is larger, for its receiver has the same limit.
     pub frame_bytes_max: usize,
+    /// What the node runs with, for people.
+    pub settings: Arc<[ShownSetting]>,
     pub cluster: Cluster,
     /// Of this node's replicas.
     pub digests: Arc<Marks>,

@@ -18,14 +18,17 @@ use super::access::handshake::applied_index;
 use super::access::sessions::Session;
 use super::access::sightings;
 use super::api;
+use super::quotas::load;
+use super::quotas::messages::{Want, holder_from};
 use super::routing::forward::{CallerRow, MESSAGE_BYTES_MAX, envelope, written};
 use super::scan::Part;
+use crate::blocking;
 use crate::store::StoreError;
 use crate::store::codec;
-use crate::task::{GroupId, Invalid};
+use crate::task::{GroupId, Invalid, Owner};
 use crate::wire::operations::{is_not_leader, target};
 use crate::wire::peer::requests_server::{Requests, RequestsServer};
-use crate::wire::peer::{self, forward_response, identify_request, identify_response, part_response};
+use crate::wire::peer::{self, forward_response, identify_request, identify_response, part_response, room_response};
 use crate::wire::proto::{BoomerangEnvelope, boomerang_envelope::Payload};
 use crate::wire::routing::{Access, Asker, Target};
 
@@ -187,6 +190,29 @@ impl Asked {
         Ok(peer::IdentifyResponse { result: Some(result), applied_index })
     }
 
+    async fn room(&self, request: peer::RoomRequest) -> Result<peer::RoomResponse, Status> {
+        let peer::RoomRequest { cluster, node_id, number, wants } = request;
+        self.check(&cluster)?;
+        let wants: Vec<Want> = wants.into_iter().map(Want::from).collect();
+        let given = self.service.quotas.give(&self.service, node_id, number, &wants).await;
+        Ok(peer::RoomResponse {
+            result: Some(match given {
+                Some(given) => room_response::Result::Rooms(peer::Rooms {
+                    rooms: given.into_iter().map(peer::Room::from).collect(),
+                }),
+                None => room_response::Result::Elsewhere(self.elsewhere(GroupId::CLUSTER)),
+            }),
+        })
+    }
+
+    fn load(&self, request: peer::LoadRequest) -> Result<peer::LoadResponse, Status> {
+        let peer::LoadRequest { cluster, of } = request;
+        self.check(&cluster)?;
+        let of: Vec<Owner> = of.into_iter().map(holder_from).collect();
+        let here = blocking::in_place(|| load::here(&self.service, &of));
+        Ok(here.map_err(|_| Status::internal("the node cannot read its store"))?.into())
+    }
+
     async fn report(&self, request: peer::ReportRequest) -> Result<peer::ReportResponse, Status> {
         self.check(&request.cluster)?;
         let seen = codec::decode(&request.seen);
@@ -231,6 +257,18 @@ impl Requests for Forwarding {
                 peer::IdentifyResponse { result, applied_index: 0 }
             }
         }))
+    }
+
+    async fn room(&self, request: Request<peer::RoomRequest>) -> Result<Response<peer::RoomResponse>, Status> {
+        Ok(Response::new(match self.asked() {
+            Some(asked) => self.serve(async move { asked.room(request.into_inner()).await }).await?,
+            None => peer::RoomResponse { result: Some(room_response::Result::Elsewhere(nothing_yet())) },
+        }))
+    }
+
+    async fn load(&self, request: Request<peer::LoadRequest>) -> Result<Response<peer::LoadResponse>, Status> {
+        let Some(asked) = self.asked() else { return Err(Status::unavailable("the node is starting")) };
+        Ok(Response::new(self.serve(async move { asked.load(request.into_inner()) }).await?))
     }
 
     async fn report(&self, request: Request<peer::ReportRequest>) -> Result<Response<peer::ReportResponse>, Status> {

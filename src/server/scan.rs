@@ -27,16 +27,22 @@ const BYTES_AHEAD: usize = 1024 * 1024;
 
 pub(super) type Place = Vec<u8>;
 
-/// Where to look, the same in every shard.
-pub(super) struct Range<'a> {
-    /// One, or several that are read as one.
-    pub prefixes: &'a dyn Fn(GroupId) -> Result<Vec<Key>, StoreError>,
-    /// The first place.
+/// Rows of one shard that belong to the index: those that begin with a prefix.
+pub(super) struct Lane {
+    pub group: GroupId,
+    pub prefix: Key,
+    /// The first place that matters.
     pub from: Place,
-    /// No shard has any before this one; `None`: it may.
-    pub begins: Option<&'a dyn Fn(GroupId) -> Result<Place, StoreError>>,
-    /// Before this place; `None` is the end of the index.
+    /// Before this place; `None` is the last that begins so.
     pub until: Option<Place>,
+}
+
+/// Where to look.
+pub(super) struct Range<'a> {
+    /// Of all shards, and of each one or several. They are read as one.
+    pub lanes: Vec<Lane>,
+    /// The first place of all, where a page before has ended.
+    pub from: Place,
     /// What lies in slots that a shard does not own is passed over; `None`: all is its own.
     pub owners: Option<&'a SlotOwners>,
     /// Values are small, and come with their places. Where they may be large only places are held, and values are empty.
@@ -46,14 +52,14 @@ pub(super) struct Range<'a> {
 pub(super) struct Scan<'a> {
     store: &'a Store,
     with_values: bool,
-    /// The part of [`BYTES_AHEAD`] that each prefix has.
+    /// The part of [`BYTES_AHEAD`] that each lane has.
     bytes_ahead: usize,
-    shards: Vec<Rows>,
+    lanes: Vec<Rows>,
     /// The first unread place of each that has one.
     heads: BinaryHeap<Reverse<(Place, usize)>>,
 }
 
-/// One shard's rows of the index, or those behind one of its prefixes.
+/// Those of one lane.
 struct Rows {
     group: GroupId,
     owned: Option<Arc<SlotSet>>,
@@ -64,24 +70,20 @@ struct Rows {
 }
 
 impl<'a> Scan<'a> {
-    pub fn new(store: &'a Store, groups: &[GroupId], range: &Range<'_>) -> Result<Self, StoreError> {
-        let mut prefixes = Vec::new();
-        for &group in groups {
-            prefixes.extend((range.prefixes)(group)?.into_iter().map(|prefix| (group, prefix)));
-        }
-        let (with_values, bytes_ahead) = (range.with_values, BYTES_AHEAD / prefixes.len().max(1));
-        let mut scan = Self { store, with_values, bytes_ahead, shards: Vec::new(), heads: BinaryHeap::new() };
-        for (group, prefix) in prefixes {
-            let until = match &range.until {
-                Some(place) => prefix.join(place),
+    pub fn new(store: &'a Store, range: Range<'_>) -> Result<Self, StoreError> {
+        let Range { lanes, from: first, owners, with_values } = range;
+        let bytes_ahead = BYTES_AHEAD / lanes.len().max(1);
+        let mut scan = Self { store, with_values, bytes_ahead, lanes: Vec::new(), heads: BinaryHeap::new() };
+        for Lane { group, prefix, from, until } in lanes {
+            let until = match until {
+                Some(place) => prefix.join(&place),
                 None => Key::from_stored(after(prefix.as_ref()).expect("a prefix begins with the group's number")),
             };
-            let begins = range.begins.map(|begins| begins(group)).transpose()?.unwrap_or_default();
-            let next = Some(prefix.join(&begins.max(range.from.clone())));
+            let next = Some(prefix.join((&from).max(&first)));
             let prefix_bytes = prefix.as_ref().len();
-            let owned = range.owners.map(|owners| owners.owned(group)).transpose()?;
-            scan.shards.push(Rows { group, owned, prefix_bytes, read: VecDeque::new(), next, until });
-            scan.pull(scan.shards.len() - 1)?;
+            let owned = owners.map(|owners| owners.owned(group)).transpose()?;
+            scan.lanes.push(Rows { group, owned, prefix_bytes, read: VecDeque::new(), next, until });
+            scan.pull(scan.lanes.len() - 1)?;
         }
         Ok(scan)
     }
@@ -89,22 +91,22 @@ impl<'a> Scan<'a> {
     /// The next row of all: its shard, its place, and its value.
     pub fn next(&mut self) -> Result<Option<(GroupId, Place, Vec<u8>)>, StoreError> {
         let Some(Reverse((_, at))) = self.heads.pop() else { return Ok(None) };
-        let shard = &mut self.shards[at];
-        let group = shard.group;
-        let (place, value) = shard.read.pop_front().expect("a head was read");
+        let lane = &mut self.lanes[at];
+        let group = lane.group;
+        let (place, value) = lane.read.pop_front().expect("a head was read");
         self.pull(at)?;
         Ok(Some((group, place, value)))
     }
 
-    /// Puts the next place of one shard among the heads.
+    /// Puts the next place of one lane among the heads.
     fn pull(&mut self, at: usize) -> Result<(), StoreError> {
-        let shard = &mut self.shards[at];
-        while shard.read.is_empty()
-            && let Some(from) = shard.next.take()
+        let lane = &mut self.lanes[at];
+        while lane.read.is_empty()
+            && let Some(from) = lane.next.take()
             // The range may be empty, the wrong way round.
-            && from < shard.until
+            && from < lane.until
         {
-            let Rows { owned, prefix_bytes, read, next, until, .. } = shard;
+            let Rows { owned, prefix_bytes, read, next, until, .. } = lane;
             let mut bytes = 0;
             self.store.look_at_state(&from, until, |(key, value)| {
                 let place = &key[*prefix_bytes..];
@@ -121,7 +123,7 @@ impl<'a> Scan<'a> {
                 ControlFlow::Break(())
             })?;
         }
-        if let Some((place, _)) = shard.read.front() {
+        if let Some((place, _)) = lane.read.front() {
             self.heads.push(Reverse((place.clone(), at)));
         }
         Ok(())
@@ -301,19 +303,18 @@ mod tests {
         let store = MemoryDisk::default().open();
         let groups: Vec<GroupId> = (1..=64).map(GroupId).collect();
         let prefix = |group: GroupId| Key::timeline_prefix(group);
-        let prefixes = |group| Ok(vec![prefix(group)]);
         let place = |n: u64, group: GroupId| [n.to_be_bytes(), u64::from(group.0).to_be_bytes()].concat();
         for group in &groups {
             let rows = (0..100).map(|n| (prefix(*group).join(&place(n, *group)), Write::Put(vec![7; 20_000])));
             store.write_state(rows).unwrap();
         }
         for (with_values, held_max) in [(false, BYTES_AHEAD / 10), (true, 2 * BYTES_AHEAD)] {
-            let range =
-                Range { prefixes: &prefixes, from: Vec::new(), begins: None, until: None, owners: None, with_values };
-            let mut scan = Scan::new(&store, &groups, &range).unwrap();
+            let lane = |group: &GroupId| Lane { group: *group, prefix: prefix(*group), from: Vec::new(), until: None };
+            let lanes = groups.iter().map(lane).collect();
+            let mut scan = Scan::new(&store, Range { lanes, from: Vec::new(), owners: None, with_values }).unwrap();
             let mut found = Vec::new();
             loop {
-                let rows = scan.shards.iter().flat_map(|shard| &shard.read);
+                let rows = scan.lanes.iter().flat_map(|lane| &lane.read);
                 let held: usize = rows.map(|(place, value)| place.len() + value.len()).sum();
                 assert!(held <= held_max, "{held} bytes are held, with values: {with_values}");
                 let Some((group, place, _)) = scan.next().unwrap() else { break };

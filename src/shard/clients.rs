@@ -5,7 +5,7 @@ use super::command::{Act, Administer, PutApiKey, PutClient, Seen};
 use super::{Effect, Reply, Shard};
 use crate::store::StoreError;
 use crate::store::keys::Key;
-use crate::store::rows::{AccessMetaRow, ApiKeyRow, AuditRow, ClientRow, NamespaceRow};
+use crate::store::rows::{AccessMetaRow, ApiKeyRow, AuditRow, ClientRow, NamespaceRow, QuotaRow};
 use crate::task::{ClientId, ClientNumber, GroupId, InstantMs, NamespaceId, NamespaceName};
 
 /// Entries of the audit log that one request forgets.
@@ -27,6 +27,20 @@ impl Shard<'_, '_> {
                 Reply::Stored
             }
             Act::Spread(shards, began_with) => self.spread(shards, began_with)?,
+            Act::PutQuota(of, quota) => {
+                match quota.is_none() {
+                    true => self.rows.delete(Key::quota(of)),
+                    false => self.rows.put(Key::quota(of), &QuotaRow(quota)),
+                }
+                self.effects.push(Effect::QuotasChanged);
+                Reply::Stored
+            }
+            Act::PutNotices(name, notices) => {
+                let known: Option<NamespaceRow> = self.rows.get(&Key::namespace(&name))?;
+                let Some(row) = known else { return Ok(Reply::NotFound) };
+                self.rows.put(Key::namespace(&name), &NamespaceRow { notices, ..row });
+                Reply::Stored
+            }
             // Somebody else was first.
             Act::PutSealing(_, known) if meta.sealing.as_ref().map(|key| key.by) != known => Reply::Exists,
             Act::PutSealing(key, _) => {
@@ -97,6 +111,9 @@ impl Shard<'_, '_> {
             self.rows.delete(Key::api_key(key_id));
         }
         self.rows.delete(Key::client(client.as_str()));
+        let (from, until) = Key::quota_range_of(number);
+        self.rows.delete_range(from, until);
+        self.effects.push(Effect::QuotasChanged);
         self.effects.push(Effect::ClientChanged { client: client.clone() });
         Ok(Reply::Stored)
     }
@@ -159,11 +176,11 @@ impl Shard<'_, '_> {
         let row = match known {
             Some(row) => NamespaceRow { note, ..row },
             None if name.as_str() == NamespaceName::DEFAULT => {
-                NamespaceRow { id: NamespaceId::DEFAULT, note, since_ms: self.meta.now_ms }
+                NamespaceRow { id: NamespaceId::DEFAULT, note, since_ms: self.meta.now_ms, notices: None }
             }
             None => {
                 meta.last_namespace.0 += 1;
-                NamespaceRow { id: meta.last_namespace, note, since_ms: self.meta.now_ms }
+                NamespaceRow { id: meta.last_namespace, note, since_ms: self.meta.now_ms, notices: None }
             }
         };
         self.rows.put(Key::namespace(name), &row);

@@ -8,10 +8,10 @@ use crate::sealing::{KeyName, WrappedKey};
 use crate::store::StoreError;
 use crate::store::codec::{self, Stored, read_fields, stored, write_fields};
 use crate::store::format::Format;
-use crate::store::rows::{ApiKeyRow, AuditRow, Schedule};
+use crate::store::rows::{ApiKeyRow, AuditRow, SaidHash, Schedule};
 use crate::task::{
     Callback, ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Grants, Headers, InstantMs, Invalid,
-    NamespaceId, NamespaceName, Outcome, Owner, Policy, Reach, Recurrence, Retry, Tags, TaskId,
+    NamespaceId, NamespaceName, Outcome, Owner, Policy, Quota, Reach, Recurrence, Retry, Tags, TaskId,
 };
 
 /// One log entry: everything that reached a shard while the entry before it was under way.
@@ -63,6 +63,16 @@ impl Stored for Batch {
                 });
                 write_fields(&schedules.collect::<Vec<_>>(), out);
             }
+            if format >= Format::QUOTAS {
+                let more = requests.iter().enumerate().filter_map(|(position, request)| match request {
+                    Request::Register(Register { dedup, without_room, .. }) => {
+                        let said = dedup.and_then(|dedup| dedup.said);
+                        (said.is_some() || *without_room).then_some((position, said, *without_room))
+                    }
+                    _ => None,
+                });
+                write_fields(&more.collect::<Vec<_>>(), out);
+            }
         } else {
             write_fields(&(now_ms, armed_ms, *history_each > 0, policies, requests), out);
         }
@@ -74,15 +84,32 @@ impl Stored for Batch {
             let history_each = if is_kept { u64::MAX } else { 0 };
             return Ok(Self { format, now_ms, armed_ms, history_each, policies, requests });
         }
-        type Said = Vec<(usize, Box<Headers>)>;
-        type Fields = (InstantMs, InstantMs, u64, Vec<Policy>, Vec<Request>, Said);
-        let (fields, schedules): (Fields, Vec<(usize, NewSchedule)>) =
-            if format >= Format::SCHEDULES { read_fields(fields)? } else { (read_fields(fields)?, Vec::new()) };
+        type HeadersByPlace = Vec<(usize, Box<Headers>)>;
+        type Fields = (InstantMs, InstantMs, u64, Vec<Policy>, Vec<Request>, HeadersByPlace);
+        type Schedules = Vec<(usize, NewSchedule)>;
+        type More = Vec<(usize, Option<SaidHash>, bool)>;
+        let (fields, schedules, more): (Fields, Schedules, More) = if format >= Format::QUOTAS {
+            read_fields(fields)?
+        } else if format >= Format::SCHEDULES {
+            let (fields, schedules) = read_fields(fields)?;
+            (fields, schedules, Vec::new())
+        } else {
+            (read_fields(fields)?, Vec::new(), Vec::new())
+        };
         let (now_ms, armed_ms, history_each, policies, mut requests, said) = fields;
         for (position, of) in schedules {
             match requests.get_mut(position) {
                 Some(Request::Register(Register { schedule, .. })) => *schedule = Some(of),
                 _ => return Err("a schedule is no registration".into()),
+            }
+        }
+        for (position, said, is_without_room) in more {
+            let Some(Request::Register(Register { dedup, without_room, .. })) = requests.get_mut(position) else {
+                return Err("what is more about a registration is about something else".into());
+            };
+            *without_room = is_without_room;
+            if let Some(dedup) = dedup {
+                dedup.said = said;
             }
         }
         for (position, said) in said {
@@ -193,6 +220,10 @@ pub struct Register {
     /// Apart in the log entry, and only since [`Format::SCHEDULES`]. The id lies in the slot of the name.
     #[serde(skip)]
     pub schedule: Option<NewSchedule>,
+    /// Its client has all that it may have: it is only answered what was stored before. Apart in the log entry, and only since
+    /// [`Format::QUOTAS`].
+    #[serde(skip)]
+    pub without_room: bool,
 }
 
 /// A task is to be its client's schedule of a name, in place of the one before.
@@ -219,6 +250,9 @@ pub struct Numbered {
 pub struct Dedup {
     pub hash: DedupHash,
     pub expires_ms: InstantMs,
+    /// A hash of everything that the client said. Apart in the log entry, and only since [`Format::QUOTAS`].
+    #[serde(skip)]
+    pub said: Option<SaidHash>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -373,6 +407,10 @@ pub enum Act {
     Upgrade(Format),
     /// The slots are to be spread over so many shards; of a cluster that began with so many. Since [`Format::SLOTS_MOVE`].
     Spread(u16, u16),
+    /// The most that somebody may have. Since [`Format::QUOTAS`], as the next one.
+    PutQuota(Owner, Quota),
+    /// Whom the namespace's operators have told of dead letters and missed occurrences.
+    PutNotices(NamespaceName, Option<Policy>),
 }
 
 /// What a node has seen at its listeners since it said so last.
@@ -481,6 +519,12 @@ pub enum Reply {
     },
     /// A registration that its sender has given up or had an answer to; nothing was stored.
     GivenUp,
+    /// Its client has all that it may have; nothing was stored.
+    NoRoom,
+    /// The same deduplication key was used for this task, of which something else was said; nothing was stored.
+    KeyTaken {
+        id: TaskId,
+    },
     /// It is about something in a slot that this shard has given away, or is about to get; nothing was done.
     Elsewhere,
     /// Slots were given away, by a shard that stood there.

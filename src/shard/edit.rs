@@ -2,7 +2,7 @@
 //!
 //! An edit happens only if no attempt is out and the task can do with it, and says so otherwise: then nothing is changed.
 
-use super::{Change, Claim, Edit, Effect, Pause, Reply, Shard};
+use super::{Change, Claim, Edit, Pause, Reply, Shard};
 use crate::store::StoreError;
 use crate::store::format::Format;
 use crate::store::rows::{CursorRow, NEVER, Payload, Schedule, TaskRow};
@@ -55,10 +55,10 @@ impl Shard<'_, '_> {
             }
         }
         // All rows of the task anew: where it stands is told by how that differs from its first occurrence.
-        self.unschedule(id, &before, &at);
-        self.replace(id, &before, &task);
-        self.schedule(id, &task, &to);
-        self.effects.push(Effect::Scheduled { id, due_ms: to.due_ms });
+        self.unschedule(id, &before, &at)?;
+        self.replace(id, &before, &task)?;
+        self.schedule(id, &task, &to)?;
+        self.tell_due(id, &task, to.due_ms);
         Ok(Reply::Edited { version: task.version, due_ms: to.due_ms })
     }
 
@@ -90,8 +90,8 @@ impl Shard<'_, '_> {
         }
         if !at.is_paused() {
             let to = CursorRow { due_ms: NEVER, out_due_ms: out.map(|_| at.armed_by_ms()), ..at.clone() };
-            self.unschedule(id, &task, &at);
-            self.schedule(id, &task, &to);
+            self.unschedule(id, &task, &at)?;
+            self.schedule(id, &task, &to)?;
             // No effect: an attempt that is out stays out, and what waits is held back by whoever asked.
         }
         Ok(Reply::Paused { out })

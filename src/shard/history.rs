@@ -1,6 +1,6 @@
 //! What became of occurrences, and how much of it is recorded of one client. Touches: history, history use.
 
-use super::{Shard, occurrence_due, shown_as, shown_due};
+use super::{Effect, Shard, Trouble, occurrence_due, shown_as, shown_due};
 use crate::store::StoreError;
 use crate::store::format::Format;
 use crate::store::keys::Key;
@@ -29,6 +29,21 @@ impl Shard<'_, '_> {
             failure,
         };
         self.put_down(shown, occurrence, row);
+    }
+
+    /// Puts down that due instants from `first` on are not run, though they should have been.
+    pub(super) fn miss(&mut self, id: TaskId, task: &TaskRow, first: u64, count: u64, how: Ended) {
+        self.record_left_out(id, task, first, count, how);
+        self.effects.push(Effect::Trouble(Box::new(Trouble {
+            task: id,
+            owner: task.owner,
+            client: task.client.clone(),
+            tags: task.tags.clone(),
+            occurrence: first,
+            due_ms: occurrence_due(task, first),
+            count,
+            dead: None,
+        })));
     }
 
     /// Puts down that due instants from `first` on are not run.

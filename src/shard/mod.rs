@@ -36,6 +36,7 @@ mod dead_letters;
 mod edit;
 mod forget;
 mod history;
+mod labels;
 mod payloads;
 mod recur;
 mod register;
@@ -47,6 +48,7 @@ mod slots;
 #[cfg(test)]
 mod tests;
 mod trigger;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,15 +64,21 @@ pub use payloads::with_payload;
 pub use recur::{STAND_INS_MAX, must_catch_up};
 pub use slots::{Floors, Map, MapStep, Move, MoveStep, owned};
 
+use labels::LabelChanges;
 use payloads::PayloadChanges;
+use usage::Usage;
 
-use crate::store::keys::{Key, TagKind};
+use crate::store::format::Format;
+use crate::store::keys::Key;
 use crate::store::overlay::{Overlay, Rows};
 use crate::store::rows::{
-    CursorRow, HistoryRow, OwnedRow, Payload, PolicyRow, Role, SenderRow, ShardMetaRow, TaskRow, TimelineRow, UsageRow,
+    CursorRow, HistoryRow, OwnedRow, Payload, PolicyRow, Role, SenderRow, ShardMetaRow, TaskRow, TimelineRow,
 };
 use crate::store::{StoreError, codec};
-use crate::task::{ClientId, DedupHash, GroupId, InstantMs, Owner, Policy, PolicyId, Reach, SlotSet, TaskId};
+use crate::task::{
+    ClientId, ClientNumber, DeadLetterId, DedupHash, Failure, GroupId, InstantMs, Owner, Policy, PolicyId, Reach,
+    SlotSet, Tags, TaskId,
+};
 
 /// About what a task row takes besides its payload and the client's name.
 const TASK_ROW_BYTES: usize = 64;
@@ -82,13 +90,15 @@ const READ_TOGETHER: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
     /// The task's next attempt is due then; any earlier one is settled.
-    Scheduled { id: TaskId, due_ms: InstantMs },
+    Scheduled { id: TaskId, due_ms: InstantMs, client: ClientNumber },
     /// There is nothing more to do for this task.
     Ended { id: TaskId },
     /// It is new, or has another password or other rights, or is gone. Matters on every node.
     ClientChanged { client: ClientId },
     /// It was revoked, or is to end. Matters on every node.
     KeyChanged { key_id: String },
+    /// Somebody may have more than before, or less. Matters on every node.
+    QuotasChanged,
     /// Webhook secrets are sealed with another key, or that is wrapped by another one. Matters on every node.
     SealingChanged,
     /// Which slots the shard owns from now on, and what is added to the terms of its fences. When some have come: whatever
@@ -102,6 +112,30 @@ pub enum Effect {
     SetBack,
     /// The next leader need not deliver these. Matters on every node.
     StillOut(Arc<StillOut>),
+    /// Somebody may want to know.
+    Trouble(Box<Trouble>),
+}
+
+/// An occurrence that is dead, or due instants that were missed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Trouble {
+    pub task: TaskId,
+    pub owner: Owner,
+    pub client: ClientId,
+    pub tags: Option<Tags>,
+    /// The first of them.
+    pub occurrence: u64,
+    pub due_ms: InstantMs,
+    pub count: u64,
+    /// `None`: missed.
+    pub dead: Option<Died>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Died {
+    pub id: DeadLetterId,
+    pub attempts: u32,
+    pub failure: Failure,
 }
 
 /// What one batch did, besides its writes.
@@ -130,7 +164,8 @@ pub fn apply(
     let policy_changes = BTreeMap::new();
     let (effects, expiries, senders) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
     let owned = rows.get(&Key::owned(group))?;
-    let (payloads, usage, history) = (PayloadChanges::default(), BTreeMap::new(), BTreeMap::new());
+    let (payloads, usage, history) = (PayloadChanges::default(), Usage::new(), BTreeMap::new());
+    let labels = LabelChanges::new();
     let mut shard = Shard {
         group,
         rows,
@@ -142,6 +177,7 @@ pub fn apply(
         policy_changes,
         payloads,
         usage,
+        labels,
         expiries,
         senders,
         effects,
@@ -158,6 +194,7 @@ pub fn apply(
     shard.store_policy_changes()?;
     shard.store_payloads()?;
     shard.store_usage();
+    shard.store_labels()?;
     shard.store_history()?;
     shard.store_expiries();
     shard.store_senders();
@@ -181,8 +218,8 @@ struct Shard<'a, 'b> {
     /// By how much the number of tasks using a policy changes; stored once, at the end.
     policy_changes: BTreeMap<PolicyId, i64>,
     payloads: PayloadChanges,
-    /// Of clients of whose dead letters some have come or gone in this batch; stored once, at the end.
-    usage: BTreeMap<Owner, UsageRow>,
+    usage: Usage,
+    labels: LabelChanges,
     /// When the deduplication keys that came with this batch expire; stored once, at the end.
     expiries: BTreeMap<InstantMs, Vec<DedupHash>>,
     /// Those whose registrations are in this batch; stored once, at the end.
@@ -255,6 +292,11 @@ impl Shard<'_, '_> {
         self.rows.get(&Key::task(self.group, id))
     }
 
+    /// In which a task was written that is stored.
+    fn format_of(&self, id: TaskId) -> Result<Format, StoreError> {
+        Ok(self.rows.format_of(&Key::task(self.group, id))?.expect("it is stored"))
+    }
+
     /// Where `task` stands.
     fn cursor(&self, id: TaskId, task: &TaskRow) -> Result<CursorRow, StoreError> {
         let stored = self.rows.get(&Key::cursor(self.group, id))?;
@@ -273,45 +315,49 @@ impl Shard<'_, '_> {
     }
 
     /// Puts a new task into the state, at its first occurrence.
-    fn add(&mut self, id: TaskId, task: &TaskRow) {
-        self.add_at(id, task, &first_cursor(task));
+    fn add(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
+        self.add_at(id, task, &first_cursor(task))
     }
 
-    fn add_at(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) {
-        self.put_task(id, task);
-        self.schedule(id, task, at);
+    fn add_at(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
+        self.put_task(id, task)?;
+        self.schedule(id, task, at)?;
         self.meta.pending += 1;
+        Ok(())
     }
 
-    fn put_task(&mut self, id: TaskId, task: &TaskRow) {
+    fn put_task(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
         let payload_bytes = if let Payload::Here(payload) = &task.payload { payload.len() } else { 0 };
         let bytes = TASK_ROW_BYTES + payload_bytes + task.client.as_str().len();
         self.rows.put_once(Key::task(self.group, id), task, bytes);
-        for key in tag_keys(self.group, id, task) {
+        for key in labels::tag_keys(self.group, id, task, self.meta.format) {
             self.rows.put_once(key, &(), 1);
         }
         *self.policy_changes.entry(task.policy).or_default() += 1;
         self.use_payload(&task.payload, 1);
+        self.count_task(task, Some(self.meta.format))
     }
 
-    fn take_task(&mut self, id: TaskId, task: &TaskRow) {
-        self.rows.delete_once(Key::task(self.group, id));
-        for key in tag_keys(self.group, id, task) {
+    fn take_task(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
+        self.uncount_task(id, task)?;
+        for key in labels::tag_keys(self.group, id, task, self.format_of(id)?) {
             self.rows.delete_once(key);
         }
+        self.rows.delete_once(Key::task(self.group, id));
         *self.policy_changes.entry(task.policy).or_default() -= 1;
         self.use_payload(&task.payload, -1);
+        Ok(())
     }
 
-    fn replace(&mut self, id: TaskId, before: &TaskRow, after: &TaskRow) {
-        self.take_task(id, before);
-        self.put_task(id, after);
+    fn replace(&mut self, id: TaskId, before: &TaskRow, after: &TaskRow) -> Result<(), StoreError> {
+        self.take_task(id, before)?;
+        self.put_task(id, after)
     }
 
     /// Takes a task out of the state, wherever it stands.
     fn remove(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
-        self.unschedule(id, task, at);
-        self.take_task(id, task);
+        self.unschedule(id, task, at)?;
+        self.take_task(id, task)?;
         if let Role::StandIn { task, .. } = task.role {
             self.forget_stand_in(task, id)?;
         }
@@ -323,36 +369,47 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    /// Writes where a task stands.
-    fn schedule(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) {
+    /// Writes where a task stands, which is stored itself already.
+    fn schedule(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
         let row = TimelineRow {
             occurrence: at.occurrence,
             attempt: at.attempt,
             recurring: task.recurrence.is_some(),
             namespace: task.owner.namespace,
+            client: task.owner.client,
         };
         self.meta.begins.schedule(at.due_ms);
         self.rows.put_once(Key::timeline(self.group, at.due_ms, id), &row, TIMELINE_ROW_BYTES);
         let mine = Key::by_client(self.group, task.owner, at.due_ms, id);
         self.rows.put_once(mine, &row, TIMELINE_ROW_BYTES);
+        self.schedule_labels(id, task, at.due_ms, &row)?;
         if *at != first_cursor(task) {
             self.rows.put(Key::cursor(self.group, id), at);
         }
+        Ok(())
     }
 
-    fn unschedule(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) {
+    /// To be called while the task is stored as it was when it was scheduled.
+    fn unschedule(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
         self.rows.delete_once(Key::timeline(self.group, at.due_ms, id));
         self.rows.delete_once(Key::by_client(self.group, task.owner, at.due_ms, id));
+        self.unschedule_labels(id, task, at)?;
         if *at != first_cursor(task) {
             self.rows.delete(Key::cursor(self.group, id));
         }
+        Ok(())
     }
 
     /// Moves a task from where it stands to its next attempt.
-    fn advance(&mut self, id: TaskId, task: &TaskRow, from: &CursorRow, to: CursorRow) {
-        self.unschedule(id, task, from);
-        self.schedule(id, task, &to);
-        self.effects.push(Effect::Scheduled { id, due_ms: to.due_ms });
+    fn advance(&mut self, id: TaskId, task: &TaskRow, from: &CursorRow, to: CursorRow) -> Result<(), StoreError> {
+        self.unschedule(id, task, from)?;
+        self.schedule(id, task, &to)?;
+        self.tell_due(id, task, to.due_ms);
+        Ok(())
+    }
+
+    fn tell_due(&mut self, id: TaskId, task: &TaskRow, due_ms: InstantMs) {
+        self.effects.push(Effect::Scheduled { id, due_ms, client: task.owner.client });
     }
 
     /// A policy that a request of this batch makes out of what it found.
@@ -413,17 +470,6 @@ pub fn shown_due(task: &TaskRow, occurrence: u64) -> InstantMs {
         Role::StandIn { due_ms, .. } => *due_ms,
         Role::Copy(copy) => copy.due_ms,
     }
-}
-
-/// The places of a task in the index of names and labels.
-fn tag_keys(group: GroupId, id: TaskId, task: &TaskRow) -> Vec<Key> {
-    // A copy is no task of the client's.
-    let Some(tags) = task.tags.as_ref().filter(|_| !matches!(task.role, Role::Copy(_))) else { return Vec::new() };
-    let owner = task.owner;
-    let name = tags.name().map(|name| Key::by_tag(group, owner, TagKind::Name, name, id));
-    let label =
-        |(key, value): &(String, String)| Key::by_tag(group, owner, TagKind::Label, &format!("{key}={value}"), id);
-    name.into_iter().chain(tags.labels().iter().map(label)).collect()
 }
 
 /// A task and where it stands, as the firing room and `get` read it.

@@ -7,7 +7,7 @@
 //! to write this down would be caught up for ever and never start. With overlap, an occurrence that starts becomes a task of its own (a stand-in),
 //! and the next one waits for nothing but its due instant.
 
-use super::{CatchUp, Detach, Effect, Reply, Shard, first_attempt, occurrence_due};
+use super::{CatchUp, Detach, Reply, Shard, first_attempt, occurrence_due};
 use crate::store::StoreError;
 use crate::store::keys::Key;
 use crate::store::rows::{CursorRow, Ended, NEVER, Role, StandInsRow, TaskRow};
@@ -101,13 +101,12 @@ impl Shard<'_, '_> {
         let now_ms = if at.is_paused() { 0 } else { now_ms };
         let Next { occurrence, left_out } = next(task, recurrence, first, now_ms);
         if let Some((from, count, how)) = left_out {
-            self.record_left_out(id, task, from, count, how);
+            self.miss(id, task, from, count, how);
         }
         match occurrence {
             Some(occurrence) => {
                 let due_ms = if at.is_paused() { NEVER } else { occurrence_due(task, occurrence) };
-                self.advance(id, task, at, first_attempt(due_ms, occurrence));
-                Ok(())
+                self.advance(id, task, at, first_attempt(due_ms, occurrence))
             }
             None => self.remove(id, task, at),
         }
@@ -132,7 +131,7 @@ impl Shard<'_, '_> {
             return Ok(Reply::Stale);
         }
         if self.stand_ins(id)?.len() >= STAND_INS_MAX {
-            self.record_left_out(id, &task, occurrence, 1, Ended::Skipped);
+            self.miss(id, &task, occurrence, 1, Ended::Skipped);
         } else {
             self.stand_in(id, &task, occurrence, at.due_ms, stand_in)?;
         }
@@ -159,8 +158,8 @@ impl Shard<'_, '_> {
         others.push(stand_in);
         self.rows.put(Key::stand_ins(self.group, id), &StandInsRow(others));
         let role = Role::StandIn { task: id, occurrence, due_ms: occurrence_due(task, occurrence) };
-        self.add(stand_in, &TaskRow { role, ..once(task, due_ms) });
-        self.effects.push(Effect::Scheduled { id: stand_in, due_ms });
+        self.add(stand_in, &TaskRow { role, ..once(task, due_ms) })?;
+        self.tell_due(stand_in, task, due_ms);
         Ok(())
     }
 
@@ -191,8 +190,8 @@ impl Shard<'_, '_> {
             let due_ms = occurrence_due(task, at.occurrence);
             // It says more than the new due instant only if the time was set back meanwhile.
             let to = CursorRow { due_ms, out_due_ms: at.out_due_ms.filter(|out_ms| *out_ms == 0), ..at.clone() };
-            self.unschedule(id, task, at);
-            self.schedule(id, task, &to);
+            self.unschedule(id, task, at)?;
+            self.schedule(id, task, &to)?;
             // No effect: it is settled as if nothing had been.
             return Ok(due_ms);
         }
@@ -214,7 +213,7 @@ impl Shard<'_, '_> {
             to = first_attempt(occurrence_due(task, occurrence), occurrence);
         }
         let due_ms = to.due_ms;
-        self.advance(id, task, at, to);
+        self.advance(id, task, at, to)?;
         Ok(due_ms)
     }
 }

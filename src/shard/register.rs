@@ -1,6 +1,6 @@
 //! A new task. Touches: task, payload, timeline, policy, dedup, sender, schedule.
 
-use super::{Dedup, Effect, Register, Reply, Shard, first_cursor};
+use super::{Dedup, Register, Reply, Shard, first_cursor};
 use crate::sabotage::Fault;
 use crate::store::StoreError;
 use crate::store::format::Format;
@@ -15,6 +15,8 @@ impl Shard<'_, '_> {
         if let Some(reply) = before.as_ref().and_then(|before| Self::same_schedule(before, &register)) {
             return Ok(reply);
         }
+        let has_its_room = before.as_ref().is_some_and(|before| before.has_room_for(register.payload.len()));
+        let without_room = register.without_room && !has_its_room;
         let begins_ms = match schedule {
             Some(schedule) => self.begins(before.as_ref(), &register, schedule.goes_on),
             None => register.due_ms,
@@ -36,6 +38,10 @@ impl Shard<'_, '_> {
             && let Some(reply) = self.registered_before(dedup)?
         {
             return Ok(reply);
+        }
+        // Only now: what was stored before is answered whatever there is room for.
+        if without_room {
+            return Ok(Reply::NoRoom);
         }
         let (policy, _) = *self
             .policies
@@ -61,33 +67,38 @@ impl Shard<'_, '_> {
             let is_paused = before.map(|before| self.give_place(before)).transpose()? == Some(true);
             let first = first_cursor(&task);
             let at = if is_paused { CursorRow { due_ms: NEVER, ..first } } else { first };
-            self.add_at(id, &task, &at);
+            self.add_at(id, &task, &at)?;
             self.rows.put(Key::schedule(self.group, schedule.of.name), &ScheduleRow(id));
-            self.effects.push(Effect::Scheduled { id, due_ms: at.due_ms });
+            self.tell_due(id, &task, at.due_ms);
             let due_ms = at.due_ms;
             return Ok(match is_first {
                 true => Reply::Registered { id, due_ms, duplicate: false },
                 false => Reply::Replaced { id, due_ms },
             });
         }
-        self.add(id, &task);
-        if let Some(Dedup { hash, expires_ms }) = dedup {
-            self.rows.put(Key::dedup(self.group, hash), &DedupRow { id, due_ms, expires_ms });
+        self.add(id, &task)?;
+        if let Some(Dedup { hash, expires_ms, said }) = dedup {
+            self.rows.put(Key::dedup(self.group, hash), &DedupRow { id, due_ms, expires_ms, said });
             self.expiries.entry(expires_ms).or_default().push(hash);
         }
         if let Some(numbered) = numbered {
             self.remember(numbered, id, due_ms);
         }
-        self.effects.push(Effect::Scheduled { id, due_ms });
+        self.tell_due(id, &task, due_ms);
         Ok(Reply::Registered { id, due_ms, duplicate: false })
     }
 
     /// The answer to the first registration with this key, unless it has expired.
     fn registered_before(&self, dedup: Dedup) -> Result<Option<Reply>, StoreError> {
         let known: Option<DedupRow> = self.rows.get(&Key::dedup(self.group, dedup.hash))?;
-        let Some(DedupRow { id, due_ms, expires_ms }) = known else { return Ok(None) };
         // The index of expiries may name it still, under the old one.
-        Ok((expires_ms > self.meta.now_ms).then_some(Reply::Registered { id, due_ms, duplicate: true }))
+        let Some(DedupRow { id, due_ms, said, .. }) = known.filter(|known| known.expires_ms > self.meta.now_ms) else {
+            return Ok(None);
+        };
+        Ok(Some(match (said, dedup.said) {
+            (Some(first), Some(now)) if first != now => Reply::KeyTaken { id },
+            _ => Reply::Registered { id, due_ms, duplicate: true },
+        }))
     }
 
     /// One row for all keys of this batch that expire at one instant.

@@ -19,6 +19,13 @@ pub(super) struct Standing {
     at: CursorRow,
 }
 
+impl Standing {
+    /// Whether a payload of so many bytes needs no more room than its own.
+    pub fn has_room_for(&self, bytes: usize) -> bool {
+        bytes <= self.task.payload.size()
+    }
+}
+
 impl Shard<'_, '_> {
     /// What has the name now.
     pub(super) fn scheduled(&self, name: DedupHash) -> Result<Option<Standing>, StoreError> {
@@ -77,9 +84,9 @@ impl Shard<'_, '_> {
                 schedule: None,
                 ..old.clone()
             };
-            self.unschedule(id, &old, &at);
-            self.replace(id, &old, &last);
-            self.schedule(id, &last, &at);
+            self.unschedule(id, &old, &at)?;
+            self.replace(id, &old, &last)?;
+            self.schedule(id, &last, &at)?;
         } else {
             let attempts = if self.was_armed(&at) { at.attempt } else { at.attempt - 1 };
             self.end(id, &old, &at, attempts)?;

@@ -2,7 +2,7 @@
 //!
 //! Idempotent by (id, occurrence, attempt): only the attempt the task stands at can be settled, and settling moves it.
 
-use super::{Reply, Settle, Shard, shown_as};
+use super::{Died, Effect, Reply, Settle, Shard, Trouble, shown_as};
 use crate::store::StoreError;
 use crate::store::format::Format;
 use crate::store::keys::Key;
@@ -35,7 +35,8 @@ impl Shard<'_, '_> {
                         if at.is_paused() { NEVER } else { due_ms.max(at.due_ms.saturating_add(1)).min(NEVER - 1) };
                     let failure = Some((failure, self.meta.now_ms));
                     let attempt = attempt + 1;
-                    self.advance(id, &task, &at, CursorRow { due_ms, occurrence, attempt, failure, out_due_ms: None });
+                    let to = CursorRow { due_ms, occurrence, attempt, failure, out_due_ms: None };
+                    self.advance(id, &task, &at, to)?;
                     return Ok(Reply::Settled);
                 }
                 if let Role::Copy(copy) = &task.role {
@@ -81,7 +82,7 @@ impl Shard<'_, '_> {
             counted_bytes: (self.meta.format >= Format::PAYLOADS_APART).then_some(own_bytes as u64),
         };
         self.use_payload(&row.payload, 1);
-        self.count_letter(&row)?;
+        self.count_letter(&row, Some(self.meta.format))?;
         self.rows.put(Key::dead_letter(self.group, letter), &row);
         self.rows.put(Key::letter_of_client(self.group, task.owner, letter), &());
         self.meta.dead_letters += 1;
@@ -100,9 +101,19 @@ impl Shard<'_, '_> {
                 schedule: None,
                 ..task.clone()
             };
-            self.add(copy_id, &copy);
-            self.effects.push(super::Effect::Scheduled { id: copy_id, due_ms: self.meta.now_ms });
+            self.add(copy_id, &copy)?;
+            self.tell_due(copy_id, &copy, self.meta.now_ms);
         }
+        self.effects.push(Effect::Trouble(Box::new(Trouble {
+            task: shown,
+            owner: row.owner,
+            client: row.client,
+            tags: row.tags,
+            occurrence,
+            due_ms,
+            count: 1,
+            dead: Some(Died { id: letter, attempts: at.attempt, failure: row.failure }),
+        })));
         Ok(())
     }
 
@@ -110,6 +121,11 @@ impl Shard<'_, '_> {
     fn copy_ended(&mut self, copy: &CopyOf, state: CopyState) -> Result<(), StoreError> {
         let key = Key::dead_letter(self.group, copy.letter);
         if let Some(row) = self.rows.get::<DeadLetterRow>(&key)? {
+            // It is written anew, perhaps in the first format in which it counts for its namespace as well.
+            if self.meta.format >= Format::QUOTAS {
+                self.uncount_letter(copy.letter, &row)?;
+                self.count_letter(&row, Some(self.meta.format))?;
+            }
             self.rows.put(key, &DeadLetterRow { copy: state, ..row });
         }
         Ok(())

@@ -22,8 +22,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Effect, Reply, Request, Shard};
 use crate::sabotage::Fault;
+use crate::store::format::Format;
 use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::rows::{DedupRow, MovingRow, OwnedRow, SlotsRow, TaskRow};
+use crate::store::rows::{DedupRow, MovingRow, OwnedRow, SlotsRow, TaskRow, TimelineRow};
 use crate::store::{StoreError, codec};
 use crate::task::{DedupHash, GroupId, InstantMs, Policy, Slot, SlotMove, SlotSet, Slots};
 
@@ -211,13 +212,18 @@ impl Shard<'_, '_> {
                 Parsed::Task(_) => {
                     let task: TaskRow = codec::decode(&value)?;
                     *self.policy_changes.entry(task.policy).or_default() += 1;
+                    self.count_task(&task, Format::of(&value))?;
                     self.meta.pending += 1;
                 }
                 Parsed::DeadLetter(_) => {
-                    self.count_letter(&codec::decode(&value)?)?;
+                    self.count_letter(&codec::decode(&value)?, Format::of(&value))?;
                     self.meta.dead_letters += 1;
                 }
                 Parsed::Timeline(due_ms, _) => self.meta.begins.schedule(*due_ms),
+                Parsed::ByLabel(owner, label, due_ms, _) => {
+                    let row: TimelineRow = codec::decode(&value)?;
+                    self.count_label(*owner, label, *due_ms, row.attempt);
+                }
                 Parsed::Dedup(hash) => {
                     let dedup: DedupRow = codec::decode(&value)?;
                     expiries.entry(dedup.expires_ms).or_default().push(*hash);
@@ -244,14 +250,19 @@ impl Shard<'_, '_> {
                 continue;
             }
             match &parsed {
-                Parsed::Task(_) => {
+                Parsed::Task(id) => {
                     let task: TaskRow = self.rows.get(&key)?.expect("it is there");
+                    self.uncount_task(*id, &task)?;
                     *self.policy_changes.entry(task.policy).or_default() -= 1;
                     self.meta.pending -= 1;
                 }
-                Parsed::DeadLetter(_) => {
-                    self.uncount_letter(&self.rows.get(&key)?.expect("it is there"))?;
+                Parsed::DeadLetter(letter) => {
+                    self.uncount_letter(*letter, &self.rows.get(&key)?.expect("it is there"))?;
                     self.meta.dead_letters -= 1;
+                }
+                Parsed::ByLabel(owner, label, due_ms, _) => {
+                    let row: TimelineRow = self.rows.get(&key)?.expect("it is there");
+                    self.uncount_label(*owner, label, *due_ms, row.attempt);
                 }
                 _ => {}
             }

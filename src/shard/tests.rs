@@ -17,8 +17,8 @@ use crate::store::format::Format;
 use crate::store::keys::{Parsed, parse_state};
 use crate::store::overlay::{MemoryRows, get_row};
 use crate::store::rows::{
-    AuditRow, ClientRow, CopyState, DeadLetterRow, DedupRow, HistoryUseRow, NEVER, PayloadId, PayloadRow,
-    PayloadUsesRow, Schedule, ScheduleRow, SenderRow, StandInsRow,
+    AuditRow, ClientRow, CopyState, DeadLetterRow, DedupRow, HistoryUseRow, LabelUseRow, NEVER, PayloadId, PayloadRow,
+    PayloadUsesRow, Schedule, ScheduleRow, SenderRow, StandInsRow, UsageRow,
 };
 use crate::task::{
     Backoff, Callback, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Failure, FailureClass, Grants, Headers,
@@ -98,6 +98,8 @@ impl World {
         let mut timeline = 0;
         let (mut dead, mut of_clients) = (0, 0);
         let (mut tags, mut by_client, mut by_tag) = (0, 0, 0);
+        let (mut labels, mut by_label) = (BTreeMap::<Key, LabelUseRow>::new(), 0);
+        let mut label_uses = BTreeMap::new();
         let (mut dedups, mut dedup_ends) = (BTreeSet::new(), BTreeSet::new());
         let mut uses: BTreeMap<PolicyId, u64> = BTreeMap::new();
         let mut payload_uses: BTreeMap<PayloadId, u64> = BTreeMap::new();
@@ -108,14 +110,22 @@ impl World {
                 *payload_uses.entry(*id).or_default() += 1;
             }
         };
-        let (mut payloads, mut letters, mut usage) = (0, BTreeMap::new(), BTreeMap::new());
+        let (mut payloads, mut used, mut usage) = (0, BTreeMap::<Owner, UsageRow>::new(), BTreeMap::new());
         let (mut schedules, mut scheduled) = (BTreeMap::new(), BTreeMap::new());
-        for key in self.rows.0.keys() {
+        for (key, value) in &self.rows.0 {
+            let is_counted = Format::of(value) >= Some(Format::QUOTAS);
             match parse_state(key.as_ref()).expect("one of ours").1 {
                 Parsed::Task(id) => {
                     tasks += 1;
                     let (task, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
                     *uses.entry(task.policy).or_default() += 1;
+                    if is_counted && !matches!(task.role, Role::Copy(_)) {
+                        for of in task.owner.counted_for() {
+                            let used = used.entry(of).or_default();
+                            (used.tasks, used.task_bytes) =
+                                (used.tasks + 1, used.task_bytes + task.payload.size() as u64);
+                        }
+                    }
                     if let Some(schedule) = task.schedule {
                         let other = scheduled.insert(schedule.name, id);
                         assert_eq!(other, None, "{id} and another task are the same schedule");
@@ -127,9 +137,18 @@ impl World {
                     assert_eq!(timeline, expected, "the timeline says of {id} what its cursor and its task say");
                     let mine = Key::by_client(GROUP, task.owner, cursor.due_ms, id);
                     assert_eq!(self.get::<TimelineRow>(&mine), Some(row), "its client's timeline says the same");
-                    for key in tag_keys(GROUP, id, &task) {
+                    let format = Format::of(value).expect("a row says its format");
+                    for key in labels::tag_keys(GROUP, id, &task, format) {
                         assert!(self.rows.0.contains_key(&key), "no index by tag names {id}: {task:?}");
                         tags += 1;
+                    }
+                    let own_tags = task.tags.iter().filter(|_| is_counted && !matches!(task.role, Role::Copy(_)));
+                    for (name, value) in own_tags.flat_map(Tags::labels) {
+                        let label = format!("{name}={value}");
+                        let place = Key::by_label(GROUP, task.owner, &label, cursor.due_ms, id);
+                        assert_eq!(self.get::<TimelineRow>(&place), Some(row), "where {id} lies among {label}");
+                        let uses = labels.entry(Key::label_use(GROUP, task.owner, &label)).or_default();
+                        *uses = uses.plus(LabelUseRow::one(cursor.due_ms, cursor.attempt));
                     }
                     let due_ms = occurrence_due(&task, cursor.occurrence);
                     assert!(cursor.due_ms >= due_ms, "{id} is due at {due_ms}, and stands early: {cursor:?}");
@@ -145,6 +164,10 @@ impl World {
                 }
                 Parsed::ByClient(..) => by_client += 1,
                 Parsed::ByTag(..) => by_tag += 1,
+                Parsed::ByLabel(..) => by_label += 1,
+                Parsed::LabelUse(..) => {
+                    label_uses.insert(key.clone(), self.get(key).unwrap());
+                }
                 Parsed::StandIns(of) => {
                     let StandInsRow(ids) = self.get(key).unwrap();
                     assert!(!ids.is_empty(), "a list of no stand-ins is left behind for {of}");
@@ -188,8 +211,11 @@ impl World {
                     assert!(self.rows.0.contains_key(&of_client), "not among its client's dead letters: {row:?}");
                     use_payload(&row.payload);
                     if let Some(bytes) = row.counted_bytes {
-                        let (count, total): &mut (u64, u64) = letters.entry(row.owner).or_default();
-                        (*count, *total) = (*count + 1, *total + bytes);
+                        for of in row.owner.counted_for().filter(|of| is_counted || !of.is_everybody()) {
+                            let used = used.entry(of).or_default();
+                            used.dead_letters += 1;
+                            used.dead_letter_bytes += bytes;
+                        }
                     }
                     dead += 1;
                 }
@@ -207,7 +233,7 @@ impl World {
                 Parsed::Payload(_) => payloads += 1,
                 Parsed::Usage(owner) => {
                     let row: UsageRow = self.get(key).unwrap();
-                    usage.insert(owner, (row.dead_letters, row.dead_letter_bytes));
+                    usage.insert(owner, row);
                 }
                 Parsed::Owned | Parsed::PayloadUses(_) | Parsed::HistoryUse(_) => {}
                 other => panic!("{other:?} does not belong into a shard"),
@@ -218,7 +244,7 @@ impl World {
             assert_eq!(counted, Some(tasks), "how many tasks use policy {id:?}");
         }
         assert_eq!(schedules, scheduled, "which tasks have which names, by the names and by the tasks");
-        assert_eq!(usage, letters, "dead letters of each client, and their bytes");
+        assert_eq!(usage, used, "what each client and each namespace has");
         assert_eq!(payload_uses.len(), payloads, "no payload is left behind");
         for (id, rows) in payload_uses {
             let counted = self.get(&Key::payload_uses(GROUP, id)).map_or(1, |PayloadUsesRow(rows)| rows);
@@ -229,6 +255,9 @@ impl World {
         assert_eq!(of_clients, dead, "each dead letter is among its client's once");
         assert_eq!((timeline, by_client), (tasks, tasks), "each task is scheduled exactly once");
         assert_eq!(by_tag, tags, "no index names what is not there");
+        assert_eq!(label_uses, labels, "how many tasks have each label");
+        let total: u64 = labels.into_values().map(LabelUseRow::total).sum();
+        assert_eq!(by_label, total, "no task lies among those with a label twice");
         assert!(
             dedups.is_subset(&dedup_ends),
             "each deduplication key is in the index of expiries, or it stays for ever"
@@ -316,6 +345,7 @@ scripts! {
     a_dead_letter_is_played_again_or_thrown_away
     a_schedule_is_there_once_and_takes_the_place_of_the_one_before
     a_task_is_delivered_besides_its_due_instants
+    who_has_all_that_it_may_is_answered_what_was_stored_before
 }
 
 #[test]
@@ -404,6 +434,7 @@ fn an_edit_to_more_than_a_datagram_carries_changes_nothing() {
         payload: bytes::Bytes::new(),
         headers: None,
         schedule: None,
+        without_room: false,
     }));
     let edit = |bytes, callback| {
         let change = Change { payload: Some(vec![b'x'; bytes].into()), callback, ..Change::default() };
@@ -510,8 +541,10 @@ impl World {
 
     fn step_of(&mut self, turn: u64, step: MoveStep) -> Reply {
         let asked = Request::Move(Box::new(Move { turn, began_with: 1, step }));
+        // As new as what it brings.
+        let batch = Batch { format: Format::NEWEST, requests: vec![asked], ..Batch::default() };
         // Half way, what is here is not whole.
-        self.apply_unseen(vec![Batch { requests: vec![asked], ..Batch::default() }]).remove(0).replies.remove(0)
+        self.apply_unseen(vec![batch]).remove(0).replies.remove(0)
     }
 
     /// What lies in slots, as it is brought to another shard.
@@ -595,11 +628,12 @@ fn a_step_of_a_move_that_is_over_destroys_nothing() {
         due_ms: 2_000,
         recurrence: None,
         tags: None,
-        dedup: Some(Dedup { hash, expires_ms: 5_000 }),
+        dedup: Some(Dedup { hash, expires_ms: 5_000, said: None }),
         numbered: None,
         payload: vec![b'p'; 2_000].into(),
         headers: None,
         schedule: None,
+        without_room: false,
     });
     world.apply(vec![Batch {
         now_ms: 1_000,
@@ -699,13 +733,18 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                         due_ms: now_ms + rng.random_range(0..200),
                         recurrence: rng.random_ratio(1, 2).then_some(recurrence),
                         tags: rng.random_ratio(1, 4).then(|| Tags::new("n", [("k".into(), "v".into())]).unwrap()),
-                        dedup: rng.random_ratio(1, 4).then_some(Dedup { hash, expires_ms: now_ms + 300 }),
+                        dedup: rng.random_ratio(1, 4).then_some(Dedup {
+                            hash,
+                            expires_ms: now_ms + 300,
+                            said: rng.random_ratio(1, 2).then_some([1; 8]),
+                        }),
                         numbered: rng.random_ratio(1, 4).then(|| {
                             let number = rng.random_range(1..20);
                             Numbered { sender: hash, number, answered_below: number.saturating_sub(5) }
                         }),
                         payload: vec![b'p'; *[1, 2_000].choose(rng).unwrap()].into(),
                         headers: Headers::new(["", "text/plain"].choose(rng).unwrap(), "", "").unwrap(),
+                        without_room: rng.random_ratio(1, 20),
                         schedule: rng.random_ratio(1, 4).then(|| {
                             let definition = [rng.random_range(1..4); 16];
                             NewSchedule { of: Schedule { name: hash, definition }, goes_on: rng.random_bool(0.5) }
@@ -872,7 +911,7 @@ fn a_copy_of_a_dead_letter_goes_to_its_destination() {
         |id, attempt, outcome| vec![Request::Settle(Settle { id, occurrence: 0, attempt, outcome, dispatched_ms: 0 })];
     let failed = || Outcome::Failed(Failure::new(FailureClass::Timeout, "no answer"));
     let applied = ask(&mut world, 2001, settle(id_of("a"), 1, failed()));
-    let Effect::Scheduled { id: copy, due_ms: 2001 } = applied.effects[0] else { panic!("{applied:?}") };
+    let Effect::Scheduled { id: copy, due_ms: 2001, .. } = applied.effects[0] else { panic!("{applied:?}") };
     let (task, _) = read_task(&world.rows, GROUP, copy).unwrap().unwrap();
     let row: PolicyRow = world.get(&Key::policy(GROUP, task.policy)).unwrap();
     assert_eq!(row.policy.callback.endpoint.as_str(), "graveyard:1");
@@ -916,6 +955,7 @@ fn of_each_client_so_much_history_is_kept_within_an_hour() {
                 payload: bytes::Bytes::new(),
                 headers: None,
                 schedule: None,
+                without_room: false,
             }));
             let outcome = Outcome::Acknowledged;
             requests.push(Request::Settle(Settle { id, occurrence: 0, attempt: 1, outcome, dispatched_ms: now_ms }));
@@ -965,6 +1005,7 @@ fn history_is_kept_only_when_asked_for_and_forgotten_by_the_hour() {
                 payload: bytes::Bytes::new(),
                 headers: None,
                 schedule: None,
+                without_room: false,
             };
             let settle =
                 Settle { id, occurrence: 0, attempt: 1, outcome: Outcome::Acknowledged, dispatched_ms: now_ms };

@@ -1,7 +1,7 @@
 //! Deliveries that somebody asks for besides the due instants. Touches: task, payload, timeline, cursor, policy, stand-ins.
 
 use super::recur::{STAND_INS_MAX, once};
-use super::{Backfill, Effect, Reply, Shard, Trigger};
+use super::{Backfill, Reply, Shard, Trigger};
 use crate::store::StoreError;
 use crate::store::rows::{CursorRow, TaskRow};
 use crate::task::{InstantMs, Invalid};
@@ -13,8 +13,8 @@ impl Shard<'_, '_> {
         let Some(task) = self.reached(id, reach)? else { return Ok(Reply::NotFound) };
         let due_ms = self.meta.now_ms;
         if task.recurrence.is_some() {
-            self.add(copy, &once(&task, due_ms));
-            self.effects.push(Effect::Scheduled { id: copy, due_ms });
+            self.add(copy, &once(&task, due_ms))?;
+            self.tell_due(copy, &task, due_ms);
             return Ok(Reply::Triggered { id: copy, due_ms });
         }
         let at = self.cursor(id, &task)?;
@@ -28,10 +28,10 @@ impl Shard<'_, '_> {
             ..task.clone()
         };
         let to = CursorRow { due_ms, out_due_ms: None, ..at.clone() };
-        self.unschedule(id, &task, &at);
-        self.replace(id, &task, &moved);
-        self.schedule(id, &moved, &to);
-        self.effects.push(Effect::Scheduled { id, due_ms });
+        self.unschedule(id, &task, &at)?;
+        self.replace(id, &task, &moved)?;
+        self.schedule(id, &moved, &to)?;
+        self.tell_due(id, &moved, due_ms);
         Ok(Reply::Triggered { id, due_ms })
     }
 

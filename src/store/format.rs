@@ -41,8 +41,11 @@ impl Format {
     /// With it, a client knows a task by its name, as its schedule, and has tasks delivered besides their due instants:
     /// `Request::Trigger`, `Request::Backfill`.
     pub const SCHEDULES: Self = Self(13);
+    /// With it, what clients and namespaces have is counted, so that it can be limited; the timeline says whose each task is; a
+    /// deduplication key remembers what it was used for; and tasks with a label lie in the order in which they are due.
+    pub const QUOTAS: Self = Self(14);
     /// The newest that this release knows.
-    pub const NEWEST: Self = Self::SCHEDULES;
+    pub const NEWEST: Self = Self::QUOTAS;
 
     /// That of a value; `None` when it is empty.
     pub fn of(value: &[u8]) -> Option<Self> {

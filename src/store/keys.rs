@@ -26,6 +26,9 @@
 //!      21 usage        owner
 //!      22 history use  hour:u64 owner
 //!      23 schedule     name hash
+//!      24 quota        owner                (group 0 only)
+//!      25 by label     owner, text 0 due:u64 id
+//!      26 label use    owner, text
 //! ```
 //!
 //! What is indexed by client begins with its owner, which is the client's number and that of the namespace, so that a page of
@@ -64,6 +67,9 @@ const PAYLOAD_USES: u8 = 20;
 const USAGE: u8 = 21;
 const HISTORY_USE: u8 = 22;
 const SCHEDULE: u8 = 23;
+const QUOTA: u8 = 24;
+const BY_LABEL: u8 = 25;
+const LABEL_USE: u8 = 26;
 
 /// The name of the choice that [`is_read_alone`] makes. Files say by which name their filters were made, and a filter of
 /// another choice is not asked; so a change of the choice needs another name, or rows that are there are not found. Kinds of rows
@@ -73,7 +79,7 @@ pub const READ_ALONE_NAME: &str = "read-alone-2";
 /// Whether rows of this kind are read one by one, by their whole key. All others are only met by scans, which filters
 /// do not help.
 pub fn is_read_alone(key: &[u8]) -> bool {
-    const READ_ALONE: [u8; 16] = [
+    const READ_ALONE: [u8; 18] = [
         TASK,
         CURSOR,
         POLICY,
@@ -90,6 +96,8 @@ pub fn is_read_alone(key: &[u8]) -> bool {
         USAGE,
         HISTORY_USE,
         SCHEDULE,
+        QUOTA,
+        LABEL_USE,
     ];
     key.get(2).is_some_and(|tag| READ_ALONE.contains(tag))
 }
@@ -106,7 +114,7 @@ pub fn history_hour(at_ms: InstantMs) -> InstantMs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TagKind {
     Name = 0,
-    /// `key=value`
+    /// `key=value`, of tasks from before [`Format::QUOTAS`](super::format::Format::QUOTAS).
     Label = 1,
 }
 
@@ -267,6 +275,17 @@ impl Key {
         Self::new(group.0, BY_TAG, &[&owner.to_bytes(), &[kind as u8], text.as_bytes(), &[0], id.as_bytes()])
     }
 
+    /// One owner's timeline of the tasks with a label, which is like `key=value`.
+    pub fn by_label(group: GroupId, owner: Owner, label: &str, due_ms: InstantMs, id: TaskId) -> Self {
+        let due = due_ms.to_be_bytes();
+        Self::new(group.0, BY_LABEL, &[&owner.to_bytes(), label.as_bytes(), &[0], &due, id.as_bytes()])
+    }
+
+    /// How many tasks of an owner have a label.
+    pub fn label_use(group: GroupId, owner: Owner, label: &str) -> Self {
+        Self::new(group.0, LABEL_USE, &[&owner.to_bytes(), label.as_bytes()])
+    }
+
     /// What all places of an index have before them, for whoever walks along it.
     pub fn timeline_prefix(group: GroupId) -> Self {
         Self::new(group.0, TIMELINE, &[])
@@ -285,9 +304,22 @@ impl Key {
         Self::new(group.0, BY_TAG, &[&owner.to_bytes(), &[kind as u8]])
     }
 
-    /// Of everybody's names and labels.
+    /// Of everybody's names, and labels of old; an owner follows.
     pub fn by_tag_everywhere_prefix(group: GroupId) -> Self {
         Self::new(group.0, BY_TAG, &[])
+    }
+
+    pub fn by_label_prefix(group: GroupId, owner: Owner) -> Self {
+        Self::new(group.0, BY_LABEL, &[&owner.to_bytes()])
+    }
+
+    pub fn label_use_prefix(group: GroupId, owner: Owner) -> Self {
+        Self::new(group.0, LABEL_USE, &[&owner.to_bytes()])
+    }
+
+    /// Of everybody's labels; an owner follows.
+    pub fn label_use_everywhere_prefix(group: GroupId) -> Self {
+        Self::new(group.0, LABEL_USE, &[])
     }
 
     pub fn dead_letter_prefix(group: GroupId) -> Self {
@@ -326,6 +358,21 @@ impl Key {
 
     pub fn usage_range(group: GroupId) -> (Self, Self) {
         (Self::new(group.0, USAGE, &[]), Self::new(group.0, USAGE + 1, &[]))
+    }
+
+    /// The most that somebody may have.
+    pub fn quota(of: Owner) -> Self {
+        Self::new(GroupId::CLUSTER.0, QUOTA, &[&of.to_bytes()])
+    }
+
+    pub fn quota_range() -> (Self, Self) {
+        (Self::new(GroupId::CLUSTER.0, QUOTA, &[]), Self::new(GroupId::CLUSTER.0, QUOTA + 1, &[]))
+    }
+
+    /// Those of one client, in whichever namespace.
+    pub fn quota_range_of(client: ClientNumber) -> (Self, Self) {
+        let from = |client: u64| Self::new(GroupId::CLUSTER.0, QUOTA, &[&client.to_be_bytes()]);
+        (from(client.0), from(client.0 + 1))
     }
 
     pub fn payload(group: GroupId, id: PayloadId) -> Self {
@@ -460,6 +507,8 @@ pub enum Parsed {
     History(TaskId, u64, InstantMs),
     ByClient(Owner, InstantMs, TaskId),
     ByTag(Owner, TaskId),
+    ByLabel(Owner, String, InstantMs, TaskId),
+    LabelUse(Owner, String),
     StandIns(TaskId),
     LetterOfClient(Owner, DeadLetterId),
     Applied,
@@ -476,6 +525,7 @@ pub enum Parsed {
     PayloadUses(PayloadId),
     Usage(Owner),
     HistoryUse(Owner),
+    Quota(Owner),
     NodeOpened,
 }
 
@@ -490,6 +540,7 @@ impl Parsed {
             | Self::History(id, ..)
             | Self::ByClient(_, _, id)
             | Self::ByTag(_, id)
+            | Self::ByLabel(.., id)
             | Self::StandIns(id) => Some(id.slot()),
             Self::DeadLetter(letter) | Self::LetterOfClient(_, letter) => Some(letter.task.slot()),
             Self::Dedup(hash) | Self::Sender(hash) | Self::Schedule(hash) => Some(hash.slot()),
@@ -507,14 +558,24 @@ impl Parsed {
             | Self::Namespace(_)
             | Self::Audit(_)
             | Self::Usage(_)
+            | Self::LabelUse(..)
             | Self::HistoryUse(_)
+            | Self::Quota(_)
             | Self::NodeOpened => None,
         }
     }
 
     /// Whether rows of this kind are written with `Overlay::put_once`.
     pub fn is_written_once(&self) -> bool {
-        matches!(self, Self::Task(_) | Self::Timeline(..) | Self::ByClient(..) | Self::ByTag(..) | Self::Payload(_))
+        matches!(
+            self,
+            Self::Task(_)
+                | Self::Timeline(..)
+                | Self::ByClient(..)
+                | Self::ByTag(..)
+                | Self::ByLabel(..)
+                | Self::Payload(_)
+        )
     }
 }
 
@@ -567,6 +628,16 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         BY_TAG => {
             Parsed::ByTag(Owner::from_bytes(*rest.first_chunk()?), TaskId::from_stored(*rest.last_chunk::<16>()?))
         }
+        BY_LABEL => {
+            let (owner, rest) = rest.split_first_chunk()?;
+            let (label, rest) = rest.split_at(rest.iter().position(|byte| *byte == 0)?);
+            let (due_ms, id) = instant_and_id(&rest[1..])?;
+            Parsed::ByLabel(Owner::from_bytes(*owner), text(label)?, due_ms, id)
+        }
+        LABEL_USE => {
+            let (owner, label) = rest.split_first_chunk()?;
+            Parsed::LabelUse(Owner::from_bytes(*owner), text(label)?)
+        }
         STAND_INS => Parsed::StandIns(id(rest)?),
         LETTER_OF_CLIENT => {
             let (owner, rest) = rest.split_first_chunk()?;
@@ -588,6 +659,7 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         AUDIT => Parsed::Audit(u64::from_be_bytes(rest.try_into().ok()?)),
         PAYLOAD => Parsed::Payload(payload(rest)?),
         PAYLOAD_USES => Parsed::PayloadUses(payload(rest)?),
+        QUOTA => Parsed::Quota(Owner::from_bytes(rest.try_into().ok()?)),
         USAGE => Parsed::Usage(Owner::from_bytes(rest.try_into().ok()?)),
         HISTORY_USE => Parsed::HistoryUse(Owner::from_bytes(rest.split_first_chunk::<8>()?.1.try_into().ok()?)),
         _ => return None,
@@ -635,7 +707,7 @@ mod tests {
         let chosen = (READ_ALONE_NAME, &read_alone[..]);
         assert_eq!(
             chosen,
-            ("read-alone-2", &[1, 3, 4, 5, 6, 8, 9, 10, 14, 16, 17, 19, 20, 21, 22, 23][..]),
+            ("read-alone-2", &[1, 3, 4, 5, 6, 8, 9, 10, 14, 16, 17, 19, 20, 21, 22, 23, 24, 26][..]),
             "another choice of rows that are there has another name"
         );
     }

@@ -13,7 +13,7 @@ use crate::sabotage::Fault;
 use crate::sealing::WrappedKey;
 use crate::task::{
     ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Failure, Grants, Headers, InstantMs, NamespaceId,
-    Owner, Policy, PolicyId, Recurrence, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags, TaskId,
+    Owner, Policy, PolicyId, Quota, Recurrence, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags, TaskId,
 };
 
 /// What a client gave a task to carry.
@@ -183,7 +183,7 @@ pub struct CopyOf {
     pub failure: Failure,
 }
 
-/// One pending attempt, in the timeline and in its client's. Its key says when it is due.
+/// One pending attempt, in the timeline, in its client's, and in that of each of its labels. Its key says when it is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimelineRow {
     pub occurrence: u64,
@@ -191,6 +191,28 @@ pub struct TimelineRow {
     pub recurring: bool,
     /// Whoever lists one namespace passes over the others by it.
     pub namespace: NamespaceId,
+    /// Whose turn it is when it is due; nobody's before [`Format::QUOTAS`].
+    #[serde(skip)]
+    pub client: ClientNumber,
+}
+
+impl Stored for TimelineRow {
+    const NAME: &'static str = "a row of the timeline";
+
+    fn write(&self, format: Format, out: &mut Vec<u8>) {
+        write_fields(self, out);
+        if format >= Format::QUOTAS {
+            write_fields(&self.client, out);
+        }
+    }
+
+    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
+        if format >= Format::QUOTAS {
+            let (row, client): (Self, _) = read_fields(fields)?;
+            return Ok(Self { client, ..row });
+        }
+        read_fields(fields)
+    }
 }
 
 /// The due instant of what is paused: it never comes.
@@ -321,14 +343,87 @@ pub enum CopyState {
     Failed(Failure),
 }
 
-/// What a client has in a shard, in one namespace; gone with the last of it.
+/// What a client has in a shard, in one namespace, or all clients of the namespace together; gone with the last of it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageRow {
     /// Those that are counted.
     pub dead_letters: u64,
     /// Of their payloads, but for those that they have from recurring tasks: many share one.
     pub dead_letter_bytes: u64,
+    /// Those that were stored since [`Format::QUOTAS`], without copies of dead letters.
+    #[serde(skip)]
+    pub tasks: u64,
+    /// Of their payloads.
+    #[serde(skip)]
+    pub task_bytes: u64,
 }
+
+impl Stored for UsageRow {
+    const NAME: &'static str = "what a client has";
+
+    fn write(&self, format: Format, out: &mut Vec<u8>) {
+        write_fields(self, out);
+        if format >= Format::QUOTAS {
+            write_fields(&(self.tasks, self.task_bytes), out);
+        }
+    }
+
+    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
+        if format >= Format::QUOTAS {
+            let (row, tasks, task_bytes): (Self, _, _) = read_fields(fields)?;
+            return Ok(Self { tasks, task_bytes, ..row });
+        }
+        read_fields(fields)
+    }
+}
+
+/// How many tasks of a client in a shard, in one namespace, have a label, by where they stand; gone with the last of them. Since
+/// [`Format::QUOTAS`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LabelUseRow {
+    /// At their first attempt.
+    pub scheduled: u64,
+    /// At a later one.
+    pub retrying: u64,
+    pub paused: u64,
+}
+
+impl LabelUseRow {
+    /// Where one task stands.
+    pub fn one(due_ms: InstantMs, attempt: u32) -> Self {
+        let none = Self::default();
+        match (due_ms, attempt) {
+            (NEVER, _) => Self { paused: 1, ..none },
+            (_, 1) => Self { scheduled: 1, ..none },
+            _ => Self { retrying: 1, ..none },
+        }
+    }
+
+    pub fn plus(self, other: Self) -> Self {
+        Self {
+            scheduled: self.scheduled + other.scheduled,
+            retrying: self.retrying + other.retrying,
+            paused: self.paused + other.paused,
+        }
+    }
+
+    /// `None` when fewer are here.
+    pub fn minus(self, other: Self) -> Option<Self> {
+        Some(Self {
+            scheduled: self.scheduled.checked_sub(other.scheduled)?,
+            retrying: self.retrying.checked_sub(other.retrying)?,
+            paused: self.paused.checked_sub(other.paused)?,
+        })
+    }
+
+    pub fn total(self) -> u64 {
+        self.scheduled + self.retrying + self.paused
+    }
+}
+
+/// The most that somebody may have; since [`Format::QUOTAS`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuotaRow(pub Quota);
 
 /// Of the occurrences of a client in a shard, in one namespace, within one hour; gone with the hour.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -343,6 +438,7 @@ impl UsageRow {
         Self {
             dead_letters: self.dead_letters.saturating_sub(1),
             dead_letter_bytes: self.dead_letter_bytes.saturating_sub(bytes),
+            ..self
         }
     }
 }
@@ -353,6 +449,31 @@ pub struct DedupRow {
     pub id: TaskId,
     pub due_ms: InstantMs,
     pub expires_ms: InstantMs,
+    /// A hash of everything that the client said; `None` before [`Format::QUOTAS`].
+    #[serde(skip)]
+    pub said: Option<SaidHash>,
+}
+
+/// By what it is known whether a client says the same again.
+pub type SaidHash = [u8; 8];
+
+impl Stored for DedupRow {
+    const NAME: &'static str = "a deduplication key";
+
+    fn write(&self, format: Format, out: &mut Vec<u8>) {
+        write_fields(self, out);
+        if format >= Format::QUOTAS {
+            write_fields(&self.said, out);
+        }
+    }
+
+    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
+        if format >= Format::QUOTAS {
+            let (row, said): (Self, _) = read_fields(fields)?;
+            return Ok(Self { said, ..row });
+        }
+        read_fields(fields)
+    }
 }
 
 /// What is known of a sender of registrations: those it may send again.
@@ -575,6 +696,28 @@ pub struct NamespaceRow {
     /// For people.
     pub note: String,
     pub since_ms: InstantMs,
+    /// Where its operators are told of dead letters and missed occurrences; nowhere before [`Format::QUOTAS`].
+    #[serde(skip)]
+    pub notices: Option<Policy>,
+}
+
+impl Stored for NamespaceRow {
+    const NAME: &'static str = "a namespace";
+
+    fn write(&self, format: Format, out: &mut Vec<u8>) {
+        write_fields(self, out);
+        if format >= Format::QUOTAS {
+            write_fields(&self.notices, out);
+        }
+    }
+
+    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
+        if format >= Format::QUOTAS {
+            let (row, notices): (Self, _) = read_fields(fields)?;
+            return Ok(Self { notices, ..row });
+        }
+        read_fields(fields)
+    }
 }
 
 /// What group 0 counts, and the secret that its nodes share.
@@ -628,12 +771,11 @@ impl AuditRow {
 stored! {
     PayloadRow: "a payload",
     PayloadUsesRow: "the uses of a payload",
-    UsageRow: "what a client has",
+    QuotaRow: "a quota",
+    LabelUseRow: "the uses of a label",
     HistoryUseRow: "how much of a client has ended",
-    TimelineRow: "a row of the timeline",
     CursorRow: "a cursor",
     PolicyRow: "a policy",
-    DedupRow: "a deduplication key",
     ScheduleRow: "the name of a schedule",
     Vec<DedupHash>: "expired deduplication keys",
     SenderRow: "a sender",
@@ -644,7 +786,6 @@ stored! {
     Applied: "last applied",
     ClientRow: "a client",
     ApiKeyRow: "an api key",
-    NamespaceRow: "a namespace",
     AccessMetaRow: "access meta",
     AuditRow: "an entry of the audit log",
     // Rows of indexes: all there is to say is in their keys.

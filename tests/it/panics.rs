@@ -8,7 +8,7 @@ use crate::common::etcd::Etcd;
 use crate::common::node::{free_address, serve_until_panic};
 
 /// Of every node.
-const ALWAYS: [&str; 13] = [
+const ALWAYS: [&str; 14] = [
     "who answers over HTTP",
     "who beats for all groups",
     "who begins new shards",
@@ -21,6 +21,7 @@ const ALWAYS: [&str; 13] = [
     "who moves slots",
     "who notes what was removed",
     "who reports what was seen",
+    "who tells operators",
     "who watches the disk",
 ];
 /// Of the nodes of clusters.

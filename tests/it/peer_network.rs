@@ -223,6 +223,7 @@ fn register(number: u64, payload_bytes: usize) -> Command {
         payload: StdRng::seed_from_u64(made).random_iter().take(payload_bytes).collect(),
         headers: None,
         schedule: None,
+        without_room: false,
     };
     let requests = vec![Request::Register(register)];
     Command(Batch { now_ms: number, policies: vec![policy], requests, ..Batch::default() }.encode(payload_bytes + 256))

@@ -10,7 +10,8 @@ use tokio::time::timeout;
 
 use crate::common::cluster::Cluster;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
-use crate::common::{PATIENCE, now_ms};
+use crate::common::trio::Trio;
+use crate::common::{PATIENCE, now_ms, until};
 use boomerang_receiver::{Received, Receiver, Reply};
 use boomerang_task::{Protocol, Secret};
 
@@ -176,4 +177,84 @@ async fn any_node_of_a_cluster_answers_for_all() {
     }
     let nobody = client.get(format!("http://{}/v1/tasks", nodes[0])).send().await.unwrap();
     assert_eq!(nobody.status(), StatusCode::UNAUTHORIZED);
+}
+
+/// What all nodes have in common is the same whichever is asked, and what is each node's own is not.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_node_knows_how_much_there_is_and_may_be() {
+    let trio = tokio::task::block_in_place(|| Trio::of(Cluster::with_peers(3, &["--insecure-plaintext"]).nodes));
+    let nodes: Vec<SocketAddr> = trio.nodes.iter().map(|node| node.started.http).collect();
+    let client = client();
+    until("the cluster has left the formats of older releases behind", || async {
+        let (status, _) = ask(&client, nodes[0], Method::GET, "/v1/stats", &Value::Null).await;
+        (status == StatusCode::OK).then_some(())
+    })
+    .await;
+    let blue = json!({
+        "payload": "x", "delay": "1h", "callback": {"url": "tcp://127.0.0.1:1"}, "labels": {"team": "blue"}
+    });
+    let mut tasks = Vec::new();
+    for turn in 0..9 {
+        let (status, made) = ask(&client, nodes[turn % 3], Method::POST, "/v1/tasks", &blue).await;
+        assert_eq!(status, StatusCode::CREATED, "{made}");
+        tasks.push(made["id"].as_str().unwrap().to_owned());
+    }
+    let quota = "/v1/namespaces/default/quota";
+    for (wrong, says) in [(json!({"tasks": 0}), "tasks"), (json!({"task": 1}), "task")] {
+        let (status, refused) = ask(&client, nodes[1], Method::PUT, quota, &wrong).await;
+        let text = refused.to_string();
+        assert!(status == StatusCode::BAD_REQUEST && text.contains(says), "{status}: {text}");
+    }
+    let (status, told) = ask(&client, nodes[1], Method::PUT, quota, &json!({"tasks": 9})).await;
+    assert_eq!(status, StatusCode::NO_CONTENT, "{told}");
+    let mut own = BTreeSet::new();
+    for node in &nodes {
+        let refused = until("a node refuses what goes beyond the quota", || async {
+            let (status, answer) = ask(&client, *node, Method::POST, "/v1/tasks", &blue).await;
+            if status == StatusCode::CREATED {
+                let path = format!("/v1/tasks/{}", answer["id"].as_str().unwrap());
+                ask(&client, *node, Method::DELETE, &path, &Value::Null).await;
+                return None;
+            }
+            Some((status, answer))
+        });
+        let (status, refused) = refused.await;
+        let said = (status, &refused["code"], &refused["quota"], &refused["quota_max"]);
+        let expected = (StatusCode::TOO_MANY_REQUESTS, &json!("limit_reached"), &json!("tasks"), &json!(9));
+        assert_eq!(said, expected, "{refused}");
+
+        let (status, stats) = ask(&client, *node, Method::GET, "/v1/stats", &Value::Null).await;
+        let all = &stats["namespace"];
+        assert_eq!(
+            (status, &all["tasks"], &all["quota"]),
+            (StatusCode::OK, &json!(9), &json!({"tasks": 9})),
+            "{stats}"
+        );
+        let (_, page) = ask(&client, *node, Method::GET, "/v1/labels?prefix=team", &Value::Null).await;
+        let counted = json!({"labels": [{"label": "team=blue", "scheduled": 9, "retrying": 0, "paused": 0}]});
+        assert_eq!(page, counted);
+        let (_, settings) = ask(&client, *node, Method::GET, "/v1/settings", &Value::Null).await;
+        assert!(settings["settings"].as_array().is_some_and(|all| all.len() > 20), "{settings}");
+        own.insert(settings["node"].as_u64().unwrap());
+    }
+    assert_eq!(own.len(), 3, "each node shows its own settings");
+
+    let unled = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    for (turn, id) in tasks.iter().enumerate() {
+        let pause = |url: String| {
+            let request = unled.post(url).basic_auth("admin", Some(ADMIN_PASSWORD));
+            request.header("prefer", "respond-async, redirect").send()
+        };
+        // A node keeps what it is given, if it leads a shard.
+        let answer = pause(format!("http://{}/v1/tasks/{id}/pause", nodes[(turn + 1) % 3])).await.unwrap();
+        assert_eq!(answer.status(), StatusCode::TEMPORARY_REDIRECT);
+        let there = answer.headers()["location"].to_str().unwrap().to_owned();
+        assert!(there.contains(&nodes[turn % 3].to_string()), "{there}");
+        assert_eq!(pause(there).await.unwrap().status(), StatusCode::OK, "its leader answers itself");
+    }
+    let bulk = json!({"filter": {"state": "paused"}, "dry_run": false});
+    let resume = unled.post(format!("http://{}/v1/tasks/resume", nodes[0])).basic_auth("admin", Some(ADMIN_PASSWORD));
+    let resume = resume.header("prefer", "redirect").header("content-type", "application/json").body(bulk.to_string());
+    let done: Value = serde_json::from_str(&resume.send().await.unwrap().text().await.unwrap()).unwrap();
+    assert_eq!(done["done"], 9, "what all nodes do together none of them is asked for alone: {done}");
 }

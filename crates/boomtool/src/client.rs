@@ -156,8 +156,11 @@ fn show_key(made: &ApiKey, mut object: Value, context: &Context) -> Result<(), T
 pub(super) async fn run_namespace(command: NamespaceCommand, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
     match command {
-        NamespaceCommand::Add { name, note } => {
+        NamespaceCommand::Add { name, note, notices, no_notices } => {
             client.put_namespace(&name, &note).await?;
+            if notices.is_some() || no_notices {
+                client.put_notices(&name, &note, notices.as_ref()).await?;
+            }
             context.hang_up(client).await;
             let name = name.to_string();
             context.output.line(|| format!("{name}  stored"), || json!({ "namespace": name, "result": "stored" }))

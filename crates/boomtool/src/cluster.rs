@@ -477,6 +477,7 @@ mod tests {
                 Ask::Forget(_) => refused("node 2 is there: stop it first"),
                 Ask::Rebalance(asked) if asked.shards >= 2 => answered(None),
                 Ask::Rebalance(_) => refused("shards: there are 2, and they never become fewer"),
+                Ask::Settings(_) => refused("nobody asks for settings here"),
                 Ask::RepairClock(asked) => {
                     let repaired = !asked.dry_run;
                     let may_be_out = if repaired { 3 } else { 0 };

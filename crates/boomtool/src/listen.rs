@@ -270,7 +270,7 @@ mod tests {
 
     use prost::Message as _;
 
-    use super::super::args::{Cli, Command};
+    use super::super::args::{Cli, Command, Format};
     use super::super::tests::Printed;
     use super::*;
     use boomerang_client::fake::{Peer, task_id};
@@ -297,7 +297,7 @@ mod tests {
         let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
         let Command::Listen(args) = cli.command else { unreachable!() };
         let printed = Printed::default();
-        let output = Output::new(printed.clone(), cli.global.json, false);
+        let output = Output::new(printed.clone(), cli.global.format(), false);
         let (address, bound) = oneshot::channel();
         let listening = move |receivers: &[Receiver]| address.send(receivers[0].local_addr()).unwrap();
         let stop = async { stop.await.unwrap_or(()) };
@@ -370,7 +370,7 @@ mod tests {
         let Command::Listen(args) = cli.command else { unreachable!() };
         let (address, bound) = oneshot::channel();
         let listening = move |receivers: &[Receiver]| address.send(receivers[0].local_addr()).unwrap();
-        let output = Output::new(Closed, false, false);
+        let output = Output::new(Closed, Format::Table, false);
         let running = tokio::spawn(run_until(*args, output, std::future::pending(), listening));
         let mut sender = Peer::new(TcpStream::connect(bound.await.unwrap()).await.unwrap());
         sender.send(1, delivery(1)).await;
@@ -398,7 +398,7 @@ mod tests {
         let listening = move |receivers: &[Receiver]| {
             addresses.send(receivers.iter().map(Receiver::local_addr).collect::<Vec<_>>()).unwrap();
         };
-        let output = Output::new(printed.clone(), false, false);
+        let output = Output::new(printed.clone(), Format::Table, false);
         let running = tokio::spawn(run_until(*args, output, std::future::pending(), listening));
         let [tcp, grpc, http, udp] = bound.await.unwrap().try_into().unwrap();
         let Payload::CallbackRequest(request) = delivery(1) else { unreachable!() };
@@ -441,7 +441,7 @@ mod tests {
         let (address, bound) = oneshot::channel();
         let (stop, stopped) = oneshot::channel();
         let listening = move |receivers: &[Receiver]| address.send(receivers[0].local_addr()).unwrap();
-        let output = Output::new(printed.clone(), true, false);
+        let output = Output::new(printed.clone(), Format::Json, false);
         let running = tokio::spawn(run_until(*args, output, async { stopped.await.unwrap() }, listening));
         let url = format!("http://{}/", bound.await.unwrap());
         let _ = rustls::crypto::ring::default_provider().install_default();

@@ -20,6 +20,7 @@ mod many;
 mod output;
 mod pages;
 mod profile;
+mod quota;
 mod shell;
 mod show;
 mod task;
@@ -53,6 +54,14 @@ pub enum ToolError {
     #[error("cannot read {path}")]
     File {
         /// Which file.
+        path: PathBuf,
+        /// Why not.
+        source: io::Error,
+    },
+    /// A file could not be written.
+    #[error("cannot write into {path}")]
+    Written {
+        /// Where.
         path: PathBuf,
         /// Why not.
         source: io::Error,
@@ -210,7 +219,7 @@ fn main() -> ExitCode {
 /// Runs a parsed command line and says with which code to exit.
 async fn run(cli: Cli) -> ExitCode {
     // One write per line: a listener's lines come out as they happen, even into a pipe.
-    let output = Output::new(io::stdout(), cli.global.json, io::stdout().is_terminal());
+    let output = Output::new(io::stdout(), cli.global.format(), io::stdout().is_terminal());
     let interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
     let context = Context { global: cli.global, output, interactive, kept: None };
     match execute(cli.command, context).await {
@@ -239,6 +248,7 @@ async fn execute(command: Command, context: Context) -> Result<(), ToolError> {
         Command::Dlq(command) => dlq::run(command, &context).await,
         Command::Client(command) => client::run(command, &context).await,
         Command::Namespace(command) => client::run_namespace(command, &context).await,
+        Command::Quota(command) => quota::run(command, &context).await,
         Command::Audit(args) => client::run_audit(args, &context).await,
         Command::Cluster(command) => cluster::run(command, &context).await,
         Command::Profile(command) => profile::run(command, &context),
@@ -250,6 +260,11 @@ async fn execute(command: Command, context: Context) -> Result<(), ToolError> {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "boomtool", &mut script);
             context.output.raw(&String::from_utf8_lossy(&script))
+        }
+        Command::Manual { folder } => {
+            let written = std::fs::create_dir_all(&folder);
+            let written = written.and_then(|()| clap_mangen::generate_to(Cli::command(), &folder));
+            written.map_err(|source| ToolError::Written { path: folder, source })
         }
     }
 }
@@ -312,7 +327,7 @@ mod tests {
         let words = shlex::split(line).unwrap();
         let cli = Cli::read(std::iter::once("boomtool".to_owned()).chain(words)).unwrap();
         let printed = Printed::default();
-        let output = Output::new(printed.clone(), cli.global.json, false);
+        let output = Output::new(printed.clone(), cli.global.format(), false);
         (cli.command, Context { global: cli.global, output, interactive: false, kept: None }, printed)
     }
 
@@ -330,6 +345,18 @@ mod tests {
             result.unwrap();
             assert!(printed.contains("replay") && printed.contains("dedup-key"), "{shell}");
         }
+    }
+
+    #[tokio::test]
+    async fn each_command_has_a_manual_page() {
+        let folder = tempfile::tempdir().unwrap();
+        let pages = folder.path().join("man1");
+        let (_, result) = boomtool(&format!("manual {}", pages.display())).await;
+        result.unwrap();
+        let page = std::fs::read_to_string(pages.join("boomtool-task-register.1")).unwrap();
+        assert!(page.contains("dedup\\-key") && page.contains("Examples"), "{page}");
+        let (_, result) = boomtool(&format!("manual {}", pages.join("boomtool.1").display())).await;
+        assert!(chain(&result.unwrap_err()).starts_with("cannot write into "));
     }
 
     #[tokio::test]

@@ -28,13 +28,13 @@ pub(super) enum Act {
 }
 
 /// What became of one task.
-struct Told {
+struct TaskResult {
     is_done: bool,
     text: String,
     object: Value,
 }
 
-impl Told {
+impl TaskResult {
     fn not_found(id: &str) -> Self {
         let object = json!({ "task_id": id, "result": "not_found" });
         Self { is_done: false, text: format!("{id}  not found"), object }
@@ -67,7 +67,7 @@ impl Act {
         }
     }
 
-    async fn on(self, client: &Client, task: TaskRef) -> Result<Told, ToolError> {
+    async fn on(self, client: &Client, task: TaskRef) -> Result<TaskResult, ToolError> {
         let id = task.to_string();
         Ok(match self {
             Act::Trigger => match client.trigger(task).await? {
@@ -75,37 +75,37 @@ impl Act {
                     let now = task_id.to_string();
                     let text = if now == id { format!("{id}  due now") } else { format!("{id}  due now as {now}") };
                     let object = json!({ "task_id": id, "result": "triggered", "due_as": now, "due_ms": due_ms });
-                    Told::done(text, object)
+                    TaskResult::done(text, object)
                 }
-                Triggered::TooLate { occurrence, attempt } => Told::too_late(&id, occurrence, attempt),
-                Triggered::NotFound => Told::not_found(&id),
+                Triggered::TooLate { occurrence, attempt } => TaskResult::too_late(&id, occurrence, attempt),
+                Triggered::NotFound => TaskResult::not_found(&id),
             },
             Act::Pause => match client.pause(task).await?.map(|paused| paused.maybe_out) {
-                Some(None) => Told::done(format!("{id}  paused"), json!({ "task_id": id, "result": "paused" })),
-                Some(Some((occurrence, attempt))) => Told::done(
+                Some(None) => TaskResult::done(format!("{id}  paused"), json!({ "task_id": id, "result": "paused" })),
+                Some(Some((occurrence, attempt))) => TaskResult::done(
                     format!("{id}  paused; attempt {attempt} of occurrence {occurrence} may be out"),
                     json!({ "task_id": id, "result": "paused", "occurrence": occurrence, "attempt": attempt }),
                 ),
-                None => Told::not_found(&id),
+                None => TaskResult::not_found(&id),
             },
             Act::Resume => match client.resume(task).await?.map(|resumed| resumed.due_ms) {
-                Some(0) => Told::done(
+                Some(0) => TaskResult::done(
                     format!("{id}  resumed, and has ended: its last due instant passed while it was paused"),
                     json!({ "task_id": id, "result": "ended" }),
                 ),
                 Some(due_ms) => {
                     let due = due_text(due_ms);
                     let object = json!({ "task_id": id, "result": "resumed", "due_ms": due_ms, "due": due });
-                    Told::done(format!("{id}  resumed  due {due}  {due_ms} ms"), object)
+                    TaskResult::done(format!("{id}  resumed  due {due}  {due_ms} ms"), object)
                 }
-                None => Told::not_found(&id),
+                None => TaskResult::not_found(&id),
             },
             Act::Cancel => match client.cancel(task).await? {
                 Cancelled::Cancelled => {
-                    Told::done(format!("{id}  cancelled"), json!({ "task_id": id, "result": "cancelled" }))
+                    TaskResult::done(format!("{id}  cancelled"), json!({ "task_id": id, "result": "cancelled" }))
                 }
-                Cancelled::TooLate { occurrence, attempt } => Told::too_late(&id, occurrence, attempt),
-                Cancelled::NotFound => Told::not_found(&id),
+                Cancelled::TooLate { occurrence, attempt } => TaskResult::too_late(&id, occurrence, attempt),
+                Cancelled::NotFound => TaskResult::not_found(&id),
             },
         })
     }
@@ -158,9 +158,9 @@ pub(super) async fn run(choice: TaskChoice, act: Act, context: &Context) -> Resu
     {
         let mut results = pin!(begun.map(one).buffered(AT_ONCE));
         while let Some(told) = results.next().await {
-            let Told { is_done, text, object } = told.unwrap_or_else(|(id, error)| {
+            let TaskResult { is_done, text, object } = told.unwrap_or_else(|(id, error)| {
                 goes_on.store(false, Ordering::Relaxed);
-                let told = Told::failed(&id, &error);
+                let told = TaskResult::failed(&id, &error);
                 failed.get_or_insert(error);
                 told
             });

@@ -13,6 +13,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Map, Value};
 
 use super::ToolError;
+use super::args::Format;
 
 /// So often a progress bar is drawn while nothing moves.
 const PROGRESS_EVERY: Duration = Duration::from_millis(100);
@@ -21,21 +22,33 @@ const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct Output {
     writer: Arc<Mutex<Box<dyn Write + Send>>>,
-    /// One JSON object per line instead of text.
+    /// Objects instead of text, written in this way.
     pub json: bool,
+    format: Format,
     /// Somebody looks at it, and what was printed can be drawn over.
     pub terminal: bool,
 }
 
 impl Output {
     /// Results go to `writer`, each line as soon as it is whole.
-    pub fn new(writer: impl Write + Send + 'static, json: bool, terminal: bool) -> Self {
-        Self { writer: Arc::new(Mutex::new(Box::new(writer))), json, terminal }
+    pub fn new(writer: impl Write + Send + 'static, format: Format, terminal: bool) -> Self {
+        let json = format != Format::Table;
+        Self { writer: Arc::new(Mutex::new(Box::new(writer))), json, format, terminal }
+    }
+
+    /// The same, printed in another way.
+    pub fn with_format(self, format: Format) -> Self {
+        Self { json: format != Format::Table, format, ..self }
     }
 
     /// One line of text, or one object, whichever was asked for.
     pub fn line(&self, text: impl FnOnce() -> String, object: impl FnOnce() -> Value) -> Result<(), ToolError> {
-        let mut line = if self.json { object().to_string() } else { text() };
+        let mut line = match self.format {
+            Format::Table => text(),
+            Format::Json => object().to_string(),
+            Format::Yaml => format!("---\n{}", yaml(&object(), 0)),
+            Format::Wide => wide("", &object()),
+        };
         line.push('\n');
         self.raw(&line)
     }
@@ -61,6 +74,47 @@ impl Output {
         let mut writer = self.writer.lock();
         writer.write_all(text.as_bytes()).and_then(|()| writer.flush()).map_err(ToolError::Output)
     }
+}
+
+/// Everything in an object, as `name=value`; what is within it as `name.name=value`.
+fn wide(name: &str, value: &Value) -> String {
+    let within = |key: &str, value: &Value| match name {
+        "" => wide(key, value),
+        name => wide(&format!("{name}.{key}"), value),
+    };
+    let parts: Vec<String> = match value {
+        Value::Object(fields) => fields.iter().map(|(key, value)| within(key, value)).collect(),
+        Value::Array(values) if !values.is_empty() => {
+            values.iter().enumerate().map(|(at, value)| within(&at.to_string(), value)).collect()
+        }
+        Value::Null => Vec::new(),
+        value => vec![format!("{name}={value}")],
+    };
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
+}
+
+/// Texts are quoted as in JSON, which YAML understands: so none of them is taken for something else.
+fn yaml(value: &Value, depth: usize) -> String {
+    let indent = "  ".repeat(depth);
+    let line = |head: String, value: &Value| match value {
+        Value::Object(fields) if !fields.is_empty() => format!("{indent}{head}\n{}", yaml(value, depth + 1)),
+        Value::Array(values) if !values.is_empty() => format!("{indent}{head}\n{}", yaml(value, depth + 1)),
+        value => format!("{indent}{head} {value}"),
+    };
+    let lines: Vec<String> = match value {
+        Value::Object(fields) => fields.iter().map(|(key, value)| line(format!("{}:", yaml_key(key)), value)).collect(),
+        Value::Array(values) => values.iter().map(|value| line("-".into(), value)).collect(),
+        value => vec![format!("{indent}{value}")],
+    };
+    lines.join("\n")
+}
+
+/// A name as it is where YAML cannot take it for anything but a text.
+fn yaml_key(key: &str) -> String {
+    let plain = key.starts_with(|letter: char| letter.is_ascii_alphabetic())
+        && key.chars().all(|letter| letter.is_ascii_alphanumeric() || "_-".contains(letter))
+        && !["true", "false", "null", "yes", "no", "on", "off", "y", "n"].contains(&key.to_lowercase().as_str());
+    if plain { key.to_owned() } else { Value::from(key).to_string() }
 }
 
 /// A bar on standard error for long work, or a count when nobody knows how much there is; nothing when standard error
@@ -140,7 +194,29 @@ pub fn table(rows: &[Vec<String>]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
+    use super::super::tests::Printed;
     use super::*;
+
+    #[test]
+    fn one_result_in_each_format() {
+        let object = json!({ "id": "a: 1", "off": { "on": [1, { "x": true }], "none": [] }, "gone": null });
+        for (format, expected) in [
+            (Format::Table, "text\n"),
+            (Format::Json, "{\"gone\":null,\"id\":\"a: 1\",\"off\":{\"none\":[],\"on\":[1,{\"x\":true}]}}\n"),
+            (Format::Wide, "id=\"a: 1\" off.none=[] off.on.0=1 off.on.1.x=true\n"),
+            (
+                Format::Yaml,
+                "---\ngone: null\nid: \"a: 1\"\n\"off\":\n  none: []\n  \"on\":\n    - 1\n    -\n      x: true\n",
+            ),
+        ] {
+            let printed = Printed::default();
+            let output = Output::new(printed.clone(), format, false);
+            output.line(|| "text".into(), || object.clone()).unwrap();
+            assert_eq!(printed.text(), expected, "{format:?}");
+        }
+    }
 
     #[test]
     fn payloads_are_shown_safely_and_shortly() {

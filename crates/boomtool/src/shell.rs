@@ -255,8 +255,7 @@ fn parse(words: Vec<String>, shell: &Context) -> Result<(Command, Context), clap
         return Err(Cli::command().error(kind, "this is the shell already"));
     }
     global.inherit(&shell.global, &matches);
-    let mut output = shell.output.clone();
-    output.json = global.json;
+    let output = shell.output.clone().with_format(global.format());
     Ok((command, Context { global, output, ..shell.clone() }))
 }
 

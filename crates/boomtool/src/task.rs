@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use super::args::millis;
-use super::args::task::{Backfill, Get, List, Register, TaskCommand, Update};
+use super::args::task::{Backfill, Get, Labels, List, Register, TaskCommand, Update};
 use super::many::{self, Act};
 use super::output::note;
 use super::pages::{each_page, print_page};
@@ -19,7 +19,9 @@ use super::show::{
 };
 use super::watch::{Board, Row, again, look_again};
 use super::{Context, ToolError, batch, interrupted};
-use boomerang_client::{Client, Due, PastOccurrence, Registered, TaskHistory, TaskUpdate, TaskView, Updated};
+use boomerang_client::{
+    Client, Due, LabelCount, LabelFilter, PastOccurrence, Registered, TaskHistory, TaskUpdate, TaskView, Updated,
+};
 use boomerang_task::when::format_instant;
 use boomerang_task::{InstantMs, Invalid, TaskRef};
 
@@ -31,6 +33,7 @@ pub(super) async fn run(command: TaskCommand, context: &Context) -> Result<(), T
         },
         TaskCommand::Get(args) => get(args, context, interrupted()).await,
         TaskCommand::List(args) => list(args, context, interrupted()).await,
+        TaskCommand::Labels(args) => labels(args, context).await,
         TaskCommand::Update(args) => update(*args, context).await,
         TaskCommand::Trigger(choice) => many::run(choice, Act::Trigger, context).await,
         TaskCommand::Backfill(args) => backfill(args, context).await,
@@ -192,6 +195,26 @@ fn one_row(task: &TaskView) -> Row {
         last.push_str(&format!("  after {}", failure_text(failure)));
     }
     Row { key: task.task_id.to_string(), cells, object: Value::Object(task_object(task)) }
+}
+
+async fn labels(args: Labels, context: &Context) -> Result<(), ToolError> {
+    let client = context.connect().await?;
+    let Labels { prefix, client_id, limit } = args;
+    let page = client.labels(LabelFilter { client_id, prefix, limit, ..Default::default() }).await?;
+    context.hang_up(client).await;
+    let row = |found: &LabelCount| {
+        let LabelCount { label, scheduled, retrying, paused } = found;
+        vec![label.clone(), scheduled.to_string(), retrying.to_string(), paused.to_string()]
+    };
+    let object = |found: &LabelCount| {
+        let LabelCount { label, scheduled, retrying, paused } = found;
+        json!({ "label": label, "scheduled": scheduled, "retrying": retrying, "paused": paused })
+    };
+    context.output.rows(&["LABEL", "SCHEDULED", "RETRYING", "PAUSED"], &page.labels, row, object)?;
+    if page.next_token.is_some() {
+        note(&format!("there are more than {limit}: say how those begin that you want to see"));
+    }
+    Ok(())
 }
 
 fn most(args: &List) -> u64 {

@@ -87,6 +87,7 @@ pub async fn again(every: Duration, mut stop: std::pin::Pin<&mut impl Future<Out
 
 #[cfg(test)]
 mod tests {
+    use super::super::args::Format;
     use super::super::tests::Printed;
     use super::*;
 
@@ -106,7 +107,7 @@ mod tests {
             ),
         ] {
             let printed = Printed::default();
-            let output = Output::new(printed.clone(), json, json);
+            let output = Output::new(printed.clone(), if json { Format::Json } else { Format::Table }, json);
             let mut board = Board::new(&output, &["ID", "STATE"], "id");
             board.show("", vec![row("a", "new"), row("b", "new")], &[]).unwrap();
             board.show("", vec![row("a", "new"), row("b", "out")], &[]).unwrap();
@@ -118,7 +119,7 @@ mod tests {
     #[test]
     fn a_terminal_gets_the_whole_picture() {
         let printed = Printed::default();
-        let output = Output::new(printed.clone(), false, true);
+        let output = Output::new(printed.clone(), Format::Table, true);
         let mut board = Board::new(&output, &["ID", "STATE"], "id");
         for _ in 0..2 {
             board.show("two tasks", vec![row("a", "new"), row("bb", "out")], &["below".into()]).unwrap();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::error::unexpected;
 use super::{Client, ClientError};
-use boomerang_task::{Callback, ClientId, ClientLimits, ClientNumber, NamespaceName, Retry, RoleIn};
+use boomerang_task::{Callback, ClientId, ClientLimits, ClientNumber, NamespaceName, Quota, Retry, RoleIn};
 use boomerang_wire::convert;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::client_deregistration_request::Tasks;
@@ -189,7 +189,42 @@ impl Client {
 
     /// Makes a namespace, or changes its note.
     pub async fn put_namespace(&self, name: &NamespaceName, note: &str) -> Result<(), ClientError> {
-        self.answer_to(NamespaceRequest { name: name.to_string(), note: note.to_owned() }).await.map(drop)
+        self.answer_to(NamespaceRequest { name: name.to_string(), note: note.to_owned(), notices: None })
+            .await
+            .map(drop)
+    }
+
+    /// Has the operators of a namespace told of dead letters and missed occurrences, by a callback of JSON; `None` is no more. Its
+    /// note is written anew.
+    pub async fn put_notices(
+        &self,
+        name: &NamespaceName,
+        note: &str,
+        callback: Option<&Callback>,
+    ) -> Result<(), ClientError> {
+        let notices = Some(proto::Notices { callback: callback.map(convert::callback_to), retry: None });
+        self.answer_to(NamespaceRequest { name: name.to_string(), note: note.to_owned(), notices }).await.map(drop)
+    }
+
+    /// Says how much a client may have in this client's namespace, in place of what was said before; `None` is all clients of the
+    /// namespace together.
+    pub async fn put_quota(&self, client_id: Option<&ClientId>, quota: Quota) -> Result<(), ClientError> {
+        let quota = proto::Quota {
+            tasks: quota.tasks.unwrap_or(0),
+            payload_bytes: quota.payload_bytes.unwrap_or(0),
+            dead_letters: quota.dead_letters.unwrap_or(0),
+            registrations_per_second: quota.registrations_per_second.unwrap_or(0),
+        };
+        let client_id = client_id.map(ClientId::to_string).unwrap_or_default();
+        let request = proto::QuotaRequest { client_id, namespace: String::new(), quota: Some(quota) };
+        self.answer_to(request).await.map(drop)
+    }
+
+    /// How much there is of this client, or of another one, and how much there may be; with `each`, also of every client of the
+    /// namespace.
+    pub async fn usage(&self, client_id: Option<&ClientId>, each: bool) -> Result<proto::UsageResponse, ClientError> {
+        let client_id = client_id.map(ClientId::to_string).unwrap_or_default();
+        self.answer_to(proto::UsageRequest { client_id, each }).await
     }
 
     /// The namespaces that this client has a role in.

@@ -2,7 +2,7 @@
 //!
 //! Errors are cloneable, because one broken connection is the answer to thousands of requests. Every text says whether
 //! the request can have taken effect: after [`ClientError::ConnectionLost`], [`ClientError::Timeout`],
-//! [`ClientError::Protocol`] and a refusal that is `maybe_done` it can, after all others it did not. [`ClientError::is_unknown`] tells them apart.
+//! [`ClientError::Protocol`] and a refusal with [`Code::MaybeDone`] it can, after all others it did not. [`ClientError::is_unknown`] tells them apart.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use boomerang_task::Invalid;
 use boomerang_wire::answers::Verdict;
 use boomerang_wire::problems::Code;
-use boomerang_wire::proto::{Detail, Status};
+use boomerang_wire::proto::Status;
 
 /// Why a request has no good answer.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -25,8 +25,8 @@ pub enum ClientError {
         message: String,
         /// With `OVERLOADED`: wait this long before the next try.
         retry_after: Option<Duration>,
-        /// The node does not know either: the request may have taken effect, or may still.
-        maybe_done: bool,
+        /// The same more precisely; [`Code::advice`] says what to do.
+        code: Code,
     },
     /// The request was sent and not answered in time.
     #[error("no answer within {after:?}; the outcome is unknown: the request may still take effect")]
@@ -83,10 +83,7 @@ impl ClientError {
 
     /// What kind of refusal the node answered with, if it answered: its [`Code::advice`] says what to do.
     pub fn code(&self) -> Option<Code> {
-        let ClientError::Server { status, retry_after, maybe_done, .. } = self else { return None };
-        let retry_after_ms = retry_after.map_or(0, |after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX).max(1));
-        let detail = Detail { retry_after_ms, maybe_done: *maybe_done, ..Default::default() };
-        Code::of(&Verdict { status: (*status).into(), text: "", detail: Some(&detail) })
+        if let ClientError::Server { code, .. } = self { Some(*code) } else { None }
     }
 
     /// Whether the request may have taken effect all the same, or may still.
@@ -106,7 +103,7 @@ impl ClientError {
     pub fn is_unknown(&self) -> bool {
         match self {
             ClientError::ConnectionLost { .. } | ClientError::Timeout { .. } | ClientError::Protocol(_) => true,
-            ClientError::Server { maybe_done, .. } => *maybe_done,
+            ClientError::Server { code, .. } => *code == Code::MaybeDone,
             _ => false,
         }
     }
@@ -136,17 +133,17 @@ pub(super) fn check(verdict: Verdict<'_>) -> Result<(), ClientError> {
     }
     let retry_after = verdict.detail.filter(|detail| detail.retry_after_ms > 0);
     let retry_after = retry_after.map(|detail| Duration::from_millis(detail.retry_after_ms));
-    let maybe_done = verdict.detail.is_some_and(|detail| detail.maybe_done);
+    let code = Code::of(&verdict).unwrap_or(Code::Failed);
     Err(match Status::try_from(verdict.status) {
         Ok(status) => {
             let message = if verdict.text.is_empty() { "the node gave no reason" } else { verdict.text };
-            ClientError::Server { status, message: message.to_owned(), retry_after, maybe_done }
+            ClientError::Server { status, message: message.to_owned(), retry_after, code }
         }
         Err(_) => ClientError::Server {
             status: Status::Error,
             message: format!("status {}, unknown to this client: {}", verdict.status, verdict.text),
             retry_after,
-            maybe_done,
+            code,
         },
     })
 }
@@ -155,7 +152,7 @@ pub(super) fn check(verdict: Verdict<'_>) -> Result<(), ClientError> {
 mod tests {
     use super::*;
     use boomerang_wire::proto::boomerang_envelope::Payload;
-    use boomerang_wire::proto::{CancellationResponse, ErrorResponse, RegistrationResponse};
+    use boomerang_wire::proto::{CancellationResponse, Detail, ErrorResponse, RegistrationResponse};
 
     fn error_of(answer: &Payload) -> ClientError {
         check(Verdict::of(answer).unwrap()).unwrap_err()

@@ -74,14 +74,16 @@ pub use boomerang_wire::proto::{ApiKeyDetails, AuditEntry, ClientDetails, ListAu
 pub use boomerang_wire::proto::{
     ClusterGroup, ClusterGroups, ClusterNode, ClusterNodes, ClusterReplica, ClusterVerdict, ReplicaDigest,
 };
-pub use boomerang_wire::proto::{Event, TaskState, event::What, occurrence::Outcome};
+pub use boomerang_wire::proto::{Event, LabelCount, TaskState, event::What, occurrence::Outcome};
 pub use dead_letters::{DeadLetterChoice, DeadLetterFilter, DeadLetterPage, PurgePage, ReplayPage, Replayed};
 pub use error::ClientError;
 pub use events::{EventFilter, EventPage, Heard};
 pub use handle::{Client, InFlight};
 pub use options::{Credentials, Options};
 pub use registration::{BatchResult, Dedup, OwnSettings, PendingBatch, PendingRegistration, Registered, Registration};
-pub use requests::{Cancelled, Page, Paused, Resumed, TaskFilter, TaskUpdate, Triggered, Updated};
+pub use requests::{
+    Cancelled, LabelFilter, LabelPage, Page, Paused, Resumed, TaskFilter, TaskUpdate, Triggered, Updated,
+};
 #[cfg(feature = "tls")]
 pub use tls::{Tls, TlsError};
 pub use views::{DeadLetter, FailureView, PastOccurrence, TaskHistory, TaskView};

@@ -129,8 +129,10 @@ pub struct TaskFilter {
     pub name_prefix: String,
     /// Only tasks whose name has this in it. Empty is all.
     pub name_part: String,
-    /// Only tasks that have all of these labels, in the order of the first: `key=value`, or `key=begin*` where the value begins so.
+    /// Only tasks that have all of these labels: `key=value`, or `key=begin*` where the value begins so.
     pub labels: Vec<String>,
+    /// Only tasks whose callback goes to a URL that begins so; passwords in it do not count. Empty is all.
+    pub callback_prefix: String,
     /// Only schedules, or only the others.
     pub schedule: Option<bool>,
     /// How many tasks a page may hold; 0 leaves it to the node.
@@ -151,7 +153,30 @@ impl TaskFilter {
         self.labels.iter().all(has)
             && task.tags.name().unwrap_or_default().contains(&self.name_part)
             && self.schedule.is_none_or(|wanted| wanted == task.schedule)
+            && task.callback.as_ref().map(convert::url_shown).unwrap_or_default().starts_with(&self.callback_prefix)
     }
+}
+
+/// Which labels to list. The default is all of them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LabelFilter {
+    /// Only those of this client's tasks; others than one's own are for those who see them.
+    pub client_id: Option<ClientRef>,
+    /// Only those that begin so, like `team=`.
+    pub prefix: String,
+    /// How many a page may hold; 0 leaves it to the node.
+    pub limit: u32,
+    /// [`LabelPage::next_token`] of the page before; empty for the first.
+    pub token: String,
+}
+
+/// Some labels, and where the next page begins.
+#[derive(Debug, Clone)]
+pub struct LabelPage {
+    /// In the order of their texts.
+    pub labels: Vec<proto::LabelCount>,
+    /// For [`LabelFilter::token`]; `None` when this is the last page.
+    pub next_token: Option<String>,
 }
 
 /// Some tasks, and where the next page begins.
@@ -210,6 +235,7 @@ impl Client {
             labels: filter.labels,
             name_part: filter.name_part,
             is_schedule: filter.schedule,
+            callback_prefix: filter.callback_prefix,
         };
         match self.request(Payload::ListTasksRequest(request)).await? {
             Payload::ListTasksResponse(answer) => Ok(Page {
@@ -223,6 +249,16 @@ impl Client {
             }),
             _ => Err(unexpected("the wrong kind of answer to a list")),
         }
+    }
+
+    /// One page of the labels that tasks have, in the order of their texts, and how many tasks have each. It costs the same however
+    /// many these are.
+    pub async fn labels(&self, filter: LabelFilter) -> Result<LabelPage, ClientError> {
+        let LabelFilter { client_id, prefix, limit, token } = filter;
+        let client_id = client_id.map(|client| client.to_string()).unwrap_or_default();
+        let request = proto::ListLabelsRequest { client_id, prefix, limit, next_token: token };
+        let answer = self.answer_to(request).await?;
+        Ok(LabelPage { labels: answer.labels, next_token: Some(answer.next_token).filter(|token| !token.is_empty()) })
     }
 
     /// Takes a task back, or says that it is too late for that.

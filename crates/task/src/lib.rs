@@ -8,7 +8,7 @@
 //! - [`due`](Due): when it is to be; [`delivery`]: one attempt on its way out, with its fence
 //! - [`recurrence`]: how a task goes on; [`tags`]: its name and labels; [`headers`](Headers): what goes with its payload
 //! - [`owner`]: whom it belongs to; [`role`]: who may do what with it
-//! - [`limits`]: the bounds on what a client may ask for
+//! - [`limits`]: the bounds on what a client may ask for; [`quota`](Quota): on what it may have
 //! - [`locks`]: no word, but what all crates have in common besides
 //! ```
 //! use boomerang_task::{Callback, Retry};
@@ -31,6 +31,7 @@ pub mod locks;
 mod owner;
 mod pauses;
 mod policy;
+mod quota;
 mod recurrence;
 mod role;
 mod slot;
@@ -45,6 +46,7 @@ pub use limits::{ClientLimits, Limits};
 pub use owner::{ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner, Reach};
 pub use pauses::Pauses;
 pub use policy::{Backoff, Callback, CallbackOptions, Endpoint, Policy, PolicyId, Protocol, Retry, Secret};
+pub use quota::{Limited, Quota};
 pub use recurrence::{Missed, Recurrence};
 pub use role::{Extent, Grants, Place, Right, Role, RoleIn, Roles};
 pub use slot::{GroupId, SHARDS_MAX, SLOTS, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots};

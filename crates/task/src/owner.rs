@@ -17,6 +17,8 @@ pub struct ClientNumber(pub u64);
 
 /// Counting does not reach the upper half of all numbers.
 const UNREGISTERED_FROM: u64 = 1 << 63;
+/// See [`Owner::notices_in`].
+const NOTICES: ClientNumber = ClientNumber(UNREGISTERED_FROM);
 
 impl ClientNumber {
     /// That of somebody who is known by a name and not registered: by what a token says of it, or where every name is
@@ -139,6 +141,33 @@ pub struct Owner {
 }
 
 impl Owner {
+    /// All clients of a namespace together, where what they have is counted or limited. No client has this number.
+    pub fn everybody_in(namespace: NamespaceId) -> Self {
+        Self { client: ClientNumber::default(), namespace }
+    }
+
+    /// Whether it stands for a whole namespace.
+    pub fn is_everybody(self) -> bool {
+        self.client == ClientNumber::default()
+    }
+
+    /// In whose name the operators of a namespace are told what goes wrong there.
+    pub fn notices_in(namespace: NamespaceId) -> Self {
+        Self { client: NOTICES, namespace }
+    }
+
+    /// Whether it is one of [`Owner::notices_in`].
+    pub fn is_notices(self) -> bool {
+        self.client == NOTICES
+    }
+
+    /// For whom it counts what belongs to this owner: for itself, and for its namespace. What operators are told does not take the room
+    /// of what it is about.
+    pub fn counted_for(self) -> impl Iterator<Item = Self> {
+        let everybody = (!self.is_notices()).then(|| Self::everybody_in(self.namespace));
+        std::iter::once(self).chain(everybody)
+    }
+
     /// Sorted by client, and then by namespace.
     pub fn to_bytes(self) -> [u8; 12] {
         let mut bytes = [0; 12];

@@ -56,6 +56,15 @@ pub fn callback_shown(callback: &Callback) -> proto::CallbackConfig {
     }
 }
 
+/// Where a callback goes, as a URL without its secrets; empty while its client has said nothing.
+pub fn url_shown(callback: &Callback) -> String {
+    let endpoint = without_password(callback.endpoint.as_str());
+    match endpoint.contains("://") || callback.is_of_client() {
+        true => endpoint,
+        false => format!("{}://{endpoint}", callback.protocol),
+    }
+}
+
 /// An address without the name and the password that may stand in it.
 fn without_password(address: &str) -> String {
     let (scheme, rest) = address.split_at(address.find("://").map_or(0, |at| at + "://".len()));
@@ -247,20 +256,16 @@ pub fn policy_over(
     retry: Option<&proto::RetryPolicy>,
     dlq: Option<&proto::DlqPolicy>,
 ) -> Result<Option<Policy>, Invalid> {
+    let retry = retry.map(retry_from).transpose()?;
+    let dead_letter = dlq.map(dead_letter_from).transpose()?;
     let callback = match (callback, defaults) {
         (Some(message), _) => callback_from(message)?,
         (None, Some(defaults)) => defaults.callback.clone(),
         // Without a receiver there is nothing the other settings could apply to.
         (None, None) => return Ok(None),
     };
-    let retry = match retry {
-        Some(message) => retry_from(message)?,
-        None => defaults.map_or_else(Retry::default, |defaults| defaults.retry),
-    };
-    let dead_letter = match dlq {
-        Some(message) => dead_letter_from(message)?,
-        None => defaults.and_then(|defaults| defaults.dead_letter.clone()),
-    };
+    let retry = retry.or_else(|| defaults.map(|defaults| defaults.retry)).unwrap_or_default();
+    let dead_letter = dead_letter.unwrap_or_else(|| defaults.and_then(|defaults| defaults.dead_letter.clone()));
     Ok(Some(Policy { callback, retry, dead_letter }))
 }
 

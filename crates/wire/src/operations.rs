@@ -61,6 +61,7 @@ macro_rules! for_each_operation {
             BackfillTaskRequest: BackfillTaskRequest => BackfillTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
             GetTaskRequest: GetTaskRequest => GetTaskResponse, reads, See, |ask, asker| asker.task(&ask.task_id, Access::Read);
             ListTasksRequest: ListTasksRequest => ListTasksResponse, reads, See, |_, _| Target::Page;
+            ListLabelsRequest: ListLabelsRequest => ListLabelsResponse, reads, See, |_, _| Target::Page;
             ListEventsRequest: ListEventsRequest => ListEventsResponse, reads, See, |_, _| Target::Page;
             ListDeadLettersRequest: ListDeadLettersRequest => ListDeadLettersResponse, reads, See, |_, _| Target::Page;
             GetDeadLetterRequest: GetDeadLetterRequest => GetDeadLetterResponse, reads, See, |ask, asker| asker.dead_letter(&ask.dead_letter_id, Access::Read);
@@ -76,6 +77,8 @@ macro_rules! for_each_operation {
             ListApiKeysRequest: ListApiKeysRequest => ListApiKeysResponse, reads, Administer, |_, _| Target::KNOWN;
             NamespaceRequest: NamespaceRequest => NamespaceResponse, settles, Steer, |_, _| Target::CLUSTER;
             ListNamespacesRequest: ListNamespacesRequest => ListNamespacesResponse, reads, Connect, |_, _| Target::KNOWN;
+            QuotaRequest: QuotaRequest => QuotaResponse, settles, Administer, |_, _| Target::CLUSTER;
+            UsageRequest: UsageRequest => UsageResponse, reads, See, |_, _| Target::Any;
             UpgradeRequest: UpgradeRequest => UpgradeResponse, settles, Steer, |_, _| Target::CLUSTER;
             ListAuditRequest: ListAuditRequest => ListAuditResponse, reads, Administer, |_, _| Target::KNOWN;
         }

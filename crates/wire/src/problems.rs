@@ -68,7 +68,7 @@ impl Code {
     /// That of an answer; `None` when all is well.
     pub fn of(verdict: &Verdict<'_>) -> Option<Self> {
         let detail = verdict.detail;
-        let has_room_later = detail.is_some_and(|detail| detail.retry_after_ms > 0);
+        let has_room_later = detail.is_some_and(|detail| detail.retry_after_ms > 0 && detail.used_up == 0);
         Some(match Status::try_from(verdict.status) {
             Ok(Status::Ok) => return None,
             _ if detail.is_some_and(|detail| detail.maybe_done) => Code::MaybeDone,

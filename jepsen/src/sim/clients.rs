@@ -12,7 +12,7 @@ use boomerang::shard::{self, Change, Reply};
 use boomerang::store::StoreError;
 use boomerang::store::codec;
 use boomerang::store::keys::{Key, Parsed, parse_state};
-use boomerang::store::rows::{Role, TaskRow};
+use boomerang::store::rows::{Role, SaidHash, TaskRow};
 use boomerang_task::{
     Backoff, Callback, ClientId, ClientNumber, DedupHash, GroupId, Missed, NamespaceId, Owner, Policy, Protocol, Reach,
     Recurrence, Retry, Slot, SlotSet, TaskId,
@@ -247,10 +247,11 @@ impl Client {
         let policy = self.policy(registration.attempts, receiver);
         let dedup = registration.key.as_ref().map(|key| {
             let hash = DedupHash::new(self.owner, key).expect("a valid key");
-            (hash, DEDUP_TTL_MS)
+            // Of each key there is one registration.
+            (hash, DEDUP_TTL_MS, SaidHash::default())
         });
         let to = match &dedup {
-            Some((hash, _)) => To::Slot(hash.slot()),
+            Some((hash, ..)) => To::Slot(hash.slot()),
             None => To::Group(GroupId(self.rng.random_range(1..=self.world.plan.shards))),
         };
         let (missed, count) = (registration.missed, registration.count);
@@ -270,6 +271,7 @@ impl Client {
             payload: bytes.clone(),
             headers: None,
             schedule: None,
+            without_room: false,
         };
         let recurring = registration.every_ms.is_some();
         self.call(Call::Register(registration));

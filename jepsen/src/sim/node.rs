@@ -213,7 +213,8 @@ impl Machine {
         let carrier = Carrier { receivers: self.receivers.clone(), gone: gone.clone() };
         let callbacks = Callbacks::carried(callback_settings(), Arc::new(carrier));
         let (disk_out, disk) = watch::channel(DiskState::Fine);
-        let Assembled { groups, cluster, ledger, proposer, firing, helpers } = foundation.build(disk, callbacks);
+        let Assembled { groups, cluster, ledger, proposer, firing, helpers } =
+            foundation.build(disk, callbacks, tokio::runtime::Handle::current());
         let router = Router::new(cluster.clone(), proposer.slots().clone());
         tasks.spawn(learn(cluster.clone(), self.known.clone(), self.rows.clone()));
         cluster.set_begun();

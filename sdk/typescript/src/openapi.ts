@@ -95,6 +95,26 @@ export interface paths {
         patch: operations["change_task"];
         trace?: never;
     };
+    "/v1/labels": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List labels, and how many tasks have each
+         * @description Costs the same however many tasks there are. Those that were registered before the cluster wrote format 14 are not counted.
+         */
+        get: operations["list_labels"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/tasks/cancel": {
         parameters: {
             query?: never;
@@ -143,6 +163,26 @@ export interface paths {
         put?: never;
         /** Resume tasks by a filter */
         post: operations["resume_tasks"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/trigger": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Deliver tasks now, by a filter
+         * @description Each as `trigger` does it. Whoever asks again for a page whose answer was lost has it delivered again.
+         */
+        post: operations["trigger_tasks"];
         delete?: never;
         options?: never;
         head?: never;
@@ -595,6 +635,66 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/stats": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Show how much there is, and how much there may be
+         * @description Tasks that were registered before the cluster wrote format 14 are not counted.
+         */
+        get: operations["get_stats"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/clients/{name}/quota": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        /**
+         * Say how much a client may have
+         * @description In this namespace, in place of what was said before; `{}` is no limit.
+         */
+        put: operations["put_client_quota"];
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/namespaces/{name}/quota": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        /**
+         * Say how much all clients of a namespace may have together
+         * @description For administrators of all namespaces. `{}` is no limit.
+         */
+        put: operations["put_namespace_quota"];
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/nodes": {
         parameters: {
             query?: never;
@@ -621,6 +721,23 @@ export interface paths {
         };
         /** Show the groups */
         get: operations["list_groups"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/settings": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show the settings of the node that answers */
+        get: operations["get_settings"];
         put?: never;
         post?: never;
         delete?: never;
@@ -854,7 +971,7 @@ export interface components {
          * @description What has happened
          * @enum {string}
          */
-        EventKind: "unknown" | "registered" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "acknowledged" | "retried" | "dead" | "leads" | "leads_no_more";
+        EventKind: "unknown" | "registered" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "acknowledged" | "retried" | "dead" | "missed" | "leads" | "leads_no_more";
         /** @description As the parameters of a list; the namespace is that of the request */
         Filtered: {
             /** @description Those of one client, by its name, or by its number, like `#17` */
@@ -925,10 +1042,33 @@ export interface components {
             keys: components["schemas"]["Key"][];
             next?: string | null;
         };
+        /** @description How many tasks have a label */
+        Label: {
+            /** @description Like `key=value` */
+            label: string;
+            /**
+             * Format: int64
+             * @description At the first attempt of an occurrence, which may be out
+             */
+            scheduled: number;
+            /**
+             * Format: int64
+             * @description At a later one
+             */
+            retrying: number;
+            /** Format: int64 */
+            paused: number;
+        };
+        /** @description A page of labels */
+        Labels: {
+            labels: components["schemas"]["Label"][];
+            /** @description The `cursor` of the next page; absent on the last one */
+            next?: string | null;
+        };
         /** @description What one client may ask for; what is absent is the node's own limit */
         Limits: {
             delay_max?: components["schemas"]["Span"] | null;
-            /** Format: int64 */
+            /** Format: uint64 */
             payload_bytes_max?: number | null;
             interval_min?: components["schemas"]["Span"] | null;
         };
@@ -944,6 +1084,7 @@ export interface components {
             since: components["schemas"]["Instant"];
             /** @description What whoever asks is there */
             roles: string[];
+            notices?: components["schemas"]["Notices"] | null;
         };
         /** @description All of them */
         Namespaces: {
@@ -974,6 +1115,7 @@ export interface components {
         NewNamespace: {
             /** @description For people */
             note?: string;
+            notices?: components["schemas"]["Notices"] | null;
         };
         /**
          * @description A payload, when it is due, and where it goes
@@ -1013,7 +1155,7 @@ export interface components {
             /** @description An occurrence starts even if the one before is still out or being retried */
             overlap?: boolean;
             /**
-             * Format: int64
+             * Format: uint64
              * @description Ends after so many due instants
              */
             count?: number | null;
@@ -1085,6 +1227,11 @@ export interface components {
              */
             format: number;
             nodes: components["schemas"]["Node"][];
+        };
+        /** @description A callback of JSON, at most one a second, with how much has happened since and the first of it */
+        Notices: {
+            callback?: components["schemas"]["Callback"] | null;
+            retry?: components["schemas"]["Retry"] | null;
         };
         /** @description What became of a due instant, or of several in a row */
         Occurrence: {
@@ -1193,6 +1340,16 @@ export interface components {
              * @description With `too_late`: the attempt that may be out, counted from 1
              */
             attempt?: number | null;
+            /**
+             * @description With `limit_reached`: which part of a quota is used up
+             * @example tasks
+             */
+            quota?: string | null;
+            /**
+             * Format: int64
+             * @description How much it is
+             */
+            quota_max?: number | null;
         };
         /** @description How many were thrown away */
         Purged: {
@@ -1207,6 +1364,33 @@ export interface components {
             id: string;
             due?: components["schemas"]["Instant"] | null;
             change: components["schemas"]["Change"];
+        };
+        /**
+         * @description The most that somebody may have; what is absent is not limited
+         *
+         *     Beyond it nothing new is registered: `429`, with the `quota` that is used up. What is there stays.
+         */
+        Quota: {
+            /**
+             * Format: uint64
+             * @description Tasks that wait: for their due instant, for the next attempt, or to be resumed
+             */
+            tasks?: number | null;
+            /**
+             * Format: uint64
+             * @description Bytes of their payloads
+             */
+            payload_bytes?: number | null;
+            /**
+             * Format: uint64
+             * @description Dead letters that nobody has replayed or purged
+             */
+            dead_letters?: number | null;
+            /**
+             * Format: uint64
+             * @description Registrations in any one second
+             */
+            registrations_per_second?: number | null;
         };
         /** @description A task that is stored by a majority */
         Registered: {
@@ -1257,12 +1441,38 @@ export interface components {
              */
             jitter_percent?: number;
         };
+        /** @description One of its settings */
+        Setting: {
+            /**
+             * @description The flag, without dashes
+             * @example payload-max
+             */
+            name: string;
+            /** @description Empty is none; secrets are not shown */
+            value: string;
+            /** @description By a flag, a variable or a file; otherwise it is the default */
+            given: boolean;
+        };
+        /** @description What one node runs with */
+        Settings: {
+            /** Format: int64 */
+            node: number;
+            settings: components["schemas"]["Setting"][];
+        };
         Span: string | number;
         /**
          * @description What a task waits for
          * @enum {string}
          */
         State: "scheduled" | "retrying" | "out" | "paused";
+        /** @description How much there is */
+        Stats: {
+            /** @description Of whoever asks, or of the client that was asked about */
+            client: components["schemas"]["Usage"];
+            namespace?: components["schemas"]["Usage"] | null;
+            /** @description With `each`: its clients that are registered, or have a quota; at most 1,000 */
+            clients?: components["schemas"]["Usage"][];
+        };
         /** @description A task as it stands now */
         Task: components["schemas"]["Payload"] & {
             id: string;
@@ -1351,6 +1561,11 @@ export interface components {
              * @default []
              */
             labels: string[];
+            /**
+             * @description Whose callback goes to a URL that begins so; passwords in it do not count
+             * @default null
+             */
+            callback: string | null;
         };
         /** @description A page of tasks */
         Tasks: {
@@ -1363,6 +1578,21 @@ export interface components {
             /** @description The task itself, or another one that carries the same */
             id: string;
             due: components["schemas"]["Instant"];
+        };
+        /** @description What there is of a client, or of all clients of a namespace together */
+        Usage: {
+            /** @description Absent for a whole namespace */
+            client?: string | null;
+            /** Format: int64 */
+            tasks: number;
+            /** Format: int64 */
+            payload_bytes: number;
+            /** Format: int64 */
+            dead_letters: number;
+            /** Format: int64 */
+            dead_letter_bytes: number;
+            /** @description The most that there may be */
+            quota: components["schemas"]["Quota"];
         };
     };
     responses: never;
@@ -1430,6 +1660,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Registered"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -1540,8 +1779,10 @@ export interface operations {
                 name?: string;
                 /** @description Whose names have this in them; then they come in the order of their names */
                 name_part?: string;
-                /** @description Like `key=value`, or `key=begin*` for how the value begins. Given several times: tasks that have all of them, in the order of the first */
+                /** @description Like `key=value`, or `key=begin*` for how the value begins. Given several times: tasks that have all of them */
                 label?: string[];
+                /** @description Whose callback goes to a URL that begins so; passwords in it do not count */
+                callback?: string;
                 /** @description Tasks on a page; 100 unless it is said */
                 limit?: number;
                 /** @description `next` of the page before, with the same filter */
@@ -1560,6 +1801,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Tasks"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -1695,6 +1945,15 @@ export interface operations {
                     "application/json": components["schemas"]["Registered"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -1810,6 +2069,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["BatchResult"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -1930,6 +2198,15 @@ export interface operations {
                     "application/json": components["schemas"]["Task"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -2043,6 +2320,15 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
@@ -2167,6 +2453,15 @@ export interface operations {
                     "application/json": components["schemas"]["Changed"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -2268,6 +2563,136 @@ export interface operations {
             };
         };
     };
+    list_labels: {
+        parameters: {
+            query?: {
+                /** @description Where to look; by itself, where the client has a role */
+                namespace?: string;
+                /** @description Those of one client's tasks, by its name, or by its number, like `#17` */
+                client?: string;
+                /** @description Those that begin so, like `team=` */
+                prefix?: string;
+                /** @description Labels on a page; 100 unless it is said */
+                limit?: number;
+                /** @description `next` of the page before, with the same filter */
+                cursor?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of them, in the order of their texts */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Labels"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, or it was changed since */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
     cancel_tasks: {
         parameters: {
             query?: {
@@ -2291,6 +2716,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["BulkDone"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -2410,6 +2844,15 @@ export interface operations {
                     "application/json": components["schemas"]["BulkDone"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -2527,6 +2970,141 @@ export interface operations {
                     "application/json": components["schemas"]["BulkDone"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, or it was changed since */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    trigger_tasks: {
+        parameters: {
+            query?: {
+                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Bulk"];
+            };
+        };
+        responses: {
+            /** @description What became of a page of them */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkDone"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -2641,6 +3219,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["History"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -2761,6 +3348,15 @@ export interface operations {
                     "application/json": components["schemas"]["NextTimes"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -2875,6 +3471,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Triggered"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -2997,6 +3602,15 @@ export interface operations {
                     "application/json": components["schemas"]["Backfilled"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -3111,6 +3725,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Paused"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -3229,6 +3852,15 @@ export interface operations {
                     "application/json": components["schemas"]["Paused"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -3337,8 +3969,10 @@ export interface operations {
                 name?: string;
                 /** @description Whose names have this in them; then they come in the order of their names */
                 name_part?: string;
-                /** @description Like `key=value`, or `key=begin*` for how the value begins. Given several times: tasks that have all of them, in the order of the first */
+                /** @description Like `key=value`, or `key=begin*` for how the value begins. Given several times: tasks that have all of them */
                 label?: string[];
+                /** @description Whose callback goes to a URL that begins so; passwords in it do not count */
+                callback?: string;
                 /** @description Tasks on a page; 100 unless it is said */
                 limit?: number;
                 /** @description `next` of the page before, with the same filter */
@@ -3357,6 +3991,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Tasks"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -3474,6 +4117,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Task"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -3614,6 +4266,15 @@ export interface operations {
                     "application/json": components["schemas"]["Put"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -3726,6 +4387,15 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
@@ -3840,6 +4510,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Paused"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -3957,6 +4636,15 @@ export interface operations {
                     "application/json": components["schemas"]["Paused"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -4070,6 +4758,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Triggered"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -4199,6 +4896,15 @@ export interface operations {
                     "application/json": components["schemas"]["DeadLetters"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -4315,6 +5021,15 @@ export interface operations {
                     "application/json": components["schemas"]["DeadLetter"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -4428,6 +5143,15 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
@@ -4546,6 +5270,15 @@ export interface operations {
                     "application/json": components["schemas"]["ReplayedLetters"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -4661,6 +5394,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Purged"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -4792,6 +5534,15 @@ export interface operations {
                     "text/event-stream": string;
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -4907,6 +5658,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Clients"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -5027,6 +5787,15 @@ export interface operations {
                 };
                 content?: never;
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -5143,6 +5912,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["ClientGone"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -5263,6 +6041,15 @@ export interface operations {
                     "application/json": components["schemas"]["Keys"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -5380,6 +6167,15 @@ export interface operations {
                     "application/json": components["schemas"]["KeyMade"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -5494,6 +6290,15 @@ export interface operations {
                 };
                 content?: never;
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -5605,6 +6410,15 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Namespaces"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */
@@ -5725,6 +6539,15 @@ export interface operations {
                 };
                 content?: never;
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -5842,6 +6665,395 @@ export interface operations {
                     "application/json": components["schemas"]["Audit"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, or it was changed since */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_stats: {
+        parameters: {
+            query?: {
+                /** @description Where to look; by itself, where the client has a role */
+                namespace?: string;
+                /** @description Another one than whoever asks; for those who see all tasks of the namespace */
+                client?: string;
+                /** @description Also each client of the namespace */
+                each?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Counted by all nodes */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Stats"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, or it was changed since */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    put_client_quota: {
+        parameters: {
+            query?: {
+                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @description By which it comes in */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Quota"];
+            };
+        };
+        responses: {
+            /** @description It counts from now on */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, or it was changed since */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    put_namespace_quota: {
+        parameters: {
+            query?: {
+                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @description By which it is known */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Quota"];
+            };
+        };
+        responses: {
+            /** @description It counts from now on */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -5955,6 +7167,15 @@ export interface operations {
                     "application/json": components["schemas"]["Nodes"];
                 };
             };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
             /** @description The request is against the rules: `detail` begins with the path of the field */
             400: {
                 headers: {
@@ -6066,6 +7287,137 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Groups"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, or it was changed since */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_settings: {
+        parameters: {
+            query?: {
+                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description As they are in force */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Settings"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
                 };
             };
             /** @description The request is against the rules: `detail` begins with the path of the field */

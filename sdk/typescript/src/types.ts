@@ -120,8 +120,10 @@ export interface TaskFilter {
   name?: string;
   /** What their names have in them; then they come in the order of their names. */
   namePart?: string;
-  /** `key=value`, or `key=begin*` for how the value begins. Of several, a task has all; then they come in the order of the first. */
+  /** `key=value`, or `key=begin*` for how the value begins. Of several, a task has all. */
   label?: string | readonly string[];
+  /** How the URLs begin that they go to; passwords in them do not count. */
+  callback?: string;
 }
 
 export interface DeadLetterFilter {

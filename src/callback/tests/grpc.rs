@@ -65,7 +65,7 @@ fn saying(callback: &Callback, payload: &'static str) -> Delivery {
 
 #[tokio::test]
 async fn answers_and_statuses_have_their_class() {
-    let callbacks = sockets(impatient());
+    let callbacks = sockets(settings());
     let (address, receiver) = receiver().await;
     let to = grpc(&address.to_string());
     for endpoint in [format!("http://{address}"), format!("grpc://{address}"), address.to_string()] {
@@ -76,18 +76,20 @@ async fn answers_and_statuses_have_their_class() {
         ("refuse", FailureClass::BadStatus, "the receiver answered ERROR: no stock"),
         ("busy", FailureClass::BadStatus, "the receiver answered Unavailable: restarting"),
         ("late", FailureClass::Timeout, "did not finish in time: too slow"),
-        ("hang", FailureClass::Timeout, "no answer within 150 ms"),
         ("huge", FailureClass::BadStatus, "too large"),
     ] {
         assert_failed(attempt(&callbacks, saying(&to, payload)).await, class, &[&address.to_string(), says]);
     }
+    let hurried = CallbackOptions { timeout_ms: Some(150), ..CallbackOptions::default() };
+    let ended = attempt(&callbacks, saying(&to.clone().with(hurried).unwrap(), "hang")).await;
+    assert_failed(ended, FailureClass::Timeout, &[&address.to_string(), "no answer within 150 ms"]);
     assert_eq!(receiver.connections.load(Ordering::Relaxed), 2);
     attempt(&callbacks, saying(&to, "fine")).await.unwrap();
 }
 
 #[tokio::test]
 async fn what_is_in_the_way_has_its_class_and_a_receiver_that_comes_back_is_found() {
-    let callbacks = sockets(impatient());
+    let callbacks = sockets(settings());
     let address = dead_address();
     let to = grpc(&address.to_string());
     for _ in 0..2 {
@@ -106,7 +108,7 @@ async fn what_is_in_the_way_has_its_class_and_a_receiver_that_comes_back_is_foun
         &["no-such-host.invalid:9", "cannot connect"],
     );
     let to = grpc(&silent().await.to_string());
-    assert_failed(once(&callbacks, &to).await, FailureClass::Timeout, &["no answer"]);
+    assert_failed(once(&sockets(impatient()), &to).await, FailureClass::Timeout, &["no answer"]);
 }
 
 #[tokio::test]

@@ -296,13 +296,13 @@ async fn a_redirect_is_followed_only_when_that_is_wanted() {
 
 #[tokio::test]
 async fn what_is_in_the_way_has_its_class() {
-    let callbacks = sockets(impatient());
+    let callbacks = sockets(settings());
     let address = dead_address();
     let ended = once(&callbacks, &hook(address, "/x")).await;
     assert_failed(ended, FailureClass::Refused, &[&format!("http://{address}/x: cannot connect"), "refused"]);
     let ended = once(&callbacks, &callback("http://no-such-host.invalid/x")).await;
     assert_failed(ended, FailureClass::Unreachable, &["'no-such-host.invalid' cannot be resolved"]);
-    let ended = once(&callbacks, &hook(silent().await, "/x")).await;
+    let ended = once(&sockets(impatient()), &hook(silent().await, "/x")).await;
     assert_failed(ended, FailureClass::Timeout, &["no answer within 150 ms"]);
     let options = CallbackOptions { timeout_ms: Some(20), ..CallbackOptions::default() };
     let ended = once(&callbacks, &with(&format!("http://{}/x", silent().await), options)).await;

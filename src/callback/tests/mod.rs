@@ -44,6 +44,7 @@ fn trusting(settings: CallbackSettings, trust: Trust) -> Callbacks {
     Callbacks::trusting(settings, Guard::new(Allowed::loopback().into(), Arc::new(())), Arc::default(), trust)
 }
 
+/// For receivers that never answer only: beside other work, those that do may take as long.
 fn impatient() -> CallbackSettings {
     CallbackSettings { answer_timeout: SHORT, ..settings() }
 }

@@ -68,7 +68,7 @@ async fn answer(frames: &mut Frames, request_id: u64, does: Does) -> bool {
 
 #[tokio::test]
 async fn every_end_has_its_class() {
-    let callbacks = sockets(impatient());
+    let (callbacks, impatient) = (sockets(settings()), sockets(impatient()));
     let place = |callback: &Callback| callback.endpoint.to_string();
     for does in [Does::Answers(Status::Ok, ""), Does::AnswersAsTheOriginal] {
         let to = receiver(move |_| does).await;
@@ -86,7 +86,8 @@ async fn every_end_has_its_class() {
         (Does::Nothing, FailureClass::Timeout, "no answer within 150 ms"),
     ] {
         let to = receiver(move |_| does).await;
-        assert_failed(once(&callbacks, &to).await, class, &[&place(&to), says]);
+        let callbacks = if class == FailureClass::Timeout { &impatient } else { &callbacks };
+        assert_failed(once(callbacks, &to).await, class, &[&place(&to), says]);
     }
     let to = callback(&format!("tcp://{}", dead_address()));
     assert_failed(once(&callbacks, &to).await, FailureClass::Refused, &[&place(&to), "cannot connect", "refused"]);

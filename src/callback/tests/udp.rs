@@ -52,7 +52,7 @@ async fn a_datagram_that_has_left_is_enough_without_an_acknowledgement() {
 
 #[tokio::test]
 async fn an_acknowledgement_is_waited_for_when_it_is_wanted() {
-    let callbacks = sockets(impatient());
+    let callbacks = sockets(settings());
     let to = acknowledged(receiver(|_| response(0, "")).await);
     once(&callbacks, &to).await.unwrap();
     let to = acknowledged(receiver(|request| response(1, &format!("not {}", request.occurrence))).await);
@@ -63,7 +63,7 @@ async fn an_acknowledgement_is_waited_for_when_it_is_wanted() {
     assert_failed(once(&callbacks, &to).await, FailureClass::BadAnswer, &["not a callback response"]);
     let deaf = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let to = acknowledged(deaf.local_addr().unwrap());
-    assert_failed(once(&callbacks, &to).await, FailureClass::Timeout, &["no answer within 150 ms"]);
+    assert_failed(once(&sockets(impatient()), &to).await, FailureClass::Timeout, &["no answer within 150 ms"]);
     let gone = deaf.local_addr().unwrap();
     drop(deaf);
     assert_failed(once(&callbacks, &acknowledged(gone)).await, FailureClass::Refused, &[&gone.to_string(), "nobody"]);

@@ -105,6 +105,7 @@ impl World {
                         payload: payload.into(),
                         headers: None,
                         schedule: None,
+                        without_room: false,
                     })
                 }
             };

@@ -7,7 +7,7 @@
 //! again (see [`super::failures`]). A password that was right is remembered, so that it is checked once and not with each
 //! connection: after a failover all clients come at once. An API key is 256 random bits; one fast hash protects it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +27,8 @@ use super::tickets;
 use crate::certs::contents::Certified;
 use crate::server::guests::whose;
 use crate::shard::key_ends;
-use crate::store::codec::stored;
-use crate::store::keys::Key;
+use crate::store::codec::{self, stored};
+use crate::store::keys::{Key, Parsed, parse_state};
 use crate::store::overlay::get_row;
 use crate::store::rows::{AccessMetaRow, ApiKeyRow, ClientRow, NamespaceRow};
 use crate::store::{Store, StoreError};
@@ -38,6 +38,7 @@ use crate::task::{
 };
 use crate::wire::proto::AuthHandshake;
 
+const NAMESPACES_PER_READ: usize = 256;
 /// Questions to the leader of group 0 at a time.
 const QUESTIONS_MAX: usize = 16;
 /// What is told to those who find no room among them.
@@ -472,6 +473,29 @@ impl Auth {
         let secret = self.secret()?;
         let has_one = tickets::is_good(shown, &secret, client, *fingerprint, now_ms);
         Ok(if has_one { None } else { tickets::issue(&secret, client, *fingerprint, now_ms) })
+    }
+
+    /// All namespaces: what they are called, and what is stored of them.
+    pub fn namespaces(&self) -> Result<BTreeMap<NamespaceName, NamespaceRow>, StoreError> {
+        let default = NamespaceRow { id: NamespaceId::DEFAULT, note: String::new(), since_ms: 0, notices: None };
+        let mut found = BTreeMap::from([(NamespaceName::default(), default)]);
+        let (mut from, until) = Key::namespace_range();
+        loop {
+            let rows = self.store.scan_state(&from, &until, NAMESPACES_PER_READ)?;
+            for (key, value) in &rows {
+                let Some((_, Parsed::Namespace(name))) = parse_state(key) else {
+                    return Err(StoreError::damaged("a namespace", "its key is not one"));
+                };
+                let name = name.parse().map_err(|_| StoreError::damaged("a namespace", "its name is none"))?;
+                found.insert(name, codec::decode(value)?);
+            }
+            match rows.last() {
+                Some((last, _)) if rows.len() == NAMESPACES_PER_READ => {
+                    from = Key::from_stored(last.clone()).join(&[0])
+                }
+                _ => return Ok(found),
+            }
+        }
     }
 
     /// A namespace that somebody names.

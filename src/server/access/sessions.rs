@@ -72,7 +72,12 @@ impl Session {
     /// Of a client that does not ask itself: what is done in its name, by whichever node it takes.
     pub fn of_client(client: ClientId, owner: Owner, roles: Roles, limits: ClientLimits) -> Self {
         let caller = Caller { client, owner, roles, everywhere: Roles::default(), address: IpAddr::from([0; 4]) };
-        Self { redirects: false, ..Self::of_caller(caller, None, limits) }
+        Self::of_node(caller, None, limits)
+    }
+
+    /// Of the node itself, which does not follow redirects.
+    pub fn of_node(caller: Caller, policy: Option<Policy>, limits: ClientLimits) -> Self {
+        Self { redirects: false, ..Self::of_caller(caller, policy, limits) }
     }
 
     /// It ends then at the latest.
@@ -330,10 +335,12 @@ impl Observer for Ending {
                 Effect::Scheduled { .. }
                 | Effect::Ended { .. }
                 | Effect::Owns { .. }
+                | Effect::QuotasChanged
                 | Effect::SlotsChanged
                 | Effect::Marked { .. }
                 | Effect::SetBack
-                | Effect::StillOut(_) => {}
+                | Effect::StillOut(_)
+                | Effect::Trouble(_) => {}
             }
         }
     }

@@ -8,9 +8,9 @@ use crate::server::access::sessions::Session;
 use crate::server::access::sightings::done_by;
 use crate::server::problem::Problem;
 use crate::shard::{Act, Administer, PutApiKey, PutClient, Reply, Request};
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::rows::{ClientRow, NamespaceRow};
-use crate::store::{StoreError, codec};
+use crate::store::StoreError;
+use crate::store::keys::Key;
+use crate::store::rows::ClientRow;
 use crate::task::{ClientId, Grants, GroupId, NamespaceId, NamespaceName, Place, RoleIn, Roles};
 use crate::wire::problems::Code;
 
@@ -36,9 +36,9 @@ pub(super) async fn administer(
         Act::PutApiKey(PutApiKey { client, .. })
         | Act::PutClient(PutClient { client, .. })
         | Act::RemoveClient(client, _) => unknown_client(client),
-        Act::PutNamespace(name, _) => unknown_namespace(name),
+        Act::PutNamespace(name, _) | Act::PutNotices(name, _) => unknown_namespace(name),
         // Never said of these.
-        Act::Upgrade(_) | Act::Spread(..) => Problem::new(Code::NotFound, "there is no such thing"),
+        Act::Upgrade(_) | Act::Spread(..) | Act::PutQuota(..) => Problem::new(Code::NotFound, "there is no such thing"),
         Act::PutSealing(..) => unreachable!("nodes do that by themselves"),
     };
     let entry = done_by(&session.caller, action, subject, note);
@@ -92,27 +92,6 @@ fn unknown_namespace(name: &NamespaceName) -> Problem {
     Problem::new(Code::NotFound, format!("namespace '{name}' is not known"))
 }
 
-/// All namespaces: what they are called, and what is stored of them.
-pub(super) fn namespaces(service: &Service) -> Result<BTreeMap<NamespaceName, NamespaceRow>, StoreError> {
-    let default = NamespaceRow { id: NamespaceId::DEFAULT, note: String::new(), since_ms: 0 };
-    let mut found = BTreeMap::from([(NamespaceName::default(), default)]);
-    let (mut from, until) = Key::namespace_range();
-    loop {
-        let rows = service.store.scan_state(&from, &until, ROWS_PER_READ)?;
-        for (key, value) in &rows {
-            let Some((_, Parsed::Namespace(name))) = parse_state(key) else {
-                return Err(StoreError::damaged("a namespace", "its key is not one"));
-            };
-            let name = name.parse().map_err(|_| StoreError::damaged("a namespace", "its name is none"))?;
-            found.insert(name, codec::decode(value)?);
-        }
-        match rows.last() {
-            Some((last, _)) if rows.len() == ROWS_PER_READ => from = Key::from_stored(last.clone()).join(&[0]),
-            _ => return Ok(found),
-        }
-    }
-}
-
 /// Grants as they are written, for who may see them: an administrator of one namespace sees nothing of others.
 pub(super) fn shown_grants(
     grants: &Grants,
@@ -131,7 +110,7 @@ pub(super) fn shown_grants(
 
 /// What the namespaces are called.
 pub(super) fn names(service: &Service) -> Result<BTreeMap<NamespaceId, NamespaceName>, StoreError> {
-    Ok(namespaces(service)?.into_iter().map(|(name, row)| (row.id, name)).collect())
+    Ok(service.auth.namespaces()?.into_iter().map(|(name, row)| (row.id, name)).collect())
 }
 
 /// How many a page shows, by what was asked for; 0 leaves it to the node.

@@ -46,7 +46,7 @@ async fn wanted(service: &Service, session: &Session, request: &BackfillTaskRequ
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{HERE, Rig, check, in_an_hour, nobodys};
+    use super::super::rig::{DISK, ELSEWHERE, HERE, Rig, check, in_an_hour, nobodys};
     use super::*;
     use crate::wire::problems::Code;
     use crate::wire::proto::Task;
@@ -67,5 +67,36 @@ mod tests {
         ] {
             check(name, &rig.refusal(&rig.client(), request).await, code, text);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_is_over_goes_out_again() {
+        let rig = Rig::start().await;
+        let recurring = Task { repeat_interval_ms: 3_600_000, delay_ms: 1, ..in_an_hour() };
+        let task_id = rig.ask(&rig.client(), recurring).await.unwrap().task_id;
+        rig.attempted(1).await;
+        let past = BackfillTaskRequest { task_id, from_ms: 0, until_ms: rig.service.clock.now_ms() };
+        let mut again = 0;
+        // It is over when that is stored, a moment after it was acknowledged.
+        while again == 0 {
+            again = rig.ask(&rig.client(), past.clone()).await.unwrap().occurrences;
+        }
+        assert_eq!(again, 1);
+        rig.attempted(2).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_and_hanging_disks_are_told_apart() {
+        let rig = Rig::start().await;
+        let recurring = Task { repeat_interval_ms: 3_600_000, ..in_an_hour() };
+        let id = rig.ask(&rig.client(), recurring).await.unwrap().task_id;
+        let of = |task_id: &str| BackfillTaskRequest { task_id: task_id.into(), from_ms: 0, until_ms: 9 };
+        rig.let_disk_run_full();
+        check("full", &rig.refusal(&rig.client(), of(&id)).await, Code::Overloaded, DISK);
+        rig.let_disk_be();
+        rig.hang_disk();
+        check("hangs", &rig.refusal(&rig.client(), of(&id)).await, Code::MaybeDone, "may have been");
+        let rig = Rig::start().await.with_another_node();
+        check("elsewhere", &rig.refusal(&rig.client(), of(&nobodys(ELSEWHERE))).await, Code::NotLeader, "shard 1");
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::operation::{Operation, Respond};
-use super::tasks::{Told, Wanted, not_found};
+use super::tasks::{ChangeEvent, Wanted, not_found};
 use crate::events::What;
 use crate::propose::{Admission, Ask, Refused};
 use crate::server::Service;
@@ -33,7 +33,7 @@ pub(super) async fn cancel(
         Err(problem) => return respond(Err(problem)),
     };
     let (metrics, clock) = (service.metrics.clone(), service.clock.clone());
-    let told = Told::about(service, session, What::Cancelled, group, id);
+    let told = ChangeEvent::about(service, session, What::Cancelled, group, id);
     let reply = move |result: Result<Reply, Refused>| {
         respond(match result {
             Ok(Reply::Cancelled) => {

@@ -57,6 +57,7 @@ async fn answer(service: &Service, session: &Session, request: ClusterRequest) -
         None => Err(Invalid::new("ask: is missing").into()),
         Some(Ask::Nodes(_)) => Ok(Some(Answer::Nodes(nodes(service)))),
         Some(Ask::Groups(_)) => Ok(Some(Answer::Groups(groups(service)))),
+        Some(Ask::Settings(_)) => Ok(Some(Answer::Settings(settings(service)))),
         Some(Ask::Verify(asked)) => {
             let group = known_group(service, asked.group)?;
             let verdict = verify(&service.cluster, &*service.digests, group).await;
@@ -100,6 +101,15 @@ async fn answer(service: &Service, session: &Session, request: ClusterRequest) -
             Ok(None)
         }
     }
+}
+
+fn settings(service: &Service) -> proto::ClusterSettings {
+    let shown = service.settings.iter().map(|setting| proto::Setting {
+        name: setting.name.clone(),
+        value: setting.value.clone(),
+        given: setting.is_given,
+    });
+    proto::ClusterSettings { node_id: service.cluster.node_id(), settings: shown.collect() }
 }
 
 /// Slots move from here on, until each shard has as many as the others: see [`crate::rebalance`].

@@ -17,7 +17,7 @@ use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::server::routing::leader::seek;
 use crate::server::routing::pages::{InParts, gather, read_all};
-use crate::server::scan::{Part, Place, Range, Room, Scan, place_behind, token};
+use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
 use crate::shard::{Reply, with_payload};
 use crate::store::StoreError;
 use crate::store::keys::Key;
@@ -207,22 +207,16 @@ pub(super) fn scan(
         token => place_behind(INDEX, token).ok_or_else(foreign_token)?,
     };
     let until = (filter.until_ms < InstantMs::MAX).then(|| filter.until_ms.to_be_bytes().to_vec());
-    let prefixes = |group: GroupId| {
-        Ok(vec![match filter.reach {
+    let lanes = groups.iter().map(|&group| {
+        let prefix = match filter.reach {
             Reach::Own(owner) => Key::letter_of_client_prefix(group, owner),
             Reach::Namespace(_) => Key::dead_letter_prefix(group),
-        }])
-    };
+        };
+        Lane { group, prefix, from: Place::new(), until: until.clone() }
+    });
     // Payloads are read when it is their turn.
-    let range = Range {
-        prefixes: &prefixes,
-        from,
-        begins: None,
-        until,
-        owners: Some(service.proposer.slots()),
-        with_values: false,
-    };
-    let mut scan = Scan::new(&service.store, groups, &range)?;
+    let (lanes, owners) = (lanes.collect(), Some(service.proposer.slots().as_ref()));
+    let mut scan = Scan::new(&service.store, Range { lanes, from, owners, with_values: false })?;
     let mut taken = 0;
     let mut last: Option<Place> = None;
     for _ in 0..LOOKED_AT_MAX {

@@ -26,7 +26,12 @@ impl Label {
         Self { text: text.to_owned(), is_beginning: true }
     }
 
-    /// How the places of its tasks begin, in the index by label.
+    /// `None` when there may be several that begin so.
+    pub fn exact(&self) -> Option<&str> {
+        (!self.is_beginning).then_some(&self.text)
+    }
+
+    /// How the places of its tasks begin, in an index by text.
     pub fn place(&self) -> String {
         if self.is_beginning { self.text.clone() } else { format!("{}\0", self.text) }
     }

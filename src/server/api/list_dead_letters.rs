@@ -73,7 +73,7 @@ mod tests {
     use super::super::rig::{Rig, check};
     use super::*;
     use crate::firing::FiringSettings;
-    use crate::firing::letters::LettersKept;
+    use crate::firing::dead_letters::DeadLettersKept;
     use crate::store::format::Format;
     use crate::wire::problems::Code;
     use crate::wire::proto::DeadLetterFilter;
@@ -97,7 +97,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn of_a_client_that_has_too_many_the_oldest_go_and_the_audit_log_says_so() {
-        let letters = LettersKept { each: 2, ..LettersKept::default() };
+        let letters = DeadLettersKept { each: 2, ..DeadLettersKept::default() };
         let firing = FiringSettings { letters, ..FiringSettings::default() };
         let mut rig = Rig::start_with(Format::NEWEST, firing).await;
         let mut buried = Vec::new();

@@ -166,6 +166,7 @@ fn shown_what(what: What) -> event::What {
         What::Acknowledged => event::What::Acknowledged,
         What::Retried => event::What::Retried,
         What::Dead => event::What::Dead,
+        What::Missed => event::What::Missed,
         What::Leads => event::What::Leads,
         What::LeadsNoMore => event::What::LeadsNoMore,
     }
@@ -192,5 +193,56 @@ fn shown(event: &Event, node_id: u64) -> proto::Event {
         }
         About::Many(_, count) => proto::Event { count: *count, ..shown },
         About::Group(group) => proto::Event { group: Some(group.0.into()), ..shown },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::rig::{Rig, check, in_an_hour};
+    use super::*;
+    use crate::wire::problems::Code;
+
+    #[tokio::test(start_paused = true)]
+    async fn pages_follow_each_other_and_each_sees_its_own() {
+        let rig = Rig::start().await;
+        let mut ids = vec![rig.register().await];
+        rig.ask(&rig.stranger(), in_an_hour()).await.unwrap();
+        ids.push(rig.register().await);
+        let mut request = ListEventsRequest { limit: 1, ..Default::default() };
+        for id in &ids {
+            let page = rig.ask(&rig.client(), request.clone()).await.unwrap();
+            assert_eq!(page.events.iter().map(|event| event.task_id.as_str()).collect::<Vec<_>>(), [id.as_str()]);
+            request.next_token = page.next_token;
+        }
+        assert_eq!(rig.ask(&rig.client(), request.clone()).await.unwrap().events, [], "nothing has happened since");
+        let registered = ListEventsRequest { what: vec![event::What::Registered.into()], ..Default::default() };
+        assert_eq!(rig.ask(&rig.admin(), registered).await.unwrap().events.len(), 3, "an administrator hears of all");
+        let from_now = ListEventsRequest { from_now: true, ..Default::default() };
+        assert_eq!(rig.ask(&rig.client(), from_now).await.unwrap().events, []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_makes_no_sense_or_is_others_is_refused() {
+        let rig = Rig::start().await;
+        let all = ListEventsRequest::default();
+        for (name, request, code, text) in [
+            (
+                "a cursor",
+                ListEventsRequest { next_token: "e07".into(), ..all.clone() },
+                Code::InvalidRequest,
+                "next_token",
+            ),
+            ("a kind", ListEventsRequest { what: vec![99], ..all.clone() }, Code::InvalidRequest, "what"),
+            ("a task", ListEventsRequest { task_id: "seven".into(), ..all.clone() }, Code::InvalidRequest, "task_id"),
+            ("a label", ListEventsRequest { labels: vec!["x".into()], ..all.clone() }, Code::InvalidRequest, "labels"),
+            (
+                "others",
+                ListEventsRequest { client_id: "stranger".into(), ..all.clone() },
+                Code::Unauthorized,
+                "registered itself",
+            ),
+        ] {
+            check(name, &rig.refusal(&rig.client(), request).await, code, text);
+        }
     }
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use super::administration::namespaces;
 use super::operation::{Operation, Respond};
 use crate::blocking;
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
-use crate::task::Roles;
-use crate::wire::proto::{ListNamespacesRequest, ListNamespacesResponse, NamespaceDetails};
+use crate::task::{Role, Roles};
+use crate::wire::convert::{callback_shown, retry_to};
+use crate::wire::proto::{ListNamespacesRequest, ListNamespacesResponse, NamespaceDetails, Notices};
 
 impl Operation for ListNamespacesRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -30,13 +30,17 @@ fn list(service: &Service, session: &Session) -> Result<ListNamespacesResponse, 
         None if namespace == caller.owner.namespace => caller.roles,
         None => caller.everywhere,
     };
-    let shown = namespaces(service)?.into_iter().filter_map(|(name, row)| {
+    let shown = service.auth.namespaces()?.into_iter().filter_map(|(name, row)| {
         let roles: Roles = roles_in(row.id);
         (!roles.is_empty()).then(|| NamespaceDetails {
             name: name.to_string(),
             namespace_number: row.id.0,
             note: row.note,
             since_ms: row.since_ms,
+            notices: row.notices.as_ref().filter(|_| roles.has(Role::Admin)).map(|policy| Notices {
+                callback: Some(callback_shown(&policy.callback)),
+                retry: Some(retry_to(&policy.retry)),
+            }),
             roles: roles.iter().map(|role| role.to_string()).collect(),
         })
     });
@@ -52,7 +56,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn everybody_sees_those_it_has_to_do_with() {
         let rig = Rig::start().await;
-        let shop = NamespaceRequest { name: "shop".into(), note: "what is sold".into() };
+        let shop = NamespaceRequest { name: "shop".into(), note: "what is sold".into(), notices: None };
         rig.ask(&rig.admin(), shop).await.unwrap();
         let listed = async |session: &Arc<Session>| {
             let found = rig.ask(session, ListNamespacesRequest {}).await.unwrap().namespaces;

@@ -1,11 +1,15 @@
-//! Pages of tasks, in due order, or in the order of their names or labels.
+//! Pages of tasks, in the order in which they are due, or in that of their names.
 //!
-//! Each filter that narrows much has an index of its own: a client's tasks, a client's names and labels. What the others
-//! (state, recurring, a second label) leave out is looked at in vain. Names and labels of several clients are read as one. A page that would have to look at too many rows to find the ones asked
-//! for, or would not fit into a frame, ends early, with a cursor to go on from: so it costs the same at a million tasks
-//! as at a thousand.
+//! Each filter that narrows much has an index of its own: a client's tasks, those of its tasks that have a label, its names. Of
+//! several labels, each shard goes along the one that fewest tasks have. What the other filters (state, recurring, a part of the
+//! name) leave out is looked at in vain. Indexes of several clients are read as one. A page that would have to look at too many
+//! rows to find the ones asked for, or would not fit into a frame, ends early, with a cursor to go on from: so it costs the same at
+//! a million tasks as at a thousand.
+//!
+//! Tasks with a label from before [`Format::QUOTAS`] are not in that order, and come behind the others.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use prost::Message;
@@ -18,14 +22,15 @@ use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::server::routing::leader::in_the_background;
 use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_bytes, read_all};
-use crate::server::scan::{Part, Place, Range, Room, Scan, after, place_behind, token};
+use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, after, place_behind, token};
 use crate::shard;
 use crate::store::format::Format;
 use crate::store::keys::{Key, Parsed, TagKind, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::{CursorRow, NEVER, Role, ShardMetaRow, TaskRow, TimelineRow};
+use crate::store::overlay::{Rows, get_row};
+use crate::store::rows::{CursorRow, LabelUseRow, NEVER, PolicyRow, Role, ShardMetaRow, TaskRow, TimelineRow};
 use crate::store::{Store, StoreError, codec};
-use crate::task::{GroupId, InstantMs, Invalid, Owner, Reach, Right, Tags, TaskId};
+use crate::task::{GroupId, InstantMs, Invalid, Owner, PolicyId, Reach, Right, Tags, TaskId};
+use crate::wire::convert::url_shown;
 use crate::wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskState};
 
 const TASKS_DEFAULT: u32 = 100;
@@ -85,28 +90,17 @@ fn part(
     groups: &[GroupId],
 ) -> Result<Part<TaskDetails>, Problem> {
     let filter = Filter::new(service, session, request)?;
-    let (range_from, range_until) = filter.range();
-    let index = filter.order.index();
     let from = match request.next_token.as_str() {
-        "" => range_from,
-        token => place_behind(index, token)
+        "" => Place::new(),
+        token => place_behind(filter.order.index(), token)
             .ok_or_else(|| Invalid::new("next_token: is not one that an earlier page of this list answered with"))?,
     };
-    let mut of_groups = BTreeMap::new();
+    let mut lanes = Vec::new();
     for group in groups {
-        of_groups.insert(*group, filter.order.prefixes(&service.store, *group)?);
+        lanes.extend(filter.lanes(service, *group)?);
     }
-    let prefixes = |group: GroupId| Ok(of_groups[&group].clone());
-    let begins = |group| filter.order.begins(service, group);
-    let range = Range {
-        prefixes: &prefixes,
-        from,
-        begins: Some(&begins),
-        until: range_until,
-        owners: Some(service.proposer.slots()),
-        with_values: true,
-    };
-    let mut scan = Scan::new(&service.store, groups, &range)?;
+    let owners = Some(service.proposer.slots().as_ref());
+    let mut scan = Scan::new(&service.store, Range { lanes, from, owners, with_values: true })?;
     let room = request.room(service);
     let mut part = Part::default();
     let mut bytes = 0;
@@ -146,8 +140,10 @@ enum Order {
     Timeline,
     /// One client's.
     OfClient(Owner),
+    /// Those that have all of these labels, by due instant.
+    Labels(Reach, Vec<String>),
     /// By name or label, from this text on and as long as it begins so.
-    Tag(Reach, TagKind, String),
+    Text(Reach, TagKind, String),
 }
 
 impl Order {
@@ -155,36 +151,19 @@ impl Order {
         match self {
             Order::Timeline => 't',
             Order::OfClient(_) => 'c',
-            Order::Tag(_, TagKind::Name, _) => 'n',
-            Order::Tag(_, TagKind::Label, _) => 'l',
+            Order::Labels(..) => 'd',
+            Order::Text(_, TagKind::Name, _) => 'n',
+            Order::Text(_, TagKind::Label, _) => 'l',
         }
-    }
-
-    /// What was removed at the beginning of a timeline is not looked at.
-    fn begins(&self, service: &Service, group: GroupId) -> Result<Place, StoreError> {
-        if matches!(self, Order::Tag(..)) {
-            return Ok(Place::new());
-        }
-        let meta: Option<ShardMetaRow> = get_row(&service.store, &Key::shard_meta(group))?;
-        Ok(meta.unwrap_or_default().begins.due_ms.to_be_bytes().to_vec())
-    }
-
-    fn prefixes(&self, store: &Store, group: GroupId) -> Result<Vec<Key>, Problem> {
-        Ok(match self {
-            Order::Timeline => vec![Key::timeline_prefix(group)],
-            Order::OfClient(owner) => vec![Key::by_client_prefix(group, *owner)],
-            Order::Tag(Reach::Own(owner), kind, _) => vec![Key::by_tag_prefix(group, *owner, *kind)],
-            Order::Tag(reach, kind, _) => {
-                let owners = tagged(store, group, *reach)?.into_iter();
-                owners.map(|owner| Key::by_tag_prefix(group, owner, *kind)).collect()
-            }
-        })
     }
 }
 
-/// Who has tasks with names or labels in a shard: found by going from one to the next, whatever each has.
-fn tagged(store: &Store, group: GroupId, reach: Reach) -> Result<Vec<Owner>, Problem> {
-    let all = Key::by_tag_everywhere_prefix(group);
+/// Who has something in an index whose keys begin with `all` and an owner: found by going from one to the next, whatever each
+/// has.
+pub(super) fn owners(store: &Store, all: &Key, reach: Reach) -> Result<Vec<Owner>, Problem> {
+    if let Reach::Own(owner) = reach {
+        return Ok(vec![owner]);
+    }
     let until = Key::from_stored(after(all.as_ref()).expect("a prefix begins with the group's number"));
     let (mut from, mut owners) = (all.clone(), Vec::new());
     for _ in 0..WALKED_MAX {
@@ -192,7 +171,7 @@ fn tagged(store: &Store, group: GroupId, reach: Reach) -> Result<Vec<Owner>, Pro
             break;
         }
         let Some((key, _)) = store.scan_state(&from, &until, 1)?.pop() else { return Ok(owners) };
-        let Some((_, Parsed::ByTag(owner, _))) = parse_state(&key) else {
+        let Some((_, Parsed::ByTag(owner, _) | Parsed::LabelUse(owner, _))) = parse_state(&key) else {
             return Err(StoreError::damaged("an index of tasks", "a key is not one of ours").into());
         };
         if reach.holds(owner) {
@@ -202,6 +181,25 @@ fn tagged(store: &Store, group: GroupId, reach: Reach) -> Result<Vec<Owner>, Pro
     }
     let text = format!("client_id: {} clients or more have names and labels; say whose are meant", owners.len());
     Err(Invalid::new(text).into())
+}
+
+/// Of these labels, the one that fewest tasks have; `None` when none has all of them.
+fn rarest<'a>(
+    store: &Store,
+    group: GroupId,
+    owner: Owner,
+    labels: &'a [String],
+) -> Result<Option<&'a str>, StoreError> {
+    let keys: Vec<Key> = labels.iter().map(|label| Key::label_use(group, owner, label)).collect();
+    let mut rarest = None;
+    for (label, row) in labels.iter().zip(store.get_many(&keys)?) {
+        let Some(row) = row else { return Ok(None) };
+        let uses = codec::decode::<LabelUseRow>(&row)?.total();
+        if rarest.is_none_or(|(fewest, _)| uses < fewest) {
+            rarest = Some((uses, label.as_str()));
+        }
+    }
+    Ok(rarest.map(|(_, label)| label))
 }
 
 struct Filter {
@@ -215,6 +213,9 @@ struct Filter {
     name_prefix: String,
     name_part: String,
     labels: Vec<Label>,
+    callback_prefix: String,
+    /// Whether the callback of a policy begins so, of those that were looked at.
+    policies: RefCell<HashMap<PolicyId, bool>>,
 }
 
 impl Filter {
@@ -233,12 +234,20 @@ impl Filter {
             }
             labels.push(Label::beginning(&request.label_prefix));
         }
+        if !request.callback_prefix.is_empty() {
+            since(service, Format::QUOTAS)?;
+        }
         let (name_prefix, name_part) = (request.name_prefix.clone(), request.name_part.clone());
+        let exact: Vec<String> = labels.iter().filter_map(Label::exact).map(str::to_owned).collect();
         let order = match (labels.first(), reach) {
-            (Some(label), _) => Order::Tag(reach, TagKind::Label, label.place()),
+            // Nodes of an older release know no other places than those of texts.
+            _ if !exact.is_empty() && service.store.formats().written() >= Format::QUOTAS => {
+                Order::Labels(reach, exact)
+            }
+            (Some(label), _) => Order::Text(reach, TagKind::Label, label.place()),
             // Whatever has a name.
             (None, _) if !name_prefix.is_empty() || !name_part.is_empty() || request.is_schedule == Some(true) => {
-                Order::Tag(reach, TagKind::Name, name_prefix.clone())
+                Order::Text(reach, TagKind::Name, name_prefix.clone())
             }
             (None, Reach::Own(owner)) => Order::OfClient(owner),
             (None, Reach::Namespace(_)) => Order::Timeline,
@@ -256,14 +265,52 @@ impl Filter {
             name_prefix,
             name_part,
             labels,
+            callback_prefix: request.callback_prefix.clone(),
+            policies: RefCell::default(),
         })
     }
 
-    /// The places to look at, from the first and before the second.
-    fn range(&self) -> (Place, Option<Place>) {
-        if let Order::Tag(_, _, text) = &self.order {
-            return (text.as_bytes().to_vec(), after(text.as_bytes()));
+    /// Where to look in a shard.
+    fn lanes(&self, service: &Service, group: GroupId) -> Result<Vec<Lane>, Problem> {
+        let store = &service.store;
+        // What was removed at the beginning of a timeline is not looked at.
+        let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(group))?;
+        let begins = meta.unwrap_or_default().begins.due_ms.to_be_bytes().to_vec();
+        let (first, until) = self.due();
+        let by_due = |prefix: Key| Lane { group, prefix, from: (&first).max(&begins).clone(), until: until.clone() };
+        let mut lanes = Vec::new();
+        match &self.order {
+            Order::Timeline => lanes.push(by_due(Key::timeline_prefix(group))),
+            Order::OfClient(owner) => lanes.push(by_due(Key::by_client_prefix(group, *owner))),
+            Order::Labels(reach, labels) => {
+                let end = |label: &str| [label.as_bytes(), &[0]].concat();
+                for owner in owners(store, &Key::label_use_everywhere_prefix(group), *reach)? {
+                    if let Some(label) = rarest(store, group, owner, labels)? {
+                        lanes.push(by_due(Key::by_label_prefix(group, owner).join(&end(label))));
+                    }
+                }
+                for owner in owners(store, &Key::by_tag_everywhere_prefix(group), *reach)? {
+                    let prefix = Key::by_tag_prefix(group, owner, TagKind::Label).join(&end(&labels[0]));
+                    lanes.push(Lane { group, prefix, from: Place::new(), until: None });
+                }
+            }
+            Order::Text(reach, kind, text) => {
+                let (first, until) = (text.as_bytes(), after(text.as_bytes()));
+                let by_text = |prefix: Key| Lane { group, prefix, from: first.to_vec(), until: until.clone() };
+                for owner in owners(store, &Key::by_tag_everywhere_prefix(group), *reach)? {
+                    lanes.push(by_text(Key::by_tag_prefix(group, owner, *kind)));
+                }
+                if *kind == TagKind::Label {
+                    let owners = owners(store, &Key::label_use_everywhere_prefix(group), *reach)?.into_iter();
+                    lanes.extend(owners.map(|owner| by_text(Key::by_label_prefix(group, owner))));
+                }
+            }
         }
+        Ok(lanes)
+    }
+
+    /// The places to look at where they begin with the due instant: from the first and before the second.
+    fn due(&self) -> (Place, Option<Place>) {
         let place = |due_ms: InstantMs| due_ms.to_be_bytes().to_vec();
         // What is paused is due never, and so behind everything else.
         let from_ms = if self.state == TaskState::Paused { NEVER } else { self.from_ms };
@@ -284,7 +331,8 @@ impl Filter {
     ) -> Result<Option<TaskDetails>, Problem> {
         let id = place.last_chunk::<16>().copied().map(TaskId::from_stored);
         let id = id.ok_or_else(|| StoreError::damaged("an index of tasks", "a key is too short"))?;
-        if !matches!(self.order, Order::Tag(..)) {
+        // In an index of texts, rows say nothing but their format.
+        if row.len() > 1 {
             // Enough to pass over most without reading them.
             let row: TimelineRow = codec::decode(row)?;
             if matches!(self.reach, Reach::Namespace(namespace) if namespace != row.namespace)
@@ -300,8 +348,27 @@ impl Filter {
             |at: &CursorRow| self.state == TaskState::Unspecified || state(service, group, id, at) == self.state;
         let found = shard::read_task(&service.store, group, id)?;
         let Some(found) = found.filter(|(task, at)| self.takes(task, at) && has_state(at)) else { return Ok(None) };
+        if !self.goes_there(service, group, found.0.policy)? {
+            return Ok(None);
+        }
         let Some(found) = shard::read_payload(&service.store, group, id, found)? else { return Ok(None) };
         details(service, group, id, found).map(Some)
+    }
+
+    /// Policies are few, and tasks are many.
+    fn goes_there(&self, service: &Service, group: GroupId, policy: PolicyId) -> Result<bool, StoreError> {
+        if self.callback_prefix.is_empty() {
+            return Ok(true);
+        }
+        if let Some(known) = self.policies.borrow().get(&policy) {
+            return Ok(*known);
+        }
+        let row: Option<PolicyRow> = get_row(&service.store, &Key::policy(group, policy))?;
+        // It may have gone with its task.
+        let Some(row) = row else { return Ok(false) };
+        let goes_there = url_shown(&row.policy.callback).starts_with(&self.callback_prefix);
+        self.policies.borrow_mut().insert(policy, goes_there);
+        Ok(goes_there)
     }
 
     fn takes(&self, task: &TaskRow, at: &CursorRow) -> bool {
@@ -325,7 +392,7 @@ mod tests {
     use super::super::rig::{Rig, check, in_an_hour};
     use super::*;
     use crate::wire::problems::Code;
-    use crate::wire::proto::Task;
+    use crate::wire::proto::{CallbackConfig, Task};
 
     #[tokio::test(start_paused = true)]
     async fn pages_follow_each_other_and_each_sees_its_own() {
@@ -404,6 +471,58 @@ mod tests {
         assert_eq!(own.len(), 2, "a client sees its own: {own:?}");
         let by_name = ListTasksRequest { name_part: "b".into(), ..Default::default() };
         assert_eq!(rig.ask(&rig.admin(), by_name).await.unwrap().tasks.len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn those_with_a_label_come_in_the_order_in_which_they_are_due() {
+        let rig = Rig::start().await;
+        let (mut due, now_ms) = (Vec::new(), rig.service.clock.now_ms());
+        for number in 0..40 {
+            let labels = [("team", "blue"), ("odd", if number % 2 == 1 { "yes" } else { "no" })];
+            let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+            // Each later than the one before was to be.
+            let due_ms = now_ms + 3_600_000 + number * 7_919 % 40 * 1_000;
+            let session = if number % 4 == 0 { rig.stranger() } else { rig.client() };
+            rig.ask(&session, Task { labels, due_ms, delay_ms: 0, ..in_an_hour() }).await.unwrap();
+            due.push((due_ms, number));
+        }
+        due.sort_unstable();
+        let middle_ms = due[20].0;
+        let odd: Vec<u64> = due.iter().filter(|(_, number)| number % 2 == 1).map(|(due_ms, _)| *due_ms).collect();
+        let later: Vec<u64> = odd.iter().copied().filter(|due_ms| *due_ms >= middle_ms).collect();
+        for (labels, scheduled_after, expected) in
+            [(&["team=blue", "odd=yes"][..], 0, &odd), (&["odd=y*", "team=blue"], middle_ms, &later)]
+        {
+            let labels = labels.iter().map(|label| (*label).to_owned()).collect();
+            let mut request = ListTasksRequest { labels, scheduled_after, limit: 7, ..Default::default() };
+            let mut found = Vec::new();
+            loop {
+                let page = rig.ask(&rig.admin(), request.clone()).await.unwrap();
+                found.extend(page.tasks.into_iter().map(|task| task.expiration_ms));
+                if page.next_token.is_empty() {
+                    break;
+                }
+                request.next_token = page.next_token;
+            }
+            assert_eq!(found, *expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn tasks_are_found_by_where_they_go() {
+        let rig = Rig::start().await;
+        let to = |endpoint: &str| {
+            let callback = CallbackConfig { protocol: 2, endpoint: endpoint.into(), ..Default::default() };
+            Task { callback: Some(callback), ..in_an_hour() }
+        };
+        for endpoint in ["http://shop/a", "http://me:swordfish@shop/b", "http://other/"] {
+            rig.ask(&rig.client(), to(endpoint)).await.unwrap();
+        }
+        for (callback_prefix, count) in [("http://shop/", 2), ("http://me:", 0), ("http", 3), ("tcp://", 0)] {
+            let request = ListTasksRequest { callback_prefix: callback_prefix.into(), ..Default::default() };
+            let found = rig.ask(&rig.client(), request).await.unwrap().tasks;
+            assert_eq!(found.len(), count, "{callback_prefix}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

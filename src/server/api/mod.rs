@@ -6,12 +6,13 @@
 //! - [`operation`]: what an operation is
 //! - tasks: [`register_task`], [`register_tasks`], [`cancel_task`], [`cancel_tasks`], [`update_task`], [`pause_task`],
 //!   [`trigger_task`], [`backfill_task`], [`get_task`], [`list_tasks`]; what they share: [`tasks`], [`gathered`]
+//! - [`list_labels`]: how many tasks have which
 //! - [`list_events`]: what has happened lately; which labels are meant there and in lists: [`labels`]
 //! - dead letters: [`list_dead_letters`], [`get_dead_letter`], [`replay_dead_letters`], [`purge_dead_letters`]; what they
 //!   share: [`dead_letters`]
 //! - for administrators: [`register_client`], [`remove_client`], [`list_clients`], [`create_key`], [`revoke_key`], [`list_keys`],
-//!   [`put_namespace`], [`list_namespaces`], [`list_audit`], [`cluster`] with [`repair_clock`], [`upgrade`]; what they share: [`administration`]
-//! - [`shard_map`]: who leads what
+//!   [`put_namespace`], [`list_namespaces`], [`put_quota`], [`list_audit`], [`cluster`] with [`repair_clock`], [`upgrade`]; what they share: [`administration`]
+//! - [`usage`]: how much somebody has; [`shard_map`]: who leads what
 
 mod administration;
 mod backfill_task;
@@ -29,12 +30,14 @@ mod list_clients;
 mod list_dead_letters;
 mod list_events;
 mod list_keys;
+mod list_labels;
 mod list_namespaces;
 mod list_tasks;
 pub(super) mod operation;
 mod pause_task;
 mod purge_dead_letters;
 mod put_namespace;
+mod put_quota;
 mod register_client;
 mod register_task;
 mod register_tasks;
@@ -49,6 +52,7 @@ mod tasks;
 mod trigger_task;
 mod update_task;
 mod upgrade;
+mod usage;
 
 use std::sync::Arc;
 

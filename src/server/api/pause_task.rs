@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::operation::{Operation, Respond};
-use super::tasks::{Told, Wanted, not_found};
+use super::tasks::{ChangeEvent, Wanted, not_found};
 use crate::events::What;
 use crate::propose::{Ask, Refused};
 use crate::server::Service;
@@ -19,7 +19,7 @@ impl Operation for PauseTaskRequest {
         };
         let (metrics, clock) = (service.metrics.clone(), service.clock.clone());
         let what = if self.paused { What::Paused } else { What::Resumed };
-        let told = Told::about(service, &session, what, group, id);
+        let told = ChangeEvent::about(service, &session, what, group, id);
         let reply = move |result: Result<Reply, Refused>| {
             respond(match result {
                 Ok(Reply::Paused { out }) => {

@@ -2,15 +2,18 @@
 
 use std::sync::Arc;
 
-use super::administration::{administer, namespaces};
+use super::administration::administer;
 use super::operation::{Operation, Respond};
+use super::tasks::since;
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::shard::Act;
-use crate::task::{Invalid, NamespaceName};
+use crate::store::format::Format;
+use crate::task::{Invalid, NamespaceName, Policy};
+use crate::wire::convert::url_shown;
 use crate::wire::problems::Code;
-use crate::wire::proto::{NamespaceRequest, NamespaceResponse};
+use crate::wire::proto::{self, NamespaceRequest, NamespaceResponse};
 
 const NOTE_BYTES_MAX: usize = 256;
 /// All of them fit into one answer.
@@ -23,20 +26,36 @@ impl Operation for NamespaceRequest {
 }
 
 async fn put(service: &Service, session: &Session, request: NamespaceRequest) -> Result<NamespaceResponse, Problem> {
-    let NamespaceRequest { name, note } = request;
+    let NamespaceRequest { name, note, notices } = request;
     let name: NamespaceName = name.parse()?;
     if note.len() > NOTE_BYTES_MAX {
         return Err(Invalid::new(format!("note: more than {NOTE_BYTES_MAX} bytes")).into());
     }
-    let known = namespaces(service)?;
+    let known = service.auth.namespaces()?;
     if known.len() >= NAMESPACES_MAX && !known.contains_key(&name) {
         let text =
             format!("there are {NAMESPACES_MAX} namespaces, and none can be removed; labels tell tasks apart as well");
         return Err(Problem::new(Code::LimitReached, text));
     }
+    // What is wrong with them is found before anything is stored.
+    let notices = notices.map(|notices| told(service, &notices)).transpose()?;
     let act = Act::PutNamespace(name.clone(), note.clone());
-    administer(service, session, act, "namespace.put", name, note).await?;
+    administer(service, session, act, "namespace.put", &name, note).await?;
+    if let Some(policy) = notices {
+        let note = match &policy {
+            Some(policy) => format!("to {}", url_shown(&policy.callback)),
+            None => "to nobody".to_owned(),
+        };
+        let act = Act::PutNotices(name.clone(), policy);
+        administer(service, session, act, "namespace.notices", name, note).await?;
+    }
     Ok(NamespaceResponse::default())
+}
+
+/// Where operators are told of dead letters and missed occurrences, from now on; `None` is nowhere.
+fn told(service: &Service, notices: &proto::Notices) -> Result<Option<Policy>, Problem> {
+    since(service, Format::QUOTAS)?;
+    Ok(service.policy_over(None, notices.callback.as_ref(), notices.retry.as_ref(), None)?)
 }
 
 #[cfg(test)]
@@ -49,7 +68,7 @@ mod tests {
     use crate::wire::proto::ListNamespacesRequest;
 
     fn named(name: &str, note: &str) -> NamespaceRequest {
-        NamespaceRequest { name: name.into(), note: note.into() }
+        NamespaceRequest { name: name.into(), note: note.into(), notices: None }
     }
 
     #[tokio::test(start_paused = true)]

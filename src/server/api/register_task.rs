@@ -6,7 +6,7 @@ use std::time::Duration;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::operation::{Operation, Respond};
+use super::operation::{Operation, Respond, answered};
 use super::tasks::{due, due_or_zero, since};
 use crate::events::{Details, Events, Subject, What};
 use crate::propose::{Admission, Ask, Refused};
@@ -14,6 +14,7 @@ use crate::server::Service;
 use crate::server::access::auth::random_hex;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
+use crate::server::quotas::Room;
 use crate::server::routing::leader::{in_the_background, seek};
 use crate::shard::{NewSchedule, Numbered, Reply};
 use crate::store::format::Format;
@@ -22,7 +23,7 @@ use crate::task::{DedupHash, Due, GroupId, Invalid, PolicyId, SLOTS, Tags};
 use crate::wire::convert::{headers_from, recurrence_from};
 use crate::wire::problems::Code;
 use crate::wire::proto::{Headers, Origin, RegistrationResponse, Task};
-use crate::wire::routing::{Access, Nowhere, group_of_task, slot_of_origin};
+use crate::wire::routing::{Access, Nowhere, group_of_task, is_known_again, slot_of_origin};
 
 /// Of the name a sender of registrations gives itself.
 const SENDER_BYTES_MAX: usize = 64;
@@ -36,13 +37,18 @@ const OWN_KEY_BYTES: usize = 16;
 
 impl Operation for Task {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let place = match &self.origin {
-            None => Ok(Place::anywhere(service, 1)),
-            Some(origin) => Place::of(service, &session, origin),
+        if !service.quotas.limits(session.caller.owner) {
+            return register_one(service, &session, self, Room::unlimited(), respond).await;
+        }
+        // Another node may have to say whether there is room, and what this connection asks for next does not wait for that.
+        let other = service.clone();
+        let work = async move {
+            let room = other.quotas.room(&other, session.caller.owner, 1, self.payload.len()).await;
+            let (respond, answer) = answered::<Self>();
+            register_one(&other, &session, self, room, respond).await;
+            answer.await
         };
-        let mut admission = service.proposer.admission();
-        register(service, &session, self, place, &mut admission, respond).await;
-        admission.send();
+        in_the_background(service, respond, Box::pin(work)).await;
     }
 
     /// One that may go to any shard goes to one that is led here, if there is one.
@@ -65,6 +71,16 @@ impl Operation for Task {
         });
         self.here(service, session, respond).await;
     }
+}
+
+async fn register_one(service: &Arc<Service>, session: &Session, task: Task, mut room: Room, respond: Respond<Task>) {
+    let place = match &task.origin {
+        None => Ok(Place::anywhere(service, 1)),
+        Some(origin) => Place::of(service, session, origin),
+    };
+    let mut admission = service.proposer.admission();
+    register(service, session, task, place, &mut room, &mut admission, respond).await;
+    admission.send();
 }
 
 /// With a key, which says where it goes and makes it safe to send it twice.
@@ -128,16 +144,23 @@ impl Place {
     }
 }
 
-/// `place` is where it goes unless it has a deduplication key. `respond` is called once.
+/// `place` is where it goes unless it has a deduplication key, `room` what its client may have. `respond` is called once.
 pub(super) async fn register(
     service: &Arc<Service>,
     session: &Session,
     task: Task,
     place: Result<Place, Problem>,
+    room: &mut Room,
     admission: &mut Admission<'_>,
     respond: impl FnOnce(Result<RegistrationResponse, Problem>) + Send + 'static,
 ) {
-    let (group, ask) = match place.and_then(|place| registration(service, session, task, place)) {
+    let (has_room, lack) = match room.place(task.payload.len()) {
+        Ok(has_room) => (Some(has_room), None),
+        // If it was stored before, it is answered: whoever sends it again wants to know that.
+        Err(lack) if is_known_again(&task) && lack.retry_after.is_zero() => (None, Some(lack)),
+        Err(lack) => return respond(Err(lack.into())),
+    };
+    let (group, ask) = match place.and_then(|place| registration(service, session, task, place, lack.is_some())) {
         Ok(found) => found,
         Err(problem) => return respond(Err(problem)),
     };
@@ -155,6 +178,8 @@ pub(super) async fn register(
     };
     let (clock, metrics) = (service.clock.clone(), service.metrics.clone());
     let reply = move |result: Result<Reply, Refused>| {
+        // By now it is counted where it is stored.
+        drop(has_room);
         respond(match result {
             Ok(Reply::Registered { id, due_ms, duplicate }) => {
                 metrics.registrations.inc();
@@ -173,6 +198,12 @@ pub(super) async fn register(
                 Ok(RegistrationResponse { task_id, scheduled_time_ms, replaced: true, ..Default::default() })
             }
             Ok(Reply::Unfit(why)) => Err(why.into()),
+            Ok(Reply::NoRoom) => Err(lack.expect("it was asked for without room").into()),
+            Ok(Reply::KeyTaken { id }) => {
+                let text =
+                    format!("dedup_key: was used for task {id}, of which something else was said; nothing was stored");
+                Err(Problem::new(Code::Conflict, text))
+            }
             Ok(Reply::GivenUp) => Err(Problem::invalid(
                 "origin.number: its sender has given it up, or had an answer to it; nothing was stored",
             )),
@@ -190,7 +221,13 @@ pub(super) async fn register(
     admission.put(group, ask, Box::new(reply)).await;
 }
 
-fn registration(service: &Service, session: &Session, mut task: Task, place: Place) -> Result<(GroupId, Ask), Problem> {
+fn registration(
+    service: &Service,
+    session: &Session,
+    mut task: Task,
+    place: Place,
+    without_room: bool,
+) -> Result<(GroupId, Ask), Problem> {
     let limits = service.limits.with(session.limits);
     limits.check_payload(task.payload.len())?;
     limits.check_interval(task.repeat_interval_ms)?;
@@ -249,18 +286,31 @@ fn registration(service: &Service, session: &Session, mut task: Task, place: Pla
                 Invalid::new(format!("dedup_ttl_ms: {ttl_ms}, the limit is {DEDUP_TTL_MS_MAX} (366 days)")).into()
             );
         }
-        dedup = Some((hash, ttl_ms));
+        let said = *definition(&task, &tags, policy.id()).first_chunk().expect("it is longer");
+        dedup = Some((hash, ttl_ms, said));
         group = service.slots().group_of(hash.slot());
     }
     let tags = (!tags.is_empty()).then_some(tags);
     let (owner, client) = (session.caller.owner, session.caller.client.clone());
     let payload = task.payload;
-    let ask =
-        Ask::Register { owner, client, policy, due, recurrence, tags, dedup, numbered, payload, headers, schedule };
+    let ask = Ask::Register {
+        owner,
+        client,
+        policy,
+        due,
+        recurrence,
+        tags,
+        dedup,
+        numbered,
+        payload,
+        headers,
+        schedule,
+        without_room,
+    };
     Ok((group, ask))
 }
 
-/// A hash of all that was said of a schedule, and of where it goes.
+/// A hash of all that was said of a task, and of where it goes.
 fn definition(task: &Task, tags: &Tags, policy: PolicyId) -> [u8; 16] {
     // The trace is another one each time; labels, which have no order in a message, and the policy are apart.
     let headers = task.headers.clone().map(|headers| Headers { traceparent: String::new(), ..headers });

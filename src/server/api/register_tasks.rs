@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::gathered::Gathered;
-use super::operation::{Operation, Respond};
+use super::operation::{self, Operation, Respond};
 use super::register_task::{Place, give_key, register};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
+use crate::server::quotas::Room;
 use crate::server::routing::batches::{Batch, ask_each, is_not_leader, name_leaders};
 use crate::server::routing::leader::in_the_background;
 use crate::task::{GroupId, Invalid};
@@ -31,24 +32,19 @@ impl Operation for RegistrationBatch {
             Ok(first) => first,
             Err(problem) => return respond(Err(problem)),
         };
-        let mut admission = service.proposer.admission();
-        let together = self.tasks.iter().all(|task| task.dedup_key.is_empty() && task.origin.is_none());
-        if together && let Some(refused) = admission.busy(first.group) {
-            return respond(Err(refused.into()));
+        if !service.quotas.limits(session.caller.owner) {
+            return register_all(service, &session, self, first, Room::unlimited(), respond).await;
         }
-        let gathered = Gathered::new(count, |answers| respond(Ok(answered(answers))));
-        for (at, task) in self.tasks.into_iter().enumerate() {
-            let place = match &task.origin {
-                None => Ok(first.behind(at)),
-                Some(origin) => Place::of(service, &session, origin),
-            };
-            let gathered = gathered.clone();
-            let answer = move |answer: Result<RegistrationResponse, Problem>| {
-                gathered.put(at, answer.unwrap_or_else(RegistrationResponse::refusing));
-            };
-            register(service, &session, task, place, &mut admission, answer).await;
-        }
-        admission.send();
+        // As with a single one.
+        let other = service.clone();
+        let work = async move {
+            let bytes = self.tasks.iter().map(|task| task.payload.len()).sum();
+            let room = other.quotas.room(&other, session.caller.owner, count, bytes).await;
+            let (respond, answer) = operation::answered::<Self>();
+            register_all(&other, &session, self, first, room, respond).await;
+            answer.await
+        };
+        in_the_background(service, respond, Box::pin(work)).await;
     }
 
     async fn among_nodes(mut self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -77,6 +73,34 @@ impl Operation for RegistrationBatch {
     fn answer_bytes_max(&self, _: usize) -> usize {
         self.tasks.len() * ANSWER_BYTES
     }
+}
+
+async fn register_all(
+    service: &Arc<Service>,
+    session: &Session,
+    batch: RegistrationBatch,
+    first: Place,
+    mut room: Room,
+    respond: Respond<RegistrationBatch>,
+) {
+    let mut admission = service.proposer.admission();
+    let together = batch.tasks.iter().all(|task| task.dedup_key.is_empty() && task.origin.is_none());
+    if together && let Some(refused) = admission.busy(first.group) {
+        return respond(Err(refused.into()));
+    }
+    let gathered = Gathered::new(batch.tasks.len(), |answers| respond(Ok(answered(answers))));
+    for (at, task) in batch.tasks.into_iter().enumerate() {
+        let place = match &task.origin {
+            None => Ok(first.behind(at)),
+            Some(origin) => Place::of(service, session, origin),
+        };
+        let gathered = gathered.clone();
+        let answer = move |answer: Result<RegistrationResponse, Problem>| {
+            gathered.put(at, answer.unwrap_or_else(RegistrationResponse::refusing));
+        };
+        register(service, session, task, place, &mut room, &mut admission, answer).await;
+    }
+    admission.send();
 }
 
 /// Where the first task goes, unless that has a place of its own.

@@ -14,7 +14,7 @@ use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::server::routing::pages::{self, InParts, gather, read_all};
-use crate::server::scan::{Part, Place, Range, Room, Scan};
+use crate::server::scan::{Lane, Part, Place, Range, Room, Scan};
 use crate::shard::{Act, PutClient};
 use crate::store::StoreError;
 use crate::store::keys::Key;
@@ -43,21 +43,17 @@ impl InParts for ClientDeregistrationRequest {
 
     fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<()>, Problem> {
         let client: ClientNumber = self.client_id.parse()?;
-        let prefixes = |group: GroupId| Ok(vec![Key::by_client_everywhere_prefix(group, client)]);
         let place = |namespace: u32| namespace.to_be_bytes().to_vec();
         let (from, until) = match session.caller.administers_within() {
             Some(NamespaceId(namespace)) => (place(namespace), namespace.checked_add(1).map(place)),
             None => (Place::new(), None),
         };
-        let range = Range {
-            prefixes: &prefixes,
-            from,
-            begins: None,
-            until,
-            owners: Some(service.proposer.slots()),
-            with_values: false,
-        };
-        let mut scan = Scan::new(&service.store, groups, &range)?;
+        let lanes = groups.iter().map(|&group| {
+            let prefix = Key::by_client_everywhere_prefix(group, client);
+            Lane { group, prefix, from: from.clone(), until: until.clone() }
+        });
+        let (lanes, owners) = (lanes.collect(), Some(service.proposer.slots().as_ref()));
+        let mut scan = Scan::new(&service.store, Range { lanes, from: Place::new(), owners, with_values: false })?;
         let mut part = Part::default();
         while part.items.len() < CANCELLATIONS_MAX {
             let Some((_, place, _)) = scan.next()? else { return Ok(Part { more_behind: None, ..part }) };

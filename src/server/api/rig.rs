@@ -40,7 +40,9 @@ use crate::server::access::auth::{Auth, AuthError, Identity};
 use crate::server::access::caller::Caller;
 use crate::server::access::sessions::{Ending, Session, Sessions};
 use crate::server::access::sightings::Sightings;
+use crate::server::notices::Notices;
 use crate::server::problem::Problem;
+use crate::server::quotas::Quotas;
 use crate::server::readers::Readers;
 use crate::server::routing::Router;
 use crate::server::routing::forward::envelope;
@@ -183,6 +185,20 @@ impl Requests for Other {
         Err(tonic::Status::unimplemented("nobody reports here"))
     }
 
+    async fn room(
+        &self,
+        _: tonic::Request<peer::RoomRequest>,
+    ) -> Result<tonic::Response<peer::RoomResponse>, tonic::Status> {
+        Err(tonic::Status::unimplemented("nobody asks for room here"))
+    }
+
+    async fn load(
+        &self,
+        _: tonic::Request<peer::LoadRequest>,
+    ) -> Result<tonic::Response<peer::LoadResponse>, tonic::Status> {
+        Err(tonic::Status::unimplemented("nobody asks what there is here"))
+    }
+
     async fn identify(
         &self,
         _: tonic::Request<peer::IdentifyRequest>,
@@ -267,6 +283,7 @@ impl Rig {
         let keyring = Arc::new(Keyring::default());
         let ending = Ending { sessions: sessions.clone(), store: store.clone(), keyring: keyring.clone() };
         let ending: Arc<dyn Observer> = Arc::new(ending);
+        let (quotas, notices) = (Quotas::new(store.clone()).unwrap(), Arc::new(Notices::default()));
         let foundation = Foundation::lay(NodeParts {
             cluster: "test".into(),
             node_id: 1,
@@ -281,7 +298,7 @@ impl Rig {
             firing,
             audit,
             metrics: metrics.clone(),
-            observers: vec![ending, Arc::new(Applied(tells))],
+            observers: vec![ending, quotas.clone(), notices.clone(), Arc::new(Applied(tells))],
         });
         let foundation = foundation.await.unwrap();
         let cluster = foundation.cluster.clone();
@@ -297,7 +314,7 @@ impl Rig {
         let (made, attempts) = watch::channel(0);
         let callbacks = Callbacks::carried(CallbackSettings::default(), Arc::new(Delivered(theirs, made)));
         let (disk, state) = watch::channel(DiskState::Fine);
-        let rooms = foundation.build(state, callbacks);
+        let rooms = foundation.build(state, callbacks, Handle::current());
         let service = Arc::new(Service {
             readers: Readers::new(Handle::current(), 1),
             clock,
@@ -312,7 +329,10 @@ impl Rig {
             tokens: None,
             metrics,
             limits: Limits::default(),
+            quotas,
+            notices,
             frame_bytes_max: crate::wire::FRAME_BYTES_MAX,
+            settings: Arc::new([]),
             cluster,
             digests: Marks::new(store.clone()),
             control: Control::Alone,

@@ -8,6 +8,7 @@ use crate::metrics::Metrics;
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
+use crate::server::quotas::Room;
 use crate::shard;
 use crate::store::format::Format;
 use crate::store::keys::Key;
@@ -89,15 +90,33 @@ impl Wanted {
     }
 }
 
+/// Room for what a change adds to what the owner of a task has: tasks, and bytes of payload. To be kept until that is stored.
+pub(super) async fn room_for(
+    service: &Service,
+    wanted: &Wanted,
+    more: impl FnOnce(&TaskRow) -> (usize, usize),
+) -> Result<Option<Room>, Problem> {
+    if service.quotas.are_none() {
+        return Ok(None);
+    }
+    let read = || get_row::<TaskRow>(&service.store, &Key::task(wanted.group, wanted.id));
+    // Whoever means another one is told so where it is looked for.
+    let Some(task) = blocking::in_place(read)?.filter(|task| wanted.reach.holds(task.owner)) else { return Ok(None) };
+    Ok(match more(&task) {
+        (0, 0) => None,
+        (tasks, bytes) => Some(service.quotas.room(service, task.owner, tasks, bytes).await.whole()?),
+    })
+}
+
 /// What is told of a task that somebody changes.
-pub(super) struct Told {
+pub(super) struct ChangeEvent {
     what: What,
     owner: Owner,
     /// `None` when there was no room to say it, or nobody knows.
     subject: Option<Subject>,
 }
 
-impl Told {
+impl ChangeEvent {
     /// To be made before the change, which may be the end of the task.
     pub fn about(service: &Service, session: &Session, what: What, group: GroupId, id: TaskId) -> Self {
         let asker = session.caller.owner;

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use super::operation::{Operation, Respond};
-use super::tasks::{Wanted, not_found, since};
+use super::tasks::{Wanted, not_found, room_for, since};
 use crate::propose::{Ask, Refused};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::shard::Reply;
 use crate::store::format::Format;
+use crate::store::rows::TaskRow;
 use crate::wire::proto::{TriggerTaskRequest, TriggerTaskResponse};
 
 impl Operation for TriggerTaskRequest {
@@ -17,11 +18,19 @@ impl Operation for TriggerTaskRequest {
         if let Err(problem) = since(service, Format::SCHEDULES) {
             return respond(Err(problem));
         }
-        let Wanted { id, group, reach } = match Wanted::of(service, &session, &self.task_id).await {
-            Ok(wanted) => wanted,
+        let found = async {
+            let wanted = Wanted::of(service, &session, &self.task_id).await?;
+            // Of one that comes back again and again, another one is made.
+            let copy = |task: &TaskRow| task.recurrence.map_or((0, 0), |_| (1, task.payload.size()));
+            let room = room_for(service, &wanted, copy).await?;
+            Ok((wanted, room))
+        };
+        let (Wanted { id, group, reach }, room) = match found.await {
+            Ok(found) => found,
             Err(problem) => return respond(Err(problem)),
         };
         let reply = move |result: Result<Reply, Refused>| {
+            drop(room);
             respond(match result {
                 Ok(Reply::Triggered { id, due_ms }) => {
                     Ok(TriggerTaskResponse { task_id: id.to_string(), scheduled_time_ms: due_ms, ..Default::default() })
@@ -76,6 +85,9 @@ mod tests {
         check("out", &rig.refusal(&rig.client(), trigger(&out)).await, Code::TooLate, "nothing was changed");
         rig.let_disk_run_low();
         check("low", &rig.refusal(&rig.client(), trigger(&id)).await, Code::Overloaded, DISK);
+        rig.let_disk_be();
+        rig.hang_disk();
+        check("hangs", &rig.refusal(&rig.client(), trigger(&id)).await, Code::MaybeDone, "may have been");
         let rig = Rig::start().await.with_another_node();
         check("elsewhere", &rig.refusal(&rig.client(), trigger(nobodys(ELSEWHERE))).await, Code::NotLeader, "shard 1");
     }

@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::operation::{Operation, Respond};
-use super::tasks::{Told, Wanted, due, due_or_zero, not_found};
+use super::tasks::{ChangeEvent, Wanted, due, due_or_zero, not_found, room_for};
 use crate::events::What;
 use crate::propose::{Ask, Refused};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
+use crate::server::quotas::Room;
 use crate::shard::{Change, Reply};
 use crate::task::Invalid;
 use crate::wire::convert::{callback_from, dead_letter_from, headers_from, retry_from};
@@ -16,13 +19,14 @@ use crate::wire::proto::{UpdateTaskRequest, UpdateTaskResponse};
 
 impl Operation for UpdateTaskRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let (Wanted { id, group, .. }, ask) = match edit(service, &session, self).await {
+        let (Wanted { id, group, .. }, ask, room) = match edit(service, &session, self).await {
             Ok(asked) => asked,
             Err(problem) => return respond(Err(problem)),
         };
         let (metrics, clock) = (service.metrics.clone(), service.clock.clone());
-        let told = Told::about(service, &session, What::Changed, group, id);
+        let told = ChangeEvent::about(service, &session, What::Changed, group, id);
         let reply = move |result: Result<Reply, Refused>| {
+            drop(room);
             respond(match result {
                 Ok(Reply::Edited { version, due_ms }) => {
                     let scheduled_time_ms = due_or_zero(due_ms);
@@ -43,7 +47,11 @@ impl Operation for UpdateTaskRequest {
     }
 }
 
-async fn edit(service: &Service, session: &Session, request: UpdateTaskRequest) -> Result<(Wanted, Ask), Problem> {
+async fn edit(
+    service: &Service,
+    session: &Session,
+    request: UpdateTaskRequest,
+) -> Result<(Wanted, Ask, Option<Room>), Problem> {
     let wanted = Wanted::of(service, session, &request.task_id).await?;
     let due = due(service, session, request.delay_ms, request.due_ms.map_or(0, |due_ms| due_ms.max(1)))?;
     if let Some(payload) = &request.payload {
@@ -66,8 +74,10 @@ async fn edit(service: &Service, session: &Session, request: UpdateTaskRequest) 
         return Err(Invalid::new("nothing to change: give a due instant, a payload, or part of a policy").into());
     }
     let version = (request.expected_version > 0).then_some(request.expected_version);
+    let bytes = change.payload.as_ref().map_or(0, Bytes::len);
+    let room = room_for(service, &wanted, |task| (0, bytes.saturating_sub(task.payload.size()))).await?;
     let ask = Ask::Edit { id: wanted.id, reach: wanted.reach, version, due, change };
-    Ok((wanted, ask))
+    Ok((wanted, ask, room))
 }
 
 #[cfg(test)]

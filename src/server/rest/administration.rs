@@ -7,13 +7,13 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::asker::{Asker, Where};
 use super::failure::{Failure, Refusals};
-use super::json::{Json, Path, Query, answer, ok};
+use super::json::{Json, Path, Query, answer, object, object_if_any, ok};
 use super::policy::{Callback, Retry, dead_letters_to};
 use super::tasks::{next_of, page_limit};
 use super::times::{Instant, Span};
 use crate::wire::proto::client_deregistration_request::Tasks;
 use crate::wire::proto::{
-    ApiKeyDetails, ApiKeyRequest, ApiKeyRevocation, AuditEntry, ClientDeregistrationRequest, ClientDetails,
+    self, ApiKeyDetails, ApiKeyRequest, ApiKeyRevocation, AuditEntry, ClientDeregistrationRequest, ClientDetails,
     ClientLimits, ClientRegistrationRequest, ListApiKeysRequest, ListAuditRequest, ListClientsRequest,
     ListNamespacesRequest, NamespaceDetails, NamespaceRequest,
 };
@@ -26,6 +26,7 @@ struct Limits {
     #[serde(skip_serializing_if = "Option::is_none")]
     delay_max: Option<Span>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(format = "uint64")]
     payload_bytes_max: Option<u64>,
     /// Of a task that comes back again and again
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -133,7 +134,7 @@ pub(super) struct NewClient {
     /// Such as `producer`, `operator@shop` or `admin@*`; `producer` unless it is said
     #[serde(default)]
     roles: Vec<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "object")]
     limits: Limits,
     /// For its tasks, unless they say otherwise; so are the next two
     callback: Option<Callback>,
@@ -356,11 +357,23 @@ pub(super) struct Namespace {
     since: Instant,
     /// What whoever asks is there
     roles: Vec<String>,
+    /// For its administrators
+    #[serde(skip_serializing_if = "Option::is_none")]
+    notices: Option<Notices>,
 }
 
 impl From<NamespaceDetails> for Namespace {
     fn from(namespace: NamespaceDetails) -> Self {
-        Self { name: namespace.name, note: namespace.note, since: Instant(namespace.since_ms), roles: namespace.roles }
+        Self {
+            name: namespace.name,
+            note: namespace.note,
+            since: Instant(namespace.since_ms),
+            roles: namespace.roles,
+            notices: namespace.notices.map(|notices| Notices {
+                callback: notices.callback.as_ref().map(Callback::of),
+                retry: notices.retry.as_ref().map(Retry::of),
+            }),
+        }
     }
 }
 
@@ -389,6 +402,28 @@ pub(super) struct NewNamespace {
     /// For people
     #[serde(default)]
     note: String,
+    /// Where its operators are told of dead letters and missed occurrences; absent leaves that as it is, `{}` is nowhere
+    #[serde(default, deserialize_with = "object_if_any")]
+    notices: Option<Notices>,
+}
+
+/// A callback of JSON, at most one a second, with how much has happened since and the first of it
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Notices {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    callback: Option<Callback>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry: Option<Retry>,
+}
+
+impl Notices {
+    fn into_message(self) -> Result<proto::Notices, Failure> {
+        Ok(proto::Notices {
+            callback: self.callback.map(Callback::into_message).transpose()?,
+            retry: self.retry.map(Retry::into_message).transpose()?,
+        })
+    }
 }
 
 /// Make a namespace, or change its note
@@ -402,7 +437,13 @@ pub(super) async fn put_namespace(
     Path(name): Path<String>,
     Json(namespace): Json<NewNamespace>,
 ) -> Result<StatusCode, Failure> {
-    asker.ask(NamespaceRequest { name, note: namespace.note }).await?;
+    asker
+        .ask(NamespaceRequest {
+            name,
+            note: namespace.note,
+            notices: namespace.notices.map(Notices::into_message).transpose()?,
+        })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -32,12 +32,14 @@ use crate::server::api;
 use crate::server::api::operation::Operation;
 use crate::server::problem::Problem;
 use crate::task::locks::Mutex;
-use crate::task::{ClientId, ClientNumber};
+use crate::task::{ClientId, ClientNumber, InstantMs};
 use crate::wire::PROTOCOL;
 use crate::wire::proto::AuthHandshake;
 
 /// By which a request says where to work, as its query can.
 pub(super) const NAMESPACE: &str = "boomerang-namespace";
+/// Says that whoever asks would rather be sent to the leader than have its request forwarded.
+const PREFER: &str = "prefer";
 /// What the URL of a receiver is behind.
 pub(super) const BEFORE_URL: &str = "/v1/publish/";
 /// Sessions that are remembered; for another one, some other is forgotten, and opened anew.
@@ -47,6 +49,8 @@ const REMEMBERED_MAX: usize = 10_000;
 #[derive(Debug, Clone)]
 pub(in crate::server) struct Connected {
     pub from: Origin,
+    /// How it speaks: `http` or `https`.
+    pub scheme: &'static str,
     /// Who has shown itself on it: whoever is known stays when others need the room.
     pub known: watch::Sender<Option<ClientNumber>>,
     /// It ends soon: what goes on and on should come to its end.
@@ -174,6 +178,26 @@ pub(super) struct Asker {
     session_id: String,
     watchers: Arc<Watchers>,
     closing: CancellationToken,
+    /// What was asked for, without the node's address, by somebody who would rather ask the node that leads what it is about.
+    redirected: Option<Redirected>,
+}
+
+#[derive(Clone)]
+struct Redirected {
+    scheme: &'static str,
+    path: String,
+    /// The one by which what this node does not lead is forwarded.
+    forwarded: Arc<Session>,
+}
+
+impl Redirected {
+    /// `Prefer: redirect`
+    fn wanted(parts: &Parts, scheme: &'static str, forwarded: &Arc<Session>) -> Option<Self> {
+        let preferences = parts.headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
+        let is_wanted = preferences.flat_map(|value| value.split(',')).any(|one| one.trim() == "redirect");
+        let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
+        is_wanted.then(|| Self { scheme, path: path.to_owned(), forwarded: forwarded.clone() })
+    }
 }
 
 impl Asker {
@@ -188,7 +212,16 @@ impl Asker {
             session_id,
             watchers: rest.watchers.clone(),
             closing: connected.closing.clone(),
+            redirected: None,
         })
+    }
+
+    /// For what no single node leads: it is done by all of them, whatever is preferred.
+    pub fn of_many(self) -> Self {
+        match self.redirected {
+            Some(Redirected { forwarded, .. }) => Self { session: forwarded, redirected: None, ..self },
+            None => self,
+        }
     }
 
     /// Refuses whoever was known when it began to ask, and is not any more. Whoever is stays so.
@@ -226,7 +259,24 @@ impl Asker {
     }
 
     pub async fn ask<O: Operation>(&self, request: O) -> Result<O::Answer, Failure> {
-        Ok(api::asked(&self.service, self.session.clone(), request).await?)
+        let answer = api::asked(&self.service, self.session.clone(), request).await;
+        answer.map_err(|problem| match self.location(&problem) {
+            Some(location) => Failure::elsewhere(problem, location),
+            None => problem.into(),
+        })
+    }
+
+    /// Where the leader answers the same request.
+    fn location(&self, problem: &Problem) -> Option<String> {
+        let Redirected { scheme, path, .. } = self.redirected.as_ref()?;
+        let leader =
+            problem.detail.as_ref().map(|detail| &detail.leader_address).filter(|address| !address.is_empty())?;
+        let node = self.service.cluster.nodes().into_iter().find(|node| node.tcp == *leader)?;
+        (!node.http.is_empty()).then(|| format!("{scheme}://{}{path}", node.http))
+    }
+
+    pub fn now_ms(&self) -> InstantMs {
+        self.service.clock.now_ms()
     }
 }
 
@@ -270,6 +320,12 @@ impl FromRequestParts<Rest> for Asker {
             return Err(Problem::unauthorized(text).into());
         }
         let shown = parts.headers.get(AUTHORIZATION).map_or(&[][..], |value| value.as_bytes());
-        Self::shown(rest, &connected, shown, namespace(parts)?).await
+        let asker = Self::shown(rest, &connected, shown, namespace(parts)?).await?;
+        let redirected = Redirected::wanted(parts, connected.scheme, &asker.session);
+        let Some(redirected) = redirected else { return Ok(asker) };
+        // Others have the same session, and are forwarded.
+        let Session { caller, policy, limits, .. } = &*asker.session;
+        let session = Session::of_caller(caller.clone(), policy.as_deref().cloned(), *limits);
+        Ok(Self { session: Arc::new(session), redirected: Some(redirected), ..asker })
     }
 }

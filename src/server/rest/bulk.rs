@@ -1,5 +1,5 @@
 //! What is done to all tasks that a filter names: a page of them at a time, and whoever asks goes on with the next. So nothing is held
-//! open, and a client that dies half way asks again: what is done twice is as if it were done once.
+//! open, and a client that dies half way asks again: what is done twice is as if it were done once, but for a trigger.
 
 use axum::response::Response;
 use futures::{StreamExt, stream};
@@ -8,13 +8,13 @@ use utoipa::ToSchema;
 
 use super::asker::{Asker, Where};
 use super::failure::{Failure, Refusals};
-use super::json::{Json, ok};
+use super::json::{Json, object, ok};
 use super::task::State;
 use super::tasks::{due_before, next_of};
 use super::times::Instant;
 use crate::server::problem::Problem;
 use crate::wire::problems::Code;
-use crate::wire::proto::{self, CancellationBatch, ListTasksRequest, PauseTaskRequest};
+use crate::wire::proto::{self, CancellationBatch, ListTasksRequest, PauseTaskRequest, TriggerTaskRequest};
 
 /// Tasks of one request.
 const TASKS_AT_ONCE: u32 = 1_000;
@@ -39,12 +39,15 @@ struct Chosen {
     name: Option<String>,
     /// Like `key=value`, or `key=begin*` for how the value begins: tasks that have all of them
     labels: Vec<String>,
+    /// Whose callback goes to a URL that begins so; passwords in it do not count
+    callback: Option<String>,
 }
 
 /// What is to be done to which
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Bulk {
+    #[serde(deserialize_with = "object")]
     filter: Chosen,
     /// Only say how many there are on this page, and change nothing
     #[serde(default)]
@@ -70,22 +73,23 @@ pub(super) struct BulkDone {
 }
 
 enum Act {
+    Trigger,
     Cancel,
     Pause(bool),
 }
 
-async fn bulk(asker: &Asker, Bulk { filter, dry_run, cursor }: Bulk, act: Act) -> Result<Response, Failure> {
-    let Chosen { all, client, state, recurring, due_after, due_before: before, name, labels } = filter;
+async fn bulk(asker: Asker, Bulk { filter, dry_run, cursor }: Bulk, act: Act) -> Result<Response, Failure> {
+    let Chosen { all, client, state, recurring, due_after, due_before: before, name, labels, callback } = filter;
     // As a script says it whose variable is not set.
-    for (field, text) in [("client", &client), ("name", &name)] {
+    for (field, text) in [("client", &client), ("name", &name), ("callback", &callback)] {
         if text.as_deref() == Some("") {
             return Err(Failure::invalid(format!("filter.{field}: is empty, which would mean everything there is")));
         }
     }
     let due_after = due_after.filter(|due| due.0 > 0);
-    let says_nothing =
-        client.is_none() && state.is_none() && recurring.is_none() && name.is_none() && labels.is_empty();
-    if !all && says_nothing && due_after.is_none() && before.is_none() {
+    let says_who = client.is_some() || name.is_some() || callback.is_some() || !labels.is_empty();
+    let says_how = state.is_some() || recurring.is_some() || due_after.is_some() || before.is_some();
+    if !all && !says_who && !says_how {
         return Err(Failure::invalid("filter: says nothing; with 'all' it means everything there is"));
     }
     let request = ListTasksRequest {
@@ -98,12 +102,17 @@ async fn bulk(asker: &Asker, Bulk { filter, dry_run, cursor }: Bulk, act: Act) -
         state: state.map_or(0, |state| proto::TaskState::from(state).into()),
         name_prefix: name.unwrap_or_default(),
         labels,
+        callback_prefix: callback.unwrap_or_default(),
         ..Default::default()
     };
+    let asker = &asker.of_many();
     let page = asker.ask(request).await?;
     let paused = i32::from(proto::TaskState::Paused);
     // A task that is paused goes to the end of the list, where it would be met again.
+    let now_ms = asker.now_ms();
     let is_to_do = |task: &proto::TaskDetails| match act {
+        // What is due goes out anyway; among it are those that were triggered a moment ago.
+        Act::Trigger => task.expiration_ms > now_ms || task.state == paused,
         Act::Cancel => true,
         Act::Pause(wanted) => (task.state == paused) != wanted,
     };
@@ -113,6 +122,12 @@ async fn bulk(asker: &Asker, Bulk { filter, dry_run, cursor }: Bulk, act: Act) -
         return Ok(ok(&done));
     }
     let results: Vec<Result<(), Problem>> = match act {
+        Act::Trigger => {
+            let ask = |task_id| async move {
+                asker.ask(TriggerTaskRequest { task_id }).await.map(|_| ()).map_err(Failure::into_problem)
+            };
+            stream::iter(ids).map(ask).buffered(SIDE_BY_SIDE).collect().await
+        }
         Act::Cancel => {
             let answers = asker.ask(CancellationBatch { task_ids: ids }).await?.responses;
             answers.into_iter().map(|answer| Problem::unless_done(answer).map(|_| ())).collect()
@@ -144,7 +159,7 @@ async fn bulk(asker: &Asker, Bulk { filter, dry_run, cursor }: Bulk, act: Act) -
     responses((status = 200, description = "What became of a page of them", body = BulkDone), Refusals)
 )]
 pub(super) async fn cancel(asker: Asker, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
-    bulk(&asker, wanted, Act::Cancel).await
+    bulk(asker, wanted, Act::Cancel).await
 }
 
 /// Pause tasks by a filter
@@ -153,7 +168,7 @@ pub(super) async fn cancel(asker: Asker, Json(wanted): Json<Bulk>) -> Result<Res
     responses((status = 200, description = "What became of a page of them", body = BulkDone), Refusals)
 )]
 pub(super) async fn pause(asker: Asker, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
-    bulk(&asker, wanted, Act::Pause(true)).await
+    bulk(asker, wanted, Act::Pause(true)).await
 }
 
 /// Resume tasks by a filter
@@ -162,5 +177,16 @@ pub(super) async fn pause(asker: Asker, Json(wanted): Json<Bulk>) -> Result<Resp
     responses((status = 200, description = "What became of a page of them", body = BulkDone), Refusals)
 )]
 pub(super) async fn resume(asker: Asker, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
-    bulk(&asker, wanted, Act::Pause(false)).await
+    bulk(asker, wanted, Act::Pause(false)).await
+}
+
+/// Deliver tasks now, by a filter
+///
+/// Each as `trigger` does it. Whoever asks again for a page whose answer was lost has it delivered again.
+#[utoipa::path(
+    post, path = "/v1/tasks/trigger", tag = "tasks", operation_id = "trigger_tasks", params(Where), request_body = Bulk,
+    responses((status = 200, description = "What became of a page of them", body = BulkDone), Refusals)
+)]
+pub(super) async fn trigger(asker: Asker, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+    bulk(asker, wanted, Act::Trigger).await
 }

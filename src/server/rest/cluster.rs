@@ -13,8 +13,8 @@ use crate::wire::problems::Code;
 use crate::wire::proto::cluster_group::State;
 use crate::wire::proto::cluster_nodes::Placement;
 use crate::wire::proto::{
-    ClusterGroup, ClusterGroupsRequest, ClusterNode, ClusterNodesRequest, ClusterRequest, cluster_request,
-    cluster_response,
+    self, ClusterGroup, ClusterGroupsRequest, ClusterNode, ClusterNodesRequest, ClusterRequest, ClusterSettingsRequest,
+    cluster_request, cluster_response,
 };
 
 /// The cluster, as the answering node sees it
@@ -97,6 +97,41 @@ pub(super) async fn nodes(asker: Asker) -> Result<Response, Failure> {
             nodes: found.nodes.into_iter().map(Node::from).collect(),
         })),
         other => Err(Problem::new(Code::Failed, format!("asked for nodes, it was told {other:?}")).into()),
+    }
+}
+
+/// What one node runs with
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct Settings {
+    node: u64,
+    settings: Vec<Setting>,
+}
+
+/// One of its settings
+#[derive(Debug, Serialize, ToSchema)]
+struct Setting {
+    /// The flag, without dashes
+    #[schema(example = "payload-max")]
+    name: String,
+    /// Empty is none; secrets are not shown
+    value: String,
+    /// By a flag, a variable or a file; otherwise it is the default
+    given: bool,
+}
+
+/// Show the settings of the node that answers
+#[utoipa::path(
+    get, path = "/v1/settings", tag = "cluster", operation_id = "get_settings", params(Where),
+    responses((status = 200, description = "As they are in force", body = Settings), Refusals)
+)]
+pub(super) async fn settings(asker: Asker) -> Result<Response, Failure> {
+    match asked(&asker, cluster_request::Ask::Settings(ClusterSettingsRequest {})).await? {
+        cluster_response::Answer::Settings(found) => {
+            let settings = found.settings.into_iter();
+            let settings = settings.map(|proto::Setting { name, value, given }| Setting { name, value, given });
+            Ok(ok(&Settings { node: found.node_id, settings: settings.collect() }))
+        }
+        other => Err(Problem::new(Code::Failed, format!("asked for settings, it was told {other:?}")).into()),
     }
 }
 

@@ -9,7 +9,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::asker::{Asker, Where};
 use super::failure::{Failure, Refusals};
-use super::json::{Json, Path, Query, ok};
+use super::json::{Json, Path, Query, object_if_any, ok};
 use super::policy::{Callback, FailureShown, Retry};
 use super::task::Payload;
 use super::tasks::{next_of, page_limit};
@@ -222,6 +222,7 @@ impl From<Filtered> for Filter {
 pub(super) struct Choice {
     #[schema(max_items = 1000)]
     ids: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "object_if_any")]
     filter: Option<Filtered>,
 }
 

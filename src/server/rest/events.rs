@@ -17,7 +17,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use utoipa::{IntoParams, ToSchema};
 
 use super::asker::Asker;
-use super::failure::{Failure, Refusals, Said};
+use super::failure::{Failure, ProblemShown, Refusals};
 use super::json::{Query, ok};
 use super::tasks::{header, page_limit};
 use super::times::Instant;
@@ -56,13 +56,15 @@ enum What {
     Retried,
     /// The last attempt has failed
     Dead,
+    /// Due instants at which it could not start were left out, or merged into another
+    Missed,
     /// The node leads a group from now on
     Leads,
     /// It does not any more
     LeadsNoMore,
 }
 
-const NAMES: [(What, event::What); 12] = [
+const NAMES: [(What, event::What); 13] = [
     (What::Unknown, event::What::Unknown),
     (What::Registered, event::What::Registered),
     (What::Changed, event::What::Changed),
@@ -73,6 +75,7 @@ const NAMES: [(What, event::What); 12] = [
     (What::Acknowledged, event::What::Acknowledged),
     (What::Retried, event::What::Retried),
     (What::Dead, event::What::Dead),
+    (What::Missed, event::What::Missed),
     (What::Leads, event::What::Leads),
     (What::LeadsNoMore, event::What::LeadsNoMore),
 ];
@@ -270,7 +273,8 @@ async fn streamed(asker: Asker, request: ListEventsRequest) -> Result<Response, 
         Some(match timeout_at(ends.min(Moment::now() + SILENT_MAX), watching.next()).await {
             Ok(Ok(events)) => (written(events), Some(watching)),
             Ok(Err(failure)) => {
-                let said = serde_json::to_string(&Said::from(failure)).expect("it is made of texts and numbers");
+                let said =
+                    serde_json::to_string(&ProblemShown::from(failure)).expect("it is made of texts and numbers");
                 (format!("event: problem\ndata: {said}\n\n"), None)
             }
             Err(_) => (format!(":\n{}", watching.place()), Some(watching)),

@@ -1,19 +1,21 @@
 //! What is answered when something is wrong: `application/problem+json`, as RFC 9457 has it.
 
-use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::header::{CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::{IntoResponses, ToSchema};
 
 use crate::server::problem::Problem;
+use crate::task::Limited;
 use crate::wire::problems::Code;
 use crate::wire::proto::Detail;
+use crate::wire::proto::detail::UsedUp;
 
 /// What is wrong, and what to do about it
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Problem)]
-pub(super) struct Said {
+pub(super) struct ProblemShown {
     /// A page about it, which the node shows
     #[schema(example = "/docs/errors/too_late")]
     r#type: String,
@@ -43,6 +45,13 @@ pub(super) struct Said {
     /// With `too_late`: the attempt that may be out, counted from 1
     #[serde(skip_serializing_if = "Option::is_none")]
     attempt: Option<u32>,
+    /// With `limit_reached`: which part of a quota is used up
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(example = "tasks")]
+    quota: Option<String>,
+    /// How much it is
+    #[serde(skip_serializing_if = "Option::is_none")]
+    quota_max: Option<u64>,
 }
 
 /// A problem as it is told over HTTP.
@@ -117,6 +126,12 @@ impl Failure {
         Self { status, ..self }
     }
 
+    /// Another node leads what it is about, and answers at this URL.
+    pub fn elsewhere(problem: Problem, location: String) -> Self {
+        let detail = Detail { leader_address: location, ..Detail::default() };
+        Self { problem: Problem { detail: Some(detail), ..problem }, status: StatusCode::TEMPORARY_REDIRECT }
+    }
+
     pub fn code(&self) -> Code {
         self.problem.code
     }
@@ -139,10 +154,11 @@ fn field(text: &str) -> Option<&str> {
     Some(first).filter(|first| !first.is_empty() && paths.split(", ").all(is_path))
 }
 
-impl From<Failure> for Said {
+impl From<Failure> for ProblemShown {
     fn from(Failure { problem: Problem { code, text, detail }, status }: Failure) -> Self {
         let of = |is_told| detail.as_ref().filter(|_| is_told);
-        let waits = matches!(code, Code::Overloaded | Code::NotLeader);
+        let waits = matches!(code, Code::Overloaded | Code::NotLeader | Code::LimitReached);
+        let quota = of(code == Code::LimitReached).filter(|detail| detail.used_up != 0);
         Self {
             field: (code == Code::InvalidRequest).then(|| field(&text).map(str::to_owned)).flatten(),
             retry_after_ms: of(waits).map(|detail| detail.retry_after_ms).filter(|ms| *ms > 0),
@@ -155,6 +171,8 @@ impl From<Failure> for Said {
             version: of(code == Code::Conflict).map(|detail| detail.version),
             occurrence: of(code == Code::TooLate).map(|detail| detail.occurrence),
             attempt: of(code == Code::TooLate).map(|detail| detail.attempt),
+            quota: quota.map(|detail| detail.used_up().as_str_name().to_ascii_lowercase()),
+            quota_max: quota.map(|detail| detail.quota_max),
         }
     }
 }
@@ -185,36 +203,39 @@ pub(super) fn page(code: Code) -> &'static str {
 #[derive(IntoResponses)]
 #[expect(dead_code, reason = "it is there to be described")]
 pub(super) enum Refusals {
+    /// With `Prefer: redirect`: another node leads what this is about, and answers at `Location`
+    #[response(status = 307, content_type = "application/problem+json")]
+    Elsewhere(ProblemShown),
     /// The request is against the rules: `detail` begins with the path of the field
     #[response(status = 400, content_type = "application/problem+json")]
-    Invalid(Said),
+    Invalid(ProblemShown),
     /// Nobody is known by what the header `Authorization` says
     #[response(status = 401, content_type = "application/problem+json")]
-    Unknown(Said),
+    Unknown(ProblemShown),
     /// Whoever asks may not do this
     #[response(status = 403, content_type = "application/problem+json")]
-    Forbidden(Said),
+    Forbidden(ProblemShown),
     /// There is no such thing, or none within reach of whoever asks
     #[response(status = 404, content_type = "application/problem+json")]
-    NotFound(Said),
+    NotFound(ProblemShown),
     /// An attempt may be out, or it was changed since
     #[response(status = 409, content_type = "application/problem+json")]
-    Conflict(Said),
+    Conflict(ProblemShown),
     /// The body is too large
     #[response(status = 413, content_type = "application/problem+json")]
-    TooLarge(Said),
+    TooLarge(ProblemShown),
     /// The body is no JSON, by its header
     #[response(status = 415, content_type = "application/problem+json")]
-    NoJson(Said),
+    NoJson(ProblemShown),
     /// A limit is reached; nothing was done
     #[response(status = 429, content_type = "application/problem+json")]
-    LimitReached(Said),
+    LimitReached(ProblemShown),
     /// There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After`
     #[response(status = 503, content_type = "application/problem+json")]
-    Busy(Said),
+    Busy(ProblemShown),
     /// Nobody knows whether it was done
     #[response(status = 504, content_type = "application/problem+json")]
-    MaybeDone(Said),
+    MaybeDone(ProblemShown),
 }
 
 /// Seconds, at least one.
@@ -223,14 +244,33 @@ fn retry_after(code: Code, detail: Option<&Detail>) -> Option<u64> {
     matches!(code, Code::Overloaded | Code::NotLeader | Code::LimitReached).then(|| ms.div_ceil(1_000).max(1))
 }
 
+/// What a quota is and when there is more of it, as `draft-ietf-httpapi-ratelimit-headers` has it: of those that count within a second.
+fn rate_limit(detail: Option<&Detail>, seconds: Option<u64>) -> Vec<(HeaderName, HeaderValue)> {
+    let per_second = |detail: &&Detail| detail.used_up() == UsedUp::RegistrationsPerSecond;
+    let Some((detail, seconds)) = detail.filter(per_second).zip(seconds) else {
+        return Vec::new();
+    };
+    let (name, most) = (Limited::Registrations.name(), detail.quota_max);
+    let header = |text: String| HeaderValue::try_from(text).expect("letters and numbers");
+    vec![
+        (HeaderName::from_static("ratelimit"), header(format!("\"{name}\";r=0;t={seconds}"))),
+        (HeaderName::from_static("ratelimit-policy"), header(format!("\"{name}\";q={most};w=1"))),
+    ]
+}
+
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
+        let location = self.problem.detail.as_ref().filter(|_| self.status == StatusCode::TEMPORARY_REDIRECT);
+        let location = location.and_then(|detail| HeaderValue::try_from(&detail.leader_address).ok());
         let (status, seconds) = (self.status, retry_after(self.code(), self.problem.detail.as_ref()));
-        let text = serde_json::to_string(&Said::from(self)).expect("it is made of texts and numbers");
+        let limits = rate_limit(self.problem.detail.as_ref(), seconds);
+        let text = serde_json::to_string(&ProblemShown::from(self)).expect("it is made of texts and numbers");
         let mut response = (status, [(CONTENT_TYPE, "application/problem+json")], text).into_response();
         if let Some(seconds) = seconds {
             response.headers_mut().insert(RETRY_AFTER, seconds.into());
         }
+        response.headers_mut().extend(limits);
+        response.headers_mut().extend(location.map(|location| (LOCATION, location)));
         if status == StatusCode::UNAUTHORIZED {
             let ways = HeaderValue::from_static("Basic realm=\"boomerang\", charset=\"UTF-8\", Bearer");
             response.headers_mut().insert(WWW_AUTHENTICATE, ways);

@@ -31,10 +31,11 @@ use crate::wire::proto::{
     ClusterRequest, ClusterResponse, Event, GetDeadLetterRequest, GetDeadLetterResponse, GetTaskRequest,
     GetTaskResponse, ListApiKeysRequest, ListApiKeysResponse, ListAuditRequest, ListAuditResponse, ListClientsRequest,
     ListClientsResponse, ListDeadLettersRequest, ListDeadLettersResponse, ListEventsRequest, ListEventsResponse,
-    ListNamespacesRequest, ListNamespacesResponse, ListTasksRequest, ListTasksResponse, NamespaceRequest,
-    NamespaceResponse, PauseTaskRequest, PauseTaskResponse, PurgeDeadLettersRequest, PurgeDeadLettersResponse,
-    RegistrationBatch, RegistrationBatchResponse, RegistrationResponse, ReplayDeadLettersRequest,
-    ReplayDeadLettersResponse, Task, TriggerTaskRequest, TriggerTaskResponse, UpdateTaskRequest, UpdateTaskResponse,
+    ListLabelsRequest, ListLabelsResponse, ListNamespacesRequest, ListNamespacesResponse, ListTasksRequest,
+    ListTasksResponse, NamespaceRequest, NamespaceResponse, PauseTaskRequest, PauseTaskResponse,
+    PurgeDeadLettersRequest, PurgeDeadLettersResponse, QuotaRequest, QuotaResponse, RegistrationBatch,
+    RegistrationBatchResponse, RegistrationResponse, ReplayDeadLettersRequest, ReplayDeadLettersResponse, Task,
+    TriggerTaskRequest, TriggerTaskResponse, UpdateTaskRequest, UpdateTaskResponse, UsageRequest, UsageResponse,
 };
 
 /// Tasks of one stream that are on their way at a time.
@@ -188,6 +189,7 @@ serve! {
     register_batch: RegistrationBatch => RegistrationBatchResponse;
     get_task: GetTaskRequest => GetTaskResponse;
     list_tasks: ListTasksRequest => ListTasksResponse;
+    list_labels: ListLabelsRequest => ListLabelsResponse;
     update_task: UpdateTaskRequest => UpdateTaskResponse;
     pause_task: PauseTaskRequest => PauseTaskResponse;
     trigger_task: TriggerTaskRequest => TriggerTaskResponse;
@@ -207,6 +209,8 @@ serve! {
     list_api_keys: ListApiKeysRequest => ListApiKeysResponse;
     put_namespace: NamespaceRequest => NamespaceResponse;
     list_namespaces: ListNamespacesRequest => ListNamespacesResponse;
+    put_quota: QuotaRequest => QuotaResponse;
+    get_usage: UsageRequest => UsageResponse;
     list_audit: ListAuditRequest => ListAuditResponse;
     cluster: ClusterRequest => ClusterResponse;
 }

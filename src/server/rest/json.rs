@@ -1,5 +1,7 @@
 //! Bodies and queries of requests. What is wrong with one is told with the path of its field.
 
+use std::fmt;
+use std::marker::PhantomData;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
@@ -8,8 +10,9 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
+use serde::{Deserialize, Serialize};
 
 use super::Rest;
 use super::failure::Failure;
@@ -37,10 +40,46 @@ impl<T: DeserializeOwned> FromRequest<Rest> for Json<T> {
         let Raw(body) = Raw::from_request(request, rest).await?;
         let mut body = serde_json::Deserializer::from_slice(&body);
         let read = serde_path_to_error::deserialize(&mut body);
-        let value = read.map_err(|error| Failure::invalid(at_path(&error.path().to_string(), error.inner())))?;
+        let Object(value) =
+            read.map_err(|error| Failure::invalid(at_path(&error.path().to_string(), error.inner())))?;
         body.end().map_err(|error| Failure::invalid(format!("the body: {error}")))?;
         Ok(Self(value))
     }
+}
+
+/// What is written as an object. Of serde alone, a list of the members would do as well.
+pub(super) struct Object<T>(pub T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Members<T>(PhantomData<T>);
+
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for Members<T> {
+            type Value = Object<T>;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("an object")
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<Object<T>, A::Error> {
+                T::deserialize(MapAccessDeserializer::new(members)).map(Object)
+            }
+        }
+
+        deserializer.deserialize_map(Members(PhantomData))
+    }
+}
+
+/// For a field that is an [`Object`].
+pub(super) fn object<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
+    Object::deserialize(deserializer).map(|Object(value)| value)
+}
+
+/// The same of one that may be absent.
+pub(super) fn object_if_any<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    Option::<Object<T>>::deserialize(deserializer).map(|given| given.map(|Object(value)| value))
 }
 
 /// A body of any type, as it is.

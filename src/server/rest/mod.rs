@@ -8,8 +8,8 @@
 //! - [`asker`]: who asks, by the header `Authorization`; [`failure`]: what is answered when something is wrong
 //! - [`layers`]: what all of it has around it; [`reader`]: the description as a page
 //! - [`json`]: bodies and queries; [`times`]: spans and instants as people write them
-//! - [`tasks`], [`new_task`], [`task`], [`bulk`], [`occurrences`], [`schedules`], [`publish`], [`policy`], [`dead_letters`],
-//!   [`events`] with [`watchers`], [`administration`], [`cluster`]: what there is
+//! - [`tasks`], [`new_task`], [`task`], [`labels`], [`bulk`], [`occurrences`], [`schedules`], [`publish`], [`policy`], [`dead_letters`],
+//!   [`events`] with [`watchers`], [`administration`], [`quotas`], [`cluster`]: what there is
 //!
 //! Each handler carries its description, from which `docs/openapi.json` is made; a node shows it at `/v1/openapi.json`.
 
@@ -22,12 +22,14 @@ mod events;
 mod failure;
 mod grpc;
 mod json;
+mod labels;
 pub(super) mod layers;
 mod new_task;
 mod occurrences;
 mod original_web;
 mod policy;
 mod publish;
+mod quotas;
 mod reader;
 mod schedules;
 mod task;
@@ -104,9 +106,11 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(tasks::create, tasks::list))
         .routes(routes!(tasks::create_batch))
         .routes(routes!(tasks::show, tasks::change, tasks::cancel))
+        .routes(routes!(labels::list))
         .routes(routes!(bulk::cancel))
         .routes(routes!(bulk::pause))
         .routes(routes!(bulk::resume))
+        .routes(routes!(bulk::trigger))
         .routes(routes!(occurrences::history))
         .routes(routes!(occurrences::next_times))
         .routes(routes!(occurrences::trigger))
@@ -131,8 +135,12 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(administration::namespaces))
         .routes(routes!(administration::put_namespace))
         .routes(routes!(administration::audit))
+        .routes(routes!(quotas::stats))
+        .routes(routes!(quotas::put_of_client))
+        .routes(routes!(quotas::put_of_namespace))
         .routes(routes!(cluster::nodes))
         .routes(routes!(cluster::groups))
+        .routes(routes!(cluster::settings))
 }
 
 /// The description, as it is committed and shown.

@@ -52,7 +52,7 @@ pub(super) struct NewTask {
     #[serde(default)]
     pub overlap: bool,
     /// Ends after so many due instants
-    #[schema(minimum = 1)]
+    #[schema(minimum = 1, format = "uint64")]
     pub count: Option<u64>,
     /// No occurrence is due later
     pub until: Option<Instant>,

@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use utoipa::{IntoParams, ToSchema};
 
 use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals, Said};
+use super::failure::{Failure, ProblemShown, Refusals};
 use super::json::{Json, Path, Query, answer, ok};
 use super::new_task::{NewTask, given};
 use super::policy::{Callback, Retry, dead_letters_to};
@@ -107,7 +107,7 @@ pub(super) struct BatchResult {
 #[serde(untagged)]
 enum OneOfBatch {
     Registered(Registered),
-    Refused { problem: Said },
+    Refused { problem: ProblemShown },
 }
 
 /// Register many tasks
@@ -164,9 +164,11 @@ pub(super) struct Filter {
     name: Option<String>,
     /// Whose names have this in them; then they come in the order of their names
     name_part: Option<String>,
-    /// Like `key=value`, or `key=begin*` for how the value begins. Given several times: tasks that have all of them, in the order of the first
+    /// Like `key=value`, or `key=begin*` for how the value begins. Given several times: tasks that have all of them
     #[serde(default)]
     label: Vec<String>,
+    /// Whose callback goes to a URL that begins so; passwords in it do not count
+    callback: Option<String>,
     /// Tasks on a page; 100 unless it is said
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
@@ -209,6 +211,7 @@ pub(super) async fn page(asker: &Asker, filter: Filter, schedules: Option<bool>)
         labels: filter.label,
         name_part: filter.name_part.unwrap_or_default(),
         is_schedule: schedules,
+        callback_prefix: filter.callback.unwrap_or_default(),
     };
     let page = asker.ask(request).await?;
     Ok(ok(&Tasks { tasks: page.tasks.into_iter().map(Task::from).collect(), next: next_of(page.next_token) }))
@@ -296,7 +299,7 @@ pub(super) struct Changed {
     request_body = TaskChange,
     responses(
         (status = 200, description = "It is changed", body = Changed),
-        (status = 412, description = "It has another version", body = Said, content_type = "application/problem+json"),
+        (status = 412, description = "It has another version", body = ProblemShown, content_type = "application/problem+json"),
         Refusals,
     )
 )]

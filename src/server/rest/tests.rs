@@ -73,7 +73,7 @@ impl World {
     async fn sent(&self, mut request: Request<Body>) -> Response<Body> {
         let from = Origin { address: ([10, 0, 0, 1], 5_000).into(), certified: None };
         let known = watch::Sender::new(None);
-        request.extensions_mut().insert(Connected { from, known, closing: self.closing.clone() });
+        request.extensions_mut().insert(Connected { from, scheme: "http", known, closing: self.closing.clone() });
         self.routes.call(request).await.unwrap()
     }
 

@@ -47,9 +47,12 @@ impl<F: Fn(&str) -> Result<u64, String>> Visitor<'_> for TextOrNumber<F> {
 
 impl<'de> Deserialize<'de> for Span {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let read = |text: &str| match text.parse() {
-            Ok(ms) => Ok(ms),
-            Err(_) => parse_duration(text).map(|span| u64::try_from(span.as_millis()).unwrap_or(u64::MAX)),
+        let read = |text: &str| {
+            let ms = match text.parse() {
+                Ok(ms) => ms,
+                Err(_) => u64::try_from(parse_duration(text)?.as_millis()).unwrap_or(u64::MAX),
+            };
+            if ms > MS_MAX { Err(format!("'{text}' leads beyond the year 9999")) } else { Ok(ms) }
         };
         let visitor = TextOrNumber { expected: "a span like '1h30m', or milliseconds", read };
         deserializer.deserialize_any(visitor).map(Self)
@@ -89,11 +92,13 @@ const MS_MAX: u64 = 253_402_300_799_999;
 
 impl PartialSchema for Span {
     fn schema() -> RefOr<Schema> {
-        let pattern = r"^([0-9]{1,4}w)?([0-9]{1,4}d)?([0-9]{1,4}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?([0-9]{1,9}ms)?$";
+        // Digits alone are milliseconds, as a query has them.
+        let pattern =
+            r"^([0-9]{1,15}|([0-9]{1,4}w)?([0-9]{1,4}d)?([0-9]{1,4}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?([0-9]{1,9}ms)?)$";
         text_or_number(
             ObjectBuilder::new()
                 .pattern(Some(pattern))
-                .min_length(Some(2))
+                .min_length(Some(1))
                 .description(Some("Like `1s`, `2h30m`, `7d`")),
             0,
         )
@@ -127,7 +132,7 @@ mod tests {
         let span =
             |text: &str| serde_json::from_str::<Span>(text).map(|span| span.0).map_err(|error| error.to_string());
         assert_eq!([span("\"1h30m\""), span("250"), span("\"250\"")], [Ok(5_400_000), Ok(250), Ok(250)]);
-        for wrong in ["-1", "1.5", "true", "\"1 hour\"", "\"\""] {
+        for wrong in ["-1", "1.5", "true", "\"1 hour\"", "\"\"", "253402300800000", "\"9999999w\""] {
             assert!(span(wrong).is_err(), "{wrong}");
         }
         let instant = |text: &str| serde_json::from_str::<Instant>(text).map(|instant| instant.0).ok();

@@ -20,13 +20,14 @@ use crate::server::access::auth::{Stored, Who};
 use crate::server::access::caller::Caller;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
+use crate::server::quotas::messages::{Given, LoadHere, Want, holder_to};
 use crate::server::scan::Part;
 use crate::shard::Seen;
 use crate::store::codec::{self, stored};
-use crate::task::{ClientLimits, GroupId, Policy, SlotSet};
+use crate::task::{ClientLimits, GroupId, Owner, Policy, SlotSet};
 use crate::wire::operations::Request;
 use crate::wire::peer::requests_client::RequestsClient;
-use crate::wire::peer::{self, forward_response, identify_request, identify_response, part_response};
+use crate::wire::peer::{self, forward_response, identify_request, identify_response, part_response, room_response};
 use crate::wire::problems::Code;
 use crate::wire::proto::{self, BoomerangEnvelope, boomerang_envelope::Payload};
 
@@ -37,6 +38,9 @@ const PART_WITHIN: Duration = Duration::from_secs(3);
 /// Told to who asked for a list when another node has no room for its part.
 const BUSY_RETRY: Duration = Duration::from_millis(250);
 const IDENTIFY_WITHIN: Duration = Duration::from_secs(3);
+const ROOM_WITHIN: Duration = Duration::from_secs(1);
+/// Whoever asks is asked for room meanwhile, and has [`ROOM_WITHIN`].
+const LOAD_WITHIN: Duration = Duration::from_millis(500);
 /// Above the largest frame, with what is around it.
 pub(in crate::server) const MESSAGE_BYTES_MAX: usize = 72 * 1024 * 1024;
 
@@ -217,6 +221,46 @@ pub(in crate::server) async fn stored(service: &Service, who: &Who) -> Option<(O
         identify_response::Result::Stored(bytes) => Some((codec::decode(&bytes).ok()?, answer.applied_index)),
         identify_response::Result::Elsewhere(_) => None,
     }
+}
+
+/// Asks the keeper of quotas, at the leader of group 0, for room.
+pub(in crate::server) async fn room(
+    service: &Service,
+    node_id: u64,
+    number: u64,
+    wants: &[Want],
+) -> Forwarded<Vec<Given>> {
+    let Ok(mut client) = client(service, node_id) else { return Forwarded::NotSent };
+    let cluster = service.router.cluster();
+    let request = peer::RoomRequest {
+        cluster: cluster.network().cluster().to_owned(),
+        node_id: cluster.node_id(),
+        number,
+        wants: wants.iter().map(|want| (*want).into()).collect(),
+    };
+    let answer = match timeout(ROOM_WITHIN, client.room(request)).await {
+        Err(_) => return Forwarded::Unknown(format!("node {node_id} does not answer")),
+        Ok(Err(status)) => return failed(&status),
+        Ok(Ok(answer)) => answer.into_inner(),
+    };
+    match answer.result {
+        Some(room_response::Result::Rooms(rooms)) => {
+            Forwarded::Answer(rooms.rooms.into_iter().map(Given::from).collect())
+        }
+        Some(room_response::Result::Elsewhere(elsewhere)) => {
+            learn(service, &elsewhere);
+            Forwarded::Elsewhere
+        }
+        None => Forwarded::Unknown(format!("the answer of node {node_id} is empty")),
+    }
+}
+
+/// What another node says that there is of some; `None` when it does not answer soon.
+pub(in crate::server) async fn load(service: &Service, node_id: u64, of: &[Owner]) -> Option<LoadHere> {
+    let mut client = client(service, node_id).ok()?;
+    let cluster = service.router.cluster().network().cluster().to_owned();
+    let request = peer::LoadRequest { cluster, of: of.iter().copied().map(holder_to).collect() };
+    Some(timeout(LOAD_WITHIN, client.load(request)).await.ok()?.ok()?.into_inner().into())
 }
 
 /// Has the leader of group 0 store what this node has seen. Returns whether it has for sure.

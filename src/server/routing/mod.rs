@@ -24,4 +24,5 @@ pub(super) mod leader;
 pub(super) mod pages;
 mod router;
 
+pub(super) use router::Route;
 pub use router::{Router, ShownLeader, ShownMap, ShownNode};

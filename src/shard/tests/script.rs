@@ -12,7 +12,7 @@
 //!
 //! ```text
 //! register a due=5 [every=3 [missed=skip|all:2] [count=4] [until=9] [overlap]] [name=n] [key=k..expiry]
-//!                  [sent=sender.number/answered-below] [schedule=n.definition [goes-on]]
+//!                  [sent=sender.number/answered-below] [schedule=n.definition [goes-on]] [said=2] [without-room]
 //! trigger a copy CLAIM [by=client]    backfill a from..until stand-in,stand-in [by=client]
 //! cancel a CLAIM [by=client]          pause a CLAIM [by=client]           resume a CLAIM [by=client]
 //! edit a CLAIM [by=client] [version=1] [due=9] [payload=p] [to=host:1]
@@ -23,7 +23,7 @@
 //!
 //! `0.1` is the first attempt of occurrence 0. CLAIM is what the leader knows of the task's next attempt: `held` (it is
 //! kept in), `out=0.1` (this one may be out), or `unknown`. What can be shown: `rows`, `counts`, `task a`, `history a`,
-//! `dead-letter a@died`, `sender s`. What is registered with a `schedule` is written in the newest format.
+//! `dead-letter a@died`, `sender s`. What is registered with a `schedule`, with `said` or `without-room` is written in the newest format.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -152,7 +152,12 @@ impl Drop for Place<'_> {
 pub fn batch(policy: Policy, now_ms: InstantMs, request: Request) -> Batch {
     let needs_newest = matches!(
         request,
-        Request::Register(Register { schedule: Some(_), .. }) | Request::Trigger(_) | Request::Backfill(_)
+        Request::Register(
+            Register { schedule: Some(_), .. }
+                | Register { without_room: true, .. }
+                | Register { dedup: Some(Dedup { said: Some(_), .. }), .. }
+        ) | Request::Trigger(_)
+            | Request::Backfill(_)
     );
     let format = if needs_newest { Format::NEWEST } else { Format::OLDEST };
     let (policies, requests) = (vec![policy], vec![request]);
@@ -275,7 +280,7 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
             let sender = words.named("sender").map(|text| split(text, "..", "sender..seen")).transpose()?;
             let seen = |(sender, seen_ms)| Ok::<_, String>((sender_hash(sender), parse("an instant", seen_ms)?));
             Request::Forget(Forget {
-                dedup: dedup.map(|Dedup { hash, expires_ms }| (expires_ms, hash)).into_iter().collect(),
+                dedup: dedup.map(|Dedup { hash, expires_ms, .. }| (expires_ms, hash)).into_iter().collect(),
                 senders: sender.map(seen).transpose()?.into_iter().collect(),
                 ..Forget::default()
             })
@@ -296,6 +301,7 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
 
 fn parse_register(id: TaskId, words: &mut Words<'_>) -> Result<Register, String> {
     let tags = |name: &str| Tags::new(name, []).map_err(|why| format!("name={name}: {why}"));
+    let said = words.wanted("said")?.map(|said: u8| [said; 8]);
     Ok(Register {
         id,
         owner: owner("me"),
@@ -304,7 +310,8 @@ fn parse_register(id: TaskId, words: &mut Words<'_>) -> Result<Register, String>
         due_ms: words.needed("due")?,
         recurrence: parse_recurrence(words)?,
         tags: words.named("name").map(tags).transpose()?,
-        dedup: words.named("key").map(parse_key).transpose()?,
+        dedup: words.named("key").map(parse_key).transpose()?.map(|dedup| Dedup { said, ..dedup }),
+        without_room: words.flag("without-room"),
         numbered: words.named("sent").map(parse_numbered).transpose()?,
         payload: bytes::Bytes::from_static(b"payload"),
         headers: None,
@@ -332,7 +339,7 @@ fn parse_recurrence(words: &mut Words<'_>) -> Result<Option<Recurrence>, String>
 fn parse_key(text: &str) -> Result<Dedup, String> {
     let (key, expires_ms) = split(text, "..", "key..expiry")?;
     let hash = DedupHash::new(owner("me"), key).map_err(|why| format!("key={key}: {why}"))?;
-    Ok(Dedup { hash, expires_ms: parse("an instant", expires_ms)? })
+    Ok(Dedup { hash, expires_ms: parse("an instant", expires_ms)?, said: None })
 }
 
 /// `n.definition`
@@ -442,20 +449,25 @@ fn reply_and_effects(reply: &Reply, effects: &[Effect]) -> String {
         Reply::Triggered { id, due_ms } => format!("{} is due {due_ms}", name_of(*id)),
         Reply::Backfilled { occurrences } => format!("{occurrences} go out again"),
         Reply::GivenUp => "given up".into(),
+        Reply::NoRoom => "no room".into(),
+        Reply::KeyTaken { id } => format!("the key was used for {}", name_of(*id)),
         Reply::TooLate { occurrence, attempt } => format!("too late {occurrence}.{attempt}"),
         other => format!("{other:?}").to_lowercase(),
     };
     for effect in effects {
         text += &match effect {
-            Effect::Scheduled { id, due_ms } => format!(", {} at {}", name_of(*id), instant(*due_ms)),
+            Effect::Scheduled { id, due_ms, .. } => format!(", {} at {}", name_of(*id), instant(*due_ms)),
             Effect::Ended { id } => format!(", {} ended", name_of(*id)),
             Effect::ClientChanged { client } => format!(", client {client} changed"),
             Effect::KeyChanged { key_id } => format!(", key {key_id} changed"),
             Effect::SealingChanged => ", sealing changed".into(),
             Effect::Owns { slots, .. } => format!(", owns {} slots", slots.len()),
             Effect::SlotsChanged => ", slots changed".into(),
+            Effect::QuotasChanged => ", quotas changed".into(),
             Effect::Marked { mark } => format!(", marked {mark}"),
             Effect::SetBack => ", set back".into(),
+            // What is stored says so.
+            Effect::Trouble(_) => String::new(),
             Effect::StillOut(out) => format!(", {} still out", out.attempts.len()),
         };
     }
@@ -508,6 +520,8 @@ fn show_rows(world: &World) -> String {
             Parsed::History(..) => "history",
             Parsed::ByClient(..) => "by client",
             Parsed::ByTag(..) => "by tag",
+            Parsed::ByLabel(..) => "by label",
+            Parsed::LabelUse(..) => "label use",
             Parsed::StandIns(_) => "stand-ins",
             Parsed::LetterOfClient(..) => "dead letter by client",
             Parsed::Payload(_) => "payload",

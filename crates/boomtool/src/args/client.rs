@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::delivery::PolicyArgs;
+use super::delivery::{PolicyArgs, parse_callback};
 use super::{millis, parse_bytes, parse_timeout};
 use boomerang_client::TasksOfRemoved;
 use boomerang_task::when::parse_duration;
-use boomerang_task::{ClientId, ClientLimits, NamespaceName, RoleIn};
+use boomerang_task::{Callback, ClientId, ClientLimits, NamespaceName, RoleIn};
 
 /// What can be done with clients.
 #[derive(Debug, Subcommand)]
@@ -166,6 +166,7 @@ pub enum NamespaceCommand {
     #[command(after_help = "\
 Examples:
   boomtool namespace add shop --note 'orders and invoices'
+  boomtool namespace add shop --notices https://ops.internal/hook
   boomtool client add till --new-password s3cret --role producer@shop
   boomtool --namespace shop task list")]
     Add {
@@ -175,12 +176,68 @@ Examples:
         /// For people
         #[arg(long, default_value = "", value_name = "TEXT")]
         note: String,
+        /// Where its operators are told of dead letters and missed occurrences: a receiver, as for --callback of a task
+        #[arg(long, value_name = "URL", value_parser = parse_callback)]
+        notices: Option<Callback>,
+        /// They are told no more
+        #[arg(long, conflicts_with = "notices")]
+        no_notices: bool,
     },
     /// Show the namespaces that you have a role in
     #[command(after_help = "\
 Examples:
   boomtool namespace list")]
     List,
+}
+
+/// What can be done with quotas.
+#[derive(Debug, Subcommand)]
+pub enum QuotaCommand {
+    /// Say how much a client may have in this namespace, or all its clients together (for administrators)
+    #[command(after_help = "\
+What is not given is not limited. Beyond a quota nothing new is registered; what is there stays.
+
+Examples:
+  boomtool quota set shop --tasks 100000 --rate 500
+  boomtool quota set --all --tasks 1000000 --payload-bytes 2GiB   # all clients together
+  boomtool quota set shop                                     # no limit any more")]
+    Set(QuotaSet),
+    /// Show how much there is, and how much there may be
+    #[command(after_help = "\
+Examples:
+  boomtool quota show
+  boomtool quota show --each --json | jq 'select(.tasks > 1000)'")]
+    Show {
+        /// Another client than yourself
+        #[arg(value_name = "CLIENT")]
+        client_id: Option<ClientId>,
+        /// Also each client of the namespace
+        #[arg(long)]
+        each: bool,
+    },
+}
+
+/// `quota set`.
+#[derive(Debug, Args)]
+pub struct QuotaSet {
+    /// Whose
+    #[arg(value_name = "CLIENT", required_unless_present = "all")]
+    pub client_id: Option<ClientId>,
+    /// All clients of the namespace together
+    #[arg(long, conflicts_with = "client_id")]
+    pub all: bool,
+    /// Tasks that wait
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub tasks: Option<u64>,
+    /// Their payloads together: 65536, 64KiB, 1MiB
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    pub payload_bytes: Option<u64>,
+    /// Dead letters that nobody has replayed or purged
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub dead_letters: Option<u64>,
+    /// Registrations in any one second
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub rate: Option<u64>,
 }
 
 /// `audit`.

@@ -59,6 +59,8 @@ pub enum WhatArg {
     Retried,
     /// The last attempt has failed
     Dead,
+    /// Due instants at which a task could not start were left out, or merged into another
+    Missed,
     /// A node leads a group from now on
     Leads,
     /// A node does not lead a group any more
@@ -80,6 +82,7 @@ impl WhatArg {
             Self::Dead => What::Dead,
             Self::Leads => What::Leads,
             Self::LeadsNoMore => What::LeadsNoMore,
+            Self::Missed => What::Missed,
         }
     }
 }

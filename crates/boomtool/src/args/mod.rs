@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 use super::ToolError;
@@ -30,7 +30,7 @@ use super::bench::args::BenchCommand;
 use boomerang_client::{Credentials, Options, Tls};
 use boomerang_task::when::parse_duration;
 use boomerang_task::{ClientId, Invalid, NamespaceName};
-use client::{AuditArgs, ClientCommand, NamespaceCommand};
+use client::{AuditArgs, ClientCommand, NamespaceCommand, QuotaCommand};
 use cluster::ClusterCommand;
 use dlq::DlqCommand;
 use events::Watch;
@@ -153,9 +153,25 @@ pub struct Global {
         help_heading = HEAD
     )]
     pub timeout: Duration,
-    /// Print one JSON object per line
+    /// Print one JSON object per line: the same as --output json
     #[arg(long, global = true)]
     pub json: bool,
+    /// How results are printed
+    #[arg(long, global = true, value_name = "FORMAT", value_enum, default_value_t = Format::Table, conflicts_with = "json")]
+    pub output: Format,
+}
+
+/// The values of `--output`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    /// What people look for first
+    Table,
+    /// Everything there is, as name=value, one line for each thing
+    Wide,
+    /// One object per line
+    Json,
+    /// One document for each thing
+    Yaml,
 }
 
 /// The commands.
@@ -173,6 +189,9 @@ pub enum Command {
     /// Parts of the cluster with clients and tasks of their own
     #[command(subcommand)]
     Namespace(NamespaceCommand),
+    /// How much clients and namespaces have, and may have
+    #[command(subcommand)]
+    Quota(QuotaCommand),
     /// What administrators did, and logins that were refused (for administrators)
     Audit(AuditArgs),
     /// The nodes and shards of a cluster, and where replicas are (for administrators)
@@ -200,6 +219,15 @@ Examples:
         /// For which shell
         #[arg(value_name = "SHELL")]
         shell: Shell,
+    },
+    /// Write the manual pages of all commands into a folder
+    #[command(after_help = "\
+Examples:
+  boomtool manual ~/.local/share/man/man1      # then: man boomtool-task-register")]
+    Manual {
+        /// Made if it is not there
+        #[arg(value_name = "FOLDER")]
+        folder: PathBuf,
     },
 }
 
@@ -283,7 +311,14 @@ impl Global {
             (self.tls, self.ca) = (shell.tls, shell.ca.clone());
             (self.cert, self.key) = (shell.cert.clone(), shell.key.clone());
         }
-        self.json |= shell.json;
+        if self.format() == Format::Table {
+            (self.json, self.output) = (shell.json, shell.output);
+        }
+    }
+
+    /// How results are printed.
+    pub fn format(&self) -> Format {
+        if self.json { Format::Json } else { self.output }
     }
 
     /// How to connect, without any override of delivery settings.

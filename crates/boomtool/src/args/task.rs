@@ -25,6 +25,12 @@ pub enum TaskCommand {
     Get(Get),
     /// List tasks
     List(List),
+    /// List the labels that tasks have, and how many tasks have each
+    #[command(after_help = "\
+Examples:
+  boomtool task labels                 # all of them
+  boomtool task labels team=           # how many tasks each team has")]
+    Labels(Labels),
     /// Change a task of which no attempt is out
     Update(Box<Update>),
     /// Have tasks delivered now
@@ -69,6 +75,20 @@ Examples:
   boomtool task cancel --all --label team=blue --yes"
     )]
     Cancel(TaskChoice),
+}
+
+/// `task labels`.
+#[derive(Debug, Args)]
+pub struct Labels {
+    /// Only labels that begin so
+    #[arg(value_name = "TEXT", default_value = "")]
+    pub prefix: String,
+    /// Only those of this client's tasks
+    #[arg(long, value_name = "ID")]
+    pub client_id: Option<ClientRef>,
+    /// Show at most so many
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub limit: u32,
 }
 
 /// `task backfill`.
@@ -343,6 +363,9 @@ pub struct FilterArgs {
     /// Only tasks with this label, KEY=BEGIN* if its value begins so; can be given several times, for tasks that have all of them
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
+    /// Only tasks whose callback goes to a URL that begins so
+    #[arg(long, value_name = "URL", value_parser = NonEmptyStringValueParser::new())]
+    pub callback_prefix: Option<String>,
     /// Only tasks due after this instant: RFC 3339, or milliseconds since 1970
     #[arg(long, value_name = "INSTANT", value_parser = parse_instant)]
     pub after: Option<InstantMs>,
@@ -369,6 +392,7 @@ impl FilterArgs {
             name_prefix: self.name_prefix.clone().unwrap_or_default(),
             name_part: self.name_part.clone().unwrap_or_default(),
             labels: self.labels.iter().map(|(key, value)| format!("{key}={value}")).collect(),
+            callback_prefix: self.callback_prefix.clone().unwrap_or_default(),
             schedule: self.schedules.then_some(true),
             ..Default::default()
         }

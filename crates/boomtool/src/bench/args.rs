@@ -18,6 +18,10 @@ pub enum BenchCommand {
     Fire(FireBench),
     /// How fast tasks go out that are all due at one instant
     Drain(DrainBench),
+    /// How much later a client's tasks come while all those of another are due at once; starts nodes of its own
+    Fair(FairBench),
+    /// Whether pages of lists take longer beside a million tasks than beside a thousand; starts nodes of its own
+    List(ListBench),
     /// What nodes cost that have nothing to do, and how long they take to start; starts nodes of its own
     Idle(IdleBench),
     /// How long shards do not fire when their leader is killed; starts a cluster of its own
@@ -37,7 +41,9 @@ impl BenchCommand {
             BenchCommand::Register(RegisterBench { own, .. })
             | BenchCommand::Fire(FireBench { own, .. })
             | BenchCommand::Drain(DrainBench { own, .. }) => own.nodes.is_some(),
-            BenchCommand::Idle(_)
+            BenchCommand::Fair(_)
+            | BenchCommand::List(_)
+            | BenchCommand::Idle(_)
             | BenchCommand::Failover(_)
             | BenchCommand::Overload(_)
             | BenchCommand::Logins(_)
@@ -287,6 +293,82 @@ pub struct DrainBench {
     /// The nodes.
     #[command(flatten)]
     pub own: OwnArgs,
+    /// The load.
+    #[command(flatten)]
+    pub load: LoadArgs,
+}
+
+/// `bench fair`.
+#[derive(Debug, Args)]
+#[command(
+    long_about = "How much later the tasks of one client come while all those of another are due at one instant.\n\n\
+        Starts nodes of its own on this machine. One client has --many tasks that are all due at once; another has --rate a second, \
+        from --time before that instant on. 'alone_us' is how late those are that are due before it, 'beside_us' how late those \
+        are that are due while the many go out; 'delay_p99_us' is the difference at the 99th percentile.\n\n\
+        Exit code 1: that is more than --delay-max, or something was lost, came early or came twice.",
+    after_help = "\
+Examples:
+  boomtool bench fair --json
+  boomtool bench fair --many 200000 --rate 500"
+)]
+pub struct FairBench {
+    /// Tasks that are due at one instant
+    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = value_parser!(u64).range(1..))]
+    pub many: u64,
+    /// Tasks a second of the other client
+    #[arg(long, value_name = "N", default_value_t = 200, value_parser = value_parser!(u64).range(10..=100_000))]
+    pub rate: u64,
+    /// How long these are due before the many, and as long after them
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_timeout)]
+    pub time: Duration,
+    /// How much later 99 of 100 of them may come
+    #[arg(long, value_name = "DURATION", default_value = "5ms", value_parser = parse_timeout)]
+    pub delay_max: Duration,
+    /// How long after the last due instant deliveries are waited for
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
+    pub wait: Duration,
+    /// Nodes of the cluster; 1 is a node that is alone
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u16).range(1..=9))]
+    pub nodes: u16,
+    /// The server they run.
+    #[command(flatten)]
+    pub server: ServerArgs,
+    /// The load.
+    #[command(flatten)]
+    pub load: LoadArgs,
+}
+
+/// `bench list`.
+#[derive(Debug, Args)]
+#[command(
+    long_about = "Whether pages of lists take longer beside a million tasks than beside a thousand.\n\n\
+        Starts nodes of its own on this machine and asks for --pages pages of each kind of list, one after the other: when there are \
+        --few tasks, and when there are --many. 'lists' tells how long a page of each took, at the median and the 99th percentile.\n\n\
+        Exit code 1: at the median, pages of one kind take more than --slower-max times as long beside the many.",
+    after_help = "\
+Examples:
+  boomtool bench list --json
+  boomtool bench list --many 100000 --nodes 3"
+)]
+pub struct ListBench {
+    /// How many tasks there are at first
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = value_parser!(u64).range(1..))]
+    pub few: u64,
+    /// How many there are then
+    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = value_parser!(u64).range(2..))]
+    pub many: u64,
+    /// Pages of each kind of list
+    #[arg(long, value_name = "N", default_value_t = 200, value_parser = value_parser!(u32).range(10..))]
+    pub pages: u32,
+    /// How much longer a page may take beside the many
+    #[arg(long, value_name = "X", default_value_t = 2.0, value_parser = parse_factor)]
+    pub slower_max: f64,
+    /// Nodes of the cluster; 1 is a node that is alone
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u16).range(1..=9))]
+    pub nodes: u16,
+    /// The server they run.
+    #[command(flatten)]
+    pub server: ServerArgs,
     /// The load.
     #[command(flatten)]
     pub load: LoadArgs,

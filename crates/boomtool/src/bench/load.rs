@@ -21,7 +21,7 @@ use super::progress::Progress;
 use boomerang_client::{
     BatchResult, Cancelled, Client, ClientError, Dedup, PendingBatch, PendingRegistration, Registered, Registration,
 };
-use boomerang_task::{InstantMs, TaskId};
+use boomerang_task::{InstantMs, Tags, TaskId};
 
 /// Payloads are cut from this many random bytes: far more than the window of a compressor that meets several of them.
 const POOL_BYTES: usize = 1 << 20;
@@ -68,6 +68,8 @@ pub(super) struct Shape {
     pub batch: u64,
     /// Each task has a deduplication key of the caller's own.
     pub keys: bool,
+    /// Each has a name, one of ten teams, and with 999 others a part.
+    pub tags: bool,
     pub payloads: Arc<Payloads>,
 }
 
@@ -76,7 +78,15 @@ impl Shape {
         // Random, for keys that follow one another would be neighbours in the store.
         let dedup = self.keys.then(|| Dedup { key: format!("bench-{:032x}", rand::random::<u128>()), ttl_ms: None });
         let payload = self.payloads.get(number);
-        Registration { payload, due: schedule.due(number), dedup, ..Default::default() }
+        let tags = match self.tags {
+            true => {
+                let labels =
+                    [("team".into(), (number % 10).to_string()), ("part".into(), (number / 1_000).to_string())];
+                Tags::new(&format!("task {number}"), labels).expect("they are short")
+            }
+            false => Tags::default(),
+        };
+        Registration { payload, due: schedule.due(number), dedup, tags, ..Default::default() }
     }
 
     /// Sends the tasks of these numbers with one request.

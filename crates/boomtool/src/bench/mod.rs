@@ -5,6 +5,7 @@
 //! not acknowledged, was lost, came early, or came twice without a fault.
 //!
 //! - `args`: flags and their help; `register`, `fire`, `drain`: one file per bench
+//! - `fair`: whether one client's load keeps another waiting; `list`: whether pages take longer beside many tasks
 //! - `idle`: looks at nodes of its own that have nothing to do; `failover`: kills nodes of a cluster of its own; `overload`: offers one more than it carries; `logins`: guesses at
 //!   passwords beside a load; `soak`: all of it for hours
 //! - `local`: nodes of its own, for any bench that is to have them; `cost`: what they counted, and used of the processors
@@ -17,8 +18,10 @@ pub mod args;
 mod cost;
 mod drain;
 mod failover;
+mod fair;
 mod fire;
 mod idle;
+mod list;
 mod load;
 mod local;
 mod logins;
@@ -56,6 +59,8 @@ pub(super) async fn run(command: BenchCommand, context: &Context) -> Result<(), 
             BenchCommand::Register(args) => register::run(args, &context.global).await,
             BenchCommand::Fire(args) => fire::run(args, &context.global).await,
             BenchCommand::Drain(args) => drain::run(args, &context.global).await,
+            BenchCommand::Fair(args) => fair::run(args, &context.global).await,
+            BenchCommand::List(args) => list::run(args, &context.global).await,
             BenchCommand::Idle(args) => idle::run(args, &context.global).await,
             BenchCommand::Failover(args) => failover::run(args, &context.global).await,
             BenchCommand::Overload(args) => overload::run(args, &context.global).await,
@@ -116,12 +121,24 @@ impl Bench {
         for _ in 0..args.connections {
             clients.push(Client::connect(options.clone()).await?);
         }
-        let shape = Shape { inflight, batch: 1, keys: false, payloads: Arc::new(Payloads::new(args.payload)) };
+        let shape =
+            Shape { inflight, batch: 1, keys: false, tags: false, payloads: Arc::new(Payloads::new(args.payload)) };
         Ok(Self { clients, shape, receiver, arrivals, progress, keep: args.keep })
+    }
+
+    /// What it registers goes with the nodes.
+    fn kept(self) -> Self {
+        Self { keep: true, ..self }
     }
 
     fn with_batches(mut self, batch: u32, keys: bool) -> Self {
         self.shape = Shape { batch: u64::from(batch), keys, ..self.shape };
+        self
+    }
+
+    /// Each has a name and two labels.
+    fn with_tags(mut self) -> Self {
+        self.shape.tags = true;
         self
     }
 

@@ -681,9 +681,10 @@ fn said(cluster: &LocalCluster) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use boomerang_wire::problems::Code;
 
     fn refused(status: Status) -> Result<(), ClientError> {
-        Err(ClientError::Server { status, message: "no".into(), retry_after: None, maybe_done: false })
+        Err(ClientError::Server { status, message: "no".into(), retry_after: None, code: Code::Failed })
     }
 
     #[test]

@@ -618,6 +618,127 @@ pub struct MovedRows {
     #[prost(bytes = "bytes", tag = "4")]
     pub more_behind: ::prost::bytes::Bytes,
 }
+/// A client in a namespace, or, without a client, all clients of the namespace together.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Holder {
+    #[prost(uint64, tag = "1")]
+    pub client: u64,
+    #[prost(uint32, tag = "2")]
+    pub namespace: u32,
+}
+/// Room for what a node is about to register, asked of the node that leads group 0. A node asks once at a time.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RoomRequest {
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    /// Grows with each request of the node, also when it is started again.
+    #[prost(uint64, tag = "3")]
+    pub number: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub wants: ::prost::alloc::vec::Vec<Want>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Want {
+    /// Always a client.
+    #[prost(message, optional, tag = "1")]
+    pub of: ::core::option::Option<Holder>,
+    #[prost(uint64, tag = "2")]
+    pub tasks: u64,
+    #[prost(uint64, tag = "3")]
+    pub payload_bytes: u64,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RoomResponse {
+    #[prost(oneof = "room_response::Result", tags = "1, 2")]
+    pub result: ::core::option::Option<room_response::Result>,
+}
+/// Nested message and enum types in `RoomResponse`.
+pub mod room_response {
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Result {
+        #[prost(message, tag = "1")]
+        Rooms(super::Rooms),
+        #[prost(message, tag = "2")]
+        Elsewhere(super::Elsewhere),
+    }
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Rooms {
+    /// One for each want, in their order.
+    #[prost(message, repeated, tag = "1")]
+    pub rooms: ::prost::alloc::vec::Vec<Room>,
+}
+/// As much as there is; all that was wanted, unless it says what there is no more of.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Room {
+    #[prost(uint64, tag = "1")]
+    pub tasks: u64,
+    #[prost(uint64, tag = "2")]
+    pub payload_bytes: u64,
+    /// A part of a quota, by its name in `client.proto`; empty when there was enough.
+    #[prost(string, tag = "3")]
+    pub quota: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub quota_max: u64,
+    #[prost(bool, tag = "5")]
+    pub of_namespace: bool,
+    /// When there may be more, as far as that is known.
+    #[prost(uint64, tag = "6")]
+    pub retry_after_ms: u64,
+}
+/// What there is of some, for the node that leads group 0 to add up.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LoadRequest {
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub of: ::prost::alloc::vec::Vec<Holder>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LoadResponse {
+    /// The number of the last answer to a RoomRequest that this node has heard.
+    #[prost(uint64, tag = "1")]
+    pub heard: u64,
+    /// What it was given room for, and is not stored or refused yet: one for each holder, in their order.
+    #[prost(message, repeated, tag = "2")]
+    pub on_their_way: ::prost::alloc::vec::Vec<Load>,
+    #[prost(message, repeated, tag = "3")]
+    pub shards: ::prost::alloc::vec::Vec<ShardLoad>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShardLoad {
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    #[prost(bool, tag = "2")]
+    pub leads: bool,
+    /// One for each holder, in their order.
+    #[prost(message, repeated, tag = "3")]
+    pub of: ::prost::alloc::vec::Vec<Load>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Load {
+    #[prost(uint64, tag = "1")]
+    pub tasks: u64,
+    #[prost(uint64, tag = "2")]
+    pub payload_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub dead_letters: u64,
+    #[prost(uint64, tag = "4")]
+    pub dead_letter_bytes: u64,
+}
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
 pub mod peer_client {
@@ -2238,6 +2359,48 @@ pub mod requests_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        pub async fn room(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RoomRequest>,
+        ) -> std::result::Result<tonic::Response<super::RoomResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.peer.Requests/Room",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.peer.Requests", "Room"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn load(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoadRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoadResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.peer.Requests/Load",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.peer.Requests", "Load"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn forward(
             &mut self,
             request: impl tonic::IntoRequest<super::ForwardRequest>,
@@ -2344,6 +2507,14 @@ pub mod requests_server {
     /// Generated trait containing gRPC methods that should be implemented for use with RequestsServer.
     #[async_trait]
     pub trait Requests: std::marker::Send + std::marker::Sync + 'static {
+        async fn room(
+            &self,
+            request: tonic::Request<super::RoomRequest>,
+        ) -> std::result::Result<tonic::Response<super::RoomResponse>, tonic::Status>;
+        async fn load(
+            &self,
+            request: tonic::Request<super::LoadRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoadResponse>, tonic::Status>;
         async fn forward(
             &self,
             request: tonic::Request<super::ForwardRequest>,
@@ -2440,6 +2611,92 @@ pub mod requests_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
+                "/boomerang.peer.Requests/Room" => {
+                    #[allow(non_camel_case_types)]
+                    struct RoomSvc<T: Requests>(pub Arc<T>);
+                    impl<T: Requests> tonic::server::UnaryService<super::RoomRequest>
+                    for RoomSvc<T> {
+                        type Response = super::RoomResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RoomRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Requests>::room(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RoomSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.peer.Requests/Load" => {
+                    #[allow(non_camel_case_types)]
+                    struct LoadSvc<T: Requests>(pub Arc<T>);
+                    impl<T: Requests> tonic::server::UnaryService<super::LoadRequest>
+                    for LoadSvc<T> {
+                        type Response = super::LoadResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LoadRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Requests>::load(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LoadSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/boomerang.peer.Requests/Forward" => {
                     #[allow(non_camel_case_types)]
                     struct ForwardSvc<T: Requests>(pub Arc<T>);

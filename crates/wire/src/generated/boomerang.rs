@@ -492,7 +492,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -624,6 +624,18 @@ pub mod boomerang_envelope {
         ListEventsRequest(super::ListEventsRequest),
         #[prost(message, tag = "63")]
         ListEventsResponse(super::ListEventsResponse),
+        #[prost(message, tag = "64")]
+        QuotaRequest(super::QuotaRequest),
+        #[prost(message, tag = "65")]
+        QuotaResponse(super::QuotaResponse),
+        #[prost(message, tag = "66")]
+        UsageRequest(super::UsageRequest),
+        #[prost(message, tag = "67")]
+        UsageResponse(super::UsageResponse),
+        #[prost(message, tag = "68")]
+        ListLabelsRequest(super::ListLabelsRequest),
+        #[prost(message, tag = "69")]
+        ListLabelsResponse(super::ListLabelsResponse),
     }
 }
 /// What goes beyond a status and a text, where it is known. Part of every answer.
@@ -651,6 +663,63 @@ pub struct Detail {
     /// With ERROR: the request may have been done, or may be done yet.
     #[prost(bool, tag = "8")]
     pub maybe_done: bool,
+    /// With OVERLOADED: what there is no more of, and how much it is. The client's own, or that of its namespace.
+    #[prost(enumeration = "detail::UsedUp", tag = "9")]
+    pub used_up: i32,
+    #[prost(uint64, tag = "10")]
+    pub quota_max: u64,
+    #[prost(bool, tag = "11")]
+    pub of_namespace: bool,
+}
+/// Nested message and enum types in `Detail`.
+pub mod detail {
+    /// Parts of a Quota.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum UsedUp {
+        Nothing = 0,
+        Tasks = 1,
+        PayloadBytes = 2,
+        DeadLetters = 3,
+        RegistrationsPerSecond = 4,
+    }
+    impl UsedUp {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Nothing => "NOTHING",
+                Self::Tasks => "TASKS",
+                Self::PayloadBytes => "PAYLOAD_BYTES",
+                Self::DeadLetters => "DEAD_LETTERS",
+                Self::RegistrationsPerSecond => "REGISTRATIONS_PER_SECOND",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "NOTHING" => Some(Self::Nothing),
+                "TASKS" => Some(Self::Tasks),
+                "PAYLOAD_BYTES" => Some(Self::PayloadBytes),
+                "DEAD_LETTERS" => Some(Self::DeadLetters),
+                "REGISTRATIONS_PER_SECOND" => Some(Self::RegistrationsPerSecond),
+                _ => None,
+            }
+        }
+    }
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1342,6 +1411,19 @@ pub struct NamespaceRequest {
     /// For people.
     #[prost(string, tag = "2")]
     pub note: ::prost::alloc::string::String,
+    /// Where its operators are told of dead letters and missed occurrences, from now on; absent leaves that as it is.
+    #[prost(message, optional, tag = "3")]
+    pub notices: ::core::option::Option<Notices>,
+}
+/// A callback of JSON, at most one a second, with how much has happened since and the first of it.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Notices {
+    /// Absent is nowhere.
+    #[prost(message, optional, tag = "1")]
+    pub callback: ::core::option::Option<CallbackConfig>,
+    #[prost(message, optional, tag = "2")]
+    pub retry: ::core::option::Option<RetryPolicy>,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1384,6 +1466,94 @@ pub struct NamespaceDetails {
     /// What the client is there.
     #[prost(string, repeated, tag = "5")]
     pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Where its operators are told of dead letters and missed occurrences; for administrators of the namespace.
+    #[prost(message, optional, tag = "6")]
+    pub notices: ::core::option::Option<Notices>,
+}
+/// The most that somebody may have; 0 is no limit. Beyond it nothing new is registered, and what is there stays. Since the cluster
+/// writes format 14; what was registered before is not counted.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Quota {
+    /// That wait: for their due instants, for the next attempt, or to be resumed.
+    #[prost(uint64, tag = "1")]
+    pub tasks: u64,
+    #[prost(uint64, tag = "2")]
+    pub payload_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub dead_letters: u64,
+    /// In any one second.
+    #[prost(uint64, tag = "4")]
+    pub registrations_per_second: u64,
+}
+/// Says how much a client may have, or all clients of a namespace together. The latter is for administrators of all namespaces.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QuotaRequest {
+    /// Empty is the whole namespace.
+    #[prost(string, tag = "1")]
+    pub client_id: ::prost::alloc::string::String,
+    /// Empty is the one that the session works in.
+    #[prost(string, tag = "2")]
+    pub namespace: ::prost::alloc::string::String,
+    /// In place of the one before.
+    #[prost(message, optional, tag = "3")]
+    pub quota: ::core::option::Option<Quota>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QuotaResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// How much there is, and how much there may be.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsageRequest {
+    /// Empty is whoever asks. Others are for those who see all tasks of the namespace.
+    #[prost(string, tag = "1")]
+    pub client_id: ::prost::alloc::string::String,
+    /// Also each client of the namespace that has a quota there or is registered; at most 1,000.
+    #[prost(bool, tag = "2")]
+    pub each: bool,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UsageResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    /// Whoever was asked about.
+    #[prost(message, optional, tag = "3")]
+    pub client: ::core::option::Option<Usage>,
+    /// All clients of the namespace together; only for those who see all tasks there.
+    #[prost(message, optional, tag = "4")]
+    pub namespace: ::core::option::Option<Usage>,
+    #[prost(message, repeated, tag = "5")]
+    pub clients: ::prost::alloc::vec::Vec<Usage>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Usage {
+    #[prost(string, tag = "1")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub tasks: u64,
+    #[prost(uint64, tag = "3")]
+    pub payload_bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub dead_letters: u64,
+    #[prost(uint64, tag = "5")]
+    pub dead_letter_bytes: u64,
+    #[prost(message, optional, tag = "6")]
+    pub quota: ::core::option::Option<Quota>,
 }
 /// From now on the cluster writes in the newest format that all its nodes know, and nodes of older releases do not start any
 /// more. For administrators of all namespaces.
@@ -1628,13 +1798,14 @@ pub struct ListTasksRequest {
     pub next_token: ::prost::alloc::string::String,
     #[prost(enumeration = "TaskState", tag = "20")]
     pub state: i32,
-    /// With a prefix, tasks come in the order of their names, or labels, instead of their due instants.
+    /// With a prefix, tasks come in the order of their names, or labels, instead of their due instants; but not if they are to have a
+    /// label that is known in full.
     #[prost(string, tag = "21")]
     pub name_prefix: ::prost::alloc::string::String,
     /// "key=" or "key=begin of value".
     #[prost(string, tag = "22")]
     pub label_prefix: ::prost::alloc::string::String,
-    /// Like "key=value", or "key=begin\*" where the value begins so. Tasks that have all of them, in the order of the first.
+    /// Like "key=value", or "key=begin\*" where the value begins so. Tasks that have all of them.
     #[prost(string, repeated, tag = "23")]
     pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Tasks whose name has this in it.
@@ -1643,6 +1814,9 @@ pub struct ListTasksRequest {
     /// Only schedules, or only others.
     #[prost(bool, optional, tag = "25")]
     pub is_schedule: ::core::option::Option<bool>,
+    /// Tasks whose callback goes to a URL that begins so. Passwords in it do not count.
+    #[prost(string, tag = "26")]
+    pub callback_prefix: ::prost::alloc::string::String,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1657,6 +1831,52 @@ pub struct ListTasksResponse {
     pub next_token: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
+}
+/// Which labels tasks have, in the order of their texts, and how many tasks have each. Costs the same however many these are. Tasks
+/// that were registered before the cluster wrote format 14 are not counted; while slots move, some may be counted twice.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLabelsRequest {
+    /// Empty: all tasks that whoever asks may see.
+    #[prost(string, tag = "1")]
+    pub client_id: ::prost::alloc::string::String,
+    /// Labels that begin so, like "team=".
+    #[prost(string, tag = "2")]
+    pub prefix: ::prost::alloc::string::String,
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLabelsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub labels: ::prost::alloc::vec::Vec<LabelCount>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LabelCount {
+    /// Like "key=value".
+    #[prost(string, tag = "1")]
+    pub label: ::prost::alloc::string::String,
+    /// Tasks at the first attempt of an occurrence, which may be out.
+    #[prost(uint64, tag = "2")]
+    pub scheduled: u64,
+    /// At a later one.
+    #[prost(uint64, tag = "3")]
+    pub retrying: u64,
+    #[prost(uint64, tag = "4")]
+    pub paused: u64,
 }
 /// What has happened lately, in the order of its time: to tasks that whoever asks may see, and to whoever steers the cluster, to its
 /// groups. It is for those who watch; what became of a task for certain is in its history.
@@ -1775,6 +1995,8 @@ pub mod event {
         Leads = 10,
         /// It does not any more.
         LeadsNoMore = 11,
+        /// Due instants at which a task could not start were left out, or merged into another.
+        Missed = 12,
     }
     impl What {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1795,6 +2017,7 @@ pub mod event {
                 Self::Dead => "DEAD",
                 Self::Leads => "LEADS",
                 Self::LeadsNoMore => "LEADS_NO_MORE",
+                Self::Missed => "MISSED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1812,6 +2035,7 @@ pub mod event {
                 "DEAD" => Some(Self::Dead),
                 "LEADS" => Some(Self::Leads),
                 "LEADS_NO_MORE" => Some(Self::LeadsNoMore),
+                "MISSED" => Some(Self::Missed),
                 _ => None,
             }
         }
@@ -2205,7 +2429,7 @@ pub struct NodeAddress {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterRequest {
-    #[prost(oneof = "cluster_request::Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "cluster_request::Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub ask: ::core::option::Option<cluster_request::Ask>,
 }
 /// Nested message and enum types in `ClusterRequest`.
@@ -2233,7 +2457,34 @@ pub mod cluster_request {
         Forget(super::DrainNode),
         #[prost(message, tag = "9")]
         RepairClock(super::RepairClock),
+        /// Those that the answering node runs with.
+        #[prost(message, tag = "10")]
+        Settings(super::ClusterSettingsRequest),
     }
+}
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterSettingsRequest {}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClusterSettings {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// By name; secrets are not shown.
+    #[prost(message, repeated, tag = "2")]
+    pub settings: ::prost::alloc::vec::Vec<Setting>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Setting {
+    /// The flag, without dashes.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    /// By a flag, a variable or a file; otherwise it is the default.
+    #[prost(bool, tag = "3")]
+    pub given: bool,
 }
 /// Sets the time of a group back to that of its leader, after a clock that was wrong has carried it into the future. What may have been
 /// dispatched by that clock is remembered.
@@ -2341,7 +2592,7 @@ pub struct ClusterResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
-    #[prost(oneof = "cluster_response::Answer", tags = "3, 4, 5, 6")]
+    #[prost(oneof = "cluster_response::Answer", tags = "3, 4, 5, 6, 7")]
     pub answer: ::core::option::Option<cluster_response::Answer>,
 }
 /// Nested message and enum types in `ClusterResponse`.
@@ -2357,6 +2608,8 @@ pub mod cluster_response {
         Verdict(super::ClusterVerdict),
         #[prost(message, tag = "6")]
         ClockRepair(super::ClockRepair),
+        #[prost(message, tag = "7")]
+        Settings(super::ClusterSettings),
     }
 }
 /// As the answering node sees it.

@@ -213,6 +213,30 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListTasks"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn list_labels(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::ListLabelsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ListLabelsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/ListLabels",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListLabels"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn update_task(
             &mut self,
             request: impl tonic::IntoRequest<super::super::UpdateTaskRequest>,
@@ -696,6 +720,54 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListNamespaces"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn put_quota(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::QuotaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::QuotaResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/PutQuota",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "PutQuota"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn get_usage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::UsageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::UsageResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/GetUsage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "GetUsage"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn list_audit(
             &mut self,
             request: impl tonic::IntoRequest<super::super::ListAuditRequest>,
@@ -804,6 +876,13 @@ pub mod boomerang_server {
             request: tonic::Request<super::super::ListTasksRequest>,
         ) -> std::result::Result<
             tonic::Response<super::super::ListTasksResponse>,
+            tonic::Status,
+        >;
+        async fn list_labels(
+            &self,
+            request: tonic::Request<super::super::ListLabelsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ListLabelsResponse>,
             tonic::Status,
         >;
         async fn update_task(
@@ -953,6 +1032,20 @@ pub mod boomerang_server {
             request: tonic::Request<super::super::ListNamespacesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::super::ListNamespacesResponse>,
+            tonic::Status,
+        >;
+        async fn put_quota(
+            &self,
+            request: tonic::Request<super::super::QuotaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::QuotaResponse>,
+            tonic::Status,
+        >;
+        async fn get_usage(
+            &self,
+            request: tonic::Request<super::super::UsageRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::UsageResponse>,
             tonic::Status,
         >;
         async fn list_audit(
@@ -1255,6 +1348,51 @@ pub mod boomerang_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListTasksSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/ListLabels" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListLabelsSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::ListLabelsRequest>
+                    for ListLabelsSvc<T> {
+                        type Response = super::super::ListLabelsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::ListLabelsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::list_labels(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListLabelsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2167,6 +2305,96 @@ pub mod boomerang_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListNamespacesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/PutQuota" => {
+                    #[allow(non_camel_case_types)]
+                    struct PutQuotaSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::QuotaRequest>
+                    for PutQuotaSvc<T> {
+                        type Response = super::super::QuotaResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::QuotaRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::put_quota(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PutQuotaSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/GetUsage" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetUsageSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::UsageRequest>
+                    for GetUsageSvc<T> {
+                        type Response = super::super::UsageResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::UsageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::get_usage(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetUsageSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

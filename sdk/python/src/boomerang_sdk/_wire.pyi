@@ -80,7 +80,7 @@ class Event(TypedDict):
     failure: NotRequired[str]
     group: NotRequired[int | None]
 
-EventKind = Literal["unknown", "registered", "changed", "paused", "resumed", "cancelled", "dispatched", "acknowledged", "retried", "dead", "leads", "leads_no_more"]
+EventKind = Literal["unknown", "registered", "changed", "paused", "resumed", "cancelled", "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more"]
 
 Filtered = TypedDict(
     "Filtered",
@@ -179,6 +179,8 @@ class Problem(TypedDict):
     version: NotRequired[int | None]
     occurrence: NotRequired[int | None]
     attempt: NotRequired[int | None]
+    quota: NotRequired[str | None]
+    quota_max: NotRequired[int | None]
 
 class Purged(TypedDict):
     purged: int

@@ -19,7 +19,7 @@ Outcome = Literal["unknown", "acknowledged", "dead", "cancelled", "skipped", "me
 Change = Literal["made", "replaced", "none"]
 EventKind = Literal[
     "unknown", "registered", "changed", "paused", "resumed", "cancelled",
-    "dispatched", "acknowledged", "retried", "dead", "leads", "leads_no_more",
+    "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more",
 ]  # fmt: skip
 
 
@@ -142,7 +142,9 @@ class TaskFilter(TypedDict, total=False):
     name_part: str
     """What their names have in them; then they come in the order of their names."""
     label: Union[str, Sequence[str]]
-    """`key=value`, or `key=begin*` for how the value begins. Of several, a task has all; then they come in the order of the first."""
+    """`key=value`, or `key=begin*` for how the value begins. Of several, a task has all."""
+    callback: str
+    """How the URLs begin that they go to; passwords in them do not count."""
 
 
 # In the form of a call, because `class` is a word of Python.

@@ -32,13 +32,13 @@ pub(super) struct Kept {
 
 #[derive(Default)]
 pub(super) struct Books {
-    inner: Mutex<Inner>,
+    inner: Mutex<Accounts>,
     /// Told whenever nothing is owed any more.
     settled: Notify,
 }
 
 #[derive(Default)]
-struct Inner {
+struct Accounts {
     /// Acknowledged, and neither delivered nor cancelled; with the due instant that was answered.
     owed: HashMap<TaskId, InstantMs>,
     cancelled: HashMap<TaskId, InstantMs>,
@@ -49,7 +49,7 @@ struct Inner {
     late_us: Option<Histogram<u64>>,
 }
 
-impl Inner {
+impl Accounts {
     fn has_come(&self, id: &TaskId) -> bool {
         self.came.iter().any(|came| came.contains(id))
     }
@@ -102,7 +102,7 @@ impl Books {
     /// last time.
     pub fn look(&self, now_ms: InstantMs) -> (Kept, Histogram<u64>) {
         let mut inner = self.inner.lock();
-        let Inner { owed, cancelled, came, turned_ms, kept, late_us } = &mut *inner;
+        let Accounts { owed, cancelled, came, turned_ms, kept, late_us } = &mut *inner;
         let before = owed.len();
         owed.retain(|_, due_ms| *due_ms + LOST_AFTER_MS > now_ms);
         kept.lost += (before - owed.len()) as u64;

@@ -44,7 +44,7 @@ pub type AuditNotes = mpsc::UnboundedSender<AuditRow>;
 
 /// How long dead letters are kept, and how many.
 #[derive(Debug, Clone, Copy)]
-pub struct LettersKept {
+pub struct DeadLettersKept {
     pub age_ms: u64,
     /// Of one client in one shard.
     pub each: u64,
@@ -54,7 +54,7 @@ pub struct LettersKept {
     pub disk_bytes: u64,
 }
 
-impl Default for LettersKept {
+impl Default for DeadLettersKept {
     fn default() -> Self {
         Self { age_ms: u64::MAX, each: 100_000, share_percent: 10, disk_bytes: u64::MAX }
     }
@@ -67,7 +67,7 @@ struct Most {
     bytes: u64,
 }
 
-impl LettersKept {
+impl DeadLettersKept {
     /// In a shard with so many slots, on a node whose shards have so many together.
     fn of_each(&self, slots: u64, slots_here: u64) -> Most {
         let bytes = u128::from(self.disk_bytes) * u128::from(self.share_percent * slots);
@@ -89,7 +89,7 @@ impl Most {
 }
 
 /// What is known of one shard for as long as this node leads it.
-pub(super) struct Letters {
+pub(super) struct DeadLetterExpiry {
     group: GroupId,
     /// Where the first one that is too old may be: what lies before it has been removed, and only slows a look.
     from: Key,
@@ -109,7 +109,7 @@ struct Gone {
     told: Option<Instant>,
 }
 
-impl Letters {
+impl DeadLetterExpiry {
     pub fn of(group: GroupId, parts: &FiringParts) -> Self {
         Self {
             group,
@@ -225,7 +225,7 @@ impl Letters {
 }
 
 /// At the end of the term.
-impl Drop for Letters {
+impl Drop for DeadLetterExpiry {
     fn drop(&mut self) {
         self.tell(|_| true);
     }
@@ -279,6 +279,10 @@ fn find_excess(group: GroupId, store: &Store, most: Most) -> Result<Found, Store
             let Some((_, Parsed::Usage(owner))) = parse_state(&key) else {
                 return Err(StoreError::damaged("what clients have", "among it is something else"));
             };
+            // What a namespace has is that of its clients.
+            if owner.is_everybody() {
+                continue;
+            }
             let usage: UsageRow = codec::decode(&value)?;
             let percent = most.used(&usage);
             found.fullest_percent = found.fullest_percent.max(percent);
@@ -327,20 +331,24 @@ mod tests {
     use crate::store::overlay::Write;
     use crate::task::{Slot, TaskId};
 
+    fn used_by(dead_letters: u64, dead_letter_bytes: u64) -> UsageRow {
+        UsageRow { dead_letters, dead_letter_bytes, ..UsageRow::default() }
+    }
+
     #[test]
     fn of_those_who_have_too_many_or_too_much_the_oldest_are_found() {
-        let kept = LettersKept { each: 5, share_percent: 10, disk_bytes: 10_000, ..LettersKept::default() };
+        let kept = DeadLettersKept { each: 5, share_percent: 10, disk_bytes: 10_000, ..DeadLettersKept::default() };
         let most = kept.of_each(50, 100);
         assert_eq!(most, Most { letters: 5, bytes: 500 });
-        let used = |dead_letters, dead_letter_bytes| most.used(&UsageRow { dead_letters, dead_letter_bytes });
+        let used = |dead_letters, dead_letter_bytes| most.used(&used_by(dead_letters, dead_letter_bytes));
         assert_eq!([used(0, 0), used(4, 100), used(1, 450), used(10, 0)], [0, 80, 90, 200]);
-        let holds = |dead_letters, dead_letter_bytes| most.holds(&UsageRow { dead_letters, dead_letter_bytes });
+        let holds = |dead_letters, dead_letter_bytes| most.holds(&used_by(dead_letters, dead_letter_bytes));
         assert_eq!([holds(5, 500), holds(6, 0), holds(1, 501)], [true, false, false]);
 
         let (store, group) = (MemoryDisk::default().open(), GroupId(1));
         let of = |client| Owner { client: ClientNumber(client), ..Owner::default() };
         for (client, dead_letters) in [(1, 3), (2, 4), (3, 6)] {
-            let row = codec::encode(Format::NEWEST, &UsageRow { dead_letters, dead_letter_bytes: 0 });
+            let row = codec::encode(Format::NEWEST, &used_by(dead_letters, 0));
             store.write_state([(Key::usage(group, of(client)), Write::Put(row))]).unwrap();
         }
         let found = find_excess(group, &store, most).unwrap();

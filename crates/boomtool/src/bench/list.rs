@@ -1,0 +1,140 @@
+//! `bench list`: whether a page of a list takes as long beside a million tasks as beside a thousand.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use hdrhistogram::Histogram;
+use serde_json::{Map, Value, json};
+
+use super::super::ToolError;
+use super::super::args::{Global, millis};
+use super::account::{Schedule, histogram, rate};
+use super::args::{ListBench, LoadArgs};
+use super::load::{Registering, count, micros, now_ms};
+use super::local::{LocalCluster, Nodes};
+use super::report::{Counts, Report};
+use super::{Bench, configuration};
+use boomerang_client::{Client, ClientError, LabelFilter, TaskFilter};
+use boomerang_receiver::Percentiles;
+use boomerang_task::{Invalid, Protocol};
+
+/// In each registration, of which so many are under way on each connection.
+const BATCH: u32 = 1_000;
+const UNDER_WAY: u32 = 2;
+/// On each page: few enough that each list has several pages from the beginning.
+const PAGE: u32 = 10;
+/// They fire when the bench is over.
+const DUE_IN_MS: u64 = 4 * 3_600_000;
+/// Whatever is slower by less than this is as quick.
+const MOMENT_US: u64 = 1_000;
+
+/// What is asked for.
+enum Asked {
+    Tasks(TaskFilter),
+    Labels(LabelFilter),
+}
+
+pub(super) async fn run(args: ListBench, global: &Global) -> Result<Report, ToolError> {
+    let ListBench { few, many, pages, slower_max, nodes, server, load } = args;
+    if few >= many {
+        return Err(Invalid::new(format!("--few {few}: must be less than --many, which is {many}")).into());
+    }
+    let load = LoadArgs { inflight: load.inflight.min(UNDER_WAY), ..load };
+    let nodes = Nodes::Own(Box::new(LocalCluster::start(nodes, server, global, load.quiet).await?));
+    let own = json!({ "few": few, "many": many, "pages": pages });
+    let configuration = configuration(&load, nodes.configuration(), own);
+    let bench = Bench::start(&load, &nodes, Protocol::Tcp, 0).await?.with_batches(BATCH, false).with_tags();
+    let client = Client::connect(nodes.options()).await?;
+
+    let mut registering = bench.register("registering the few", few, Schedule::In(DUE_IN_MS)).await;
+    bench.progress.phase("listing beside the few", 0);
+    let mut failures = BTreeMap::new();
+    let beside_few = ask_for_all(&client, pages, &mut failures).await;
+    registering.absorb(bench.register("registering the many", many - few, Schedule::In(DUE_IN_MS)).await);
+    bench.progress.phase("listing beside the many", 0);
+    let beside_many = ask_for_all(&client, pages, &mut failures).await;
+    client.close().await;
+    bench.finish(Vec::new()).await;
+
+    let (mut lists, mut wrong) = (Vec::new(), Vec::new());
+    for ((name, few_us), (_, many_us)) in beside_few.iter().zip(&beside_many) {
+        let (few_us, many_us) = (Percentiles::of(few_us), Percentiles::of(many_us));
+        if many_us.p50 as f64 > few_us.p50 as f64 * slower_max + MOMENT_US as f64 {
+            wrong
+                .push(format!("a page of {name} takes {} us beside the many, and {} us else", many_us.p50, few_us.p50));
+        }
+        let [few_p50, few_p99, many_p50, many_p99] = [few_us.p50, few_us.p99, many_us.p50, many_us.p99];
+        lists.push(json!({
+            "list": name, "few_p50_us": few_p50, "few_p99_us": few_p99, "many_p50_us": many_p50, "many_p99_us": many_p99
+        }));
+    }
+    let mut pages_us = histogram();
+    beside_many.iter().for_each(|(_, us)| pages_us.add(us).expect("histograms of one shape"));
+    let Registering { sent, acknowledged, refused, latency_us, took, failures: not_stored, .. } = registering;
+    failures.extend(not_stored);
+    let acknowledged = acknowledged.len() as u64;
+    Ok(Report {
+        bench: "list",
+        configuration,
+        counts: Counts { sent, acknowledged, refused, ..Counts::default() },
+        per_second: rate(acknowledged, micros(took)),
+        latency_us: Percentiles::of(&latency_us),
+        lateness_us: None,
+        faults: load.faults,
+        wrong,
+        more: Map::from_iter([
+            ("lists".to_owned(), Value::Array(lists)),
+            ("registering_ms".to_owned(), json!(millis(took))),
+        ]),
+        failures,
+    })
+}
+
+/// Each kind of list, and how long its pages took.
+async fn ask_for_all(
+    client: &Client,
+    pages: u32,
+    failures: &mut BTreeMap<String, u64>,
+) -> Vec<(&'static str, Histogram<u64>)> {
+    let all = || TaskFilter { limit: PAGE, ..TaskFilter::default() };
+    let labels = |labels: &[&str]| {
+        let labels = labels.iter().map(|label| (*label).to_owned()).collect();
+        Asked::Tasks(TaskFilter { labels, ..all() })
+    };
+    let due_after_ms = Some(now_ms() + DUE_IN_MS / 2);
+    let lists = [
+        ("everything", Asked::Tasks(all())),
+        ("what is due later", Asked::Tasks(TaskFilter { due_after_ms, ..all() })),
+        ("one label in ten", labels(&["team=3"])),
+        ("two labels", labels(&["team=3", "part=0"])),
+        ("names that begin so", Asked::Tasks(TaskFilter { name_prefix: "task 7".into(), ..all() })),
+        ("how many have a label", Asked::Labels(LabelFilter { prefix: "team=".into(), ..LabelFilter::default() })),
+    ];
+    let mut took = Vec::new();
+    for (name, list) in lists {
+        let (mut us, mut token) = (histogram(), String::new());
+        for _ in 0..pages {
+            let begun = Instant::now();
+            match page(client, &list, token).await {
+                Ok(next) => {
+                    us.saturating_record(micros(begun.elapsed()));
+                    // Behind the last page comes the first one.
+                    token = next.unwrap_or_default();
+                }
+                Err(error) => {
+                    count(failures, &error, 1);
+                    token = String::new();
+                }
+            }
+        }
+        took.push((name, us));
+    }
+    took
+}
+
+async fn page(client: &Client, list: &Asked, token: String) -> Result<Option<String>, ClientError> {
+    Ok(match list {
+        Asked::Tasks(filter) => client.list(TaskFilter { token, ..filter.clone() }).await?.next_token,
+        Asked::Labels(filter) => client.labels(LabelFilter { token, ..filter.clone() }).await?.next_token,
+    })
+}

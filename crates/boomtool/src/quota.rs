@@ -1,0 +1,102 @@
+//! `boomtool quota`: how much clients and namespaces may have, and how much they have.
+
+use serde_json::{Value, json};
+
+use super::args::client::{QuotaCommand, QuotaSet};
+use super::{Context, ToolError};
+use boomerang_task::Quota;
+use boomerang_wire::proto::{self, UsageResponse};
+
+pub(super) async fn run(command: QuotaCommand, context: &Context) -> Result<(), ToolError> {
+    let client = context.connect().await?;
+    match command {
+        QuotaCommand::Set(QuotaSet { client_id, all: _, tasks, payload_bytes, dead_letters, rate }) => {
+            let quota = Quota { tasks, payload_bytes, dead_letters, registrations_per_second: rate };
+            client.put_quota(client_id.as_ref(), quota).await?;
+            context.hang_up(client).await;
+            let of = client_id.map_or_else(|| "all clients together".to_owned(), |client| client.to_string());
+            let result = if quota.is_none() { "not limited" } else { "limited" };
+            context.output.line(|| format!("{of}  {result}"), || json!({ "client_id": of, "result": result }))
+        }
+        QuotaCommand::Show { client_id, each } => {
+            let found = client.usage(client_id.as_ref(), each).await?;
+            context.hang_up(client).await;
+            let UsageResponse { client, namespace, clients, .. } = found;
+            let named = namespace.map(|usage| proto::Usage { client_id: "(all together)".into(), ..usage });
+            let rows: Vec<proto::Usage> = client.into_iter().chain(clients).chain(named).collect();
+            context.output.rows(&["CLIENT", "TASKS", "BYTES", "DEAD LETTERS", "PER SECOND"], &rows, row, object)
+        }
+    }
+}
+
+/// What there is, and what there may be.
+fn row(usage: &proto::Usage) -> Vec<String> {
+    let quota = usage.quota.unwrap_or_default();
+    let of = |used: u64, most: u64| if most == 0 { used.to_string() } else { format!("{used} of {most}") };
+    let rate = match quota.registrations_per_second {
+        0 => "-".to_owned(),
+        most => most.to_string(),
+    };
+    vec![
+        usage.client_id.clone(),
+        of(usage.tasks, quota.tasks),
+        of(usage.payload_bytes, quota.payload_bytes),
+        of(usage.dead_letters, quota.dead_letters),
+        rate,
+    ]
+}
+
+fn object(usage: &proto::Usage) -> Value {
+    let quota = usage.quota.unwrap_or_default();
+    let limit = |most: u64| (most > 0).then_some(most);
+    json!({
+        "client_id": usage.client_id,
+        "tasks": usage.tasks,
+        "payload_bytes": usage.payload_bytes,
+        "dead_letters": usage.dead_letters,
+        "dead_letter_bytes": usage.dead_letter_bytes,
+        "quota": {
+            "tasks": limit(quota.tasks),
+            "payload_bytes": limit(quota.payload_bytes),
+            "dead_letters": limit(quota.dead_letters),
+            "registrations_per_second": limit(quota.registrations_per_second),
+        },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use boomerang_client::fake::{self, Fake};
+    use boomerang_wire::proto::boomerang_envelope::Payload;
+    use boomerang_wire::proto::{Quota, QuotaResponse, Status, Usage, UsageResponse};
+
+    use super::super::tests::boomtool;
+
+    #[tokio::test]
+    async fn what_there_is_stands_beside_what_there_may_be() {
+        let fake = Fake::start().await;
+        let address = fake.address();
+        fake.serve(|request| match request {
+            Payload::QuotaRequest(request) => {
+                assert_eq!((request.client_id.as_str(), request.quota.unwrap().tasks), ("shop", 1_000));
+                Payload::QuotaResponse(QuotaResponse::default())
+            }
+            Payload::UsageRequest(_) => Payload::UsageResponse(UsageResponse {
+                client: Some(Usage {
+                    client_id: "shop".into(),
+                    tasks: 7,
+                    quota: Some(Quota { tasks: 1_000, ..Default::default() }),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }),
+            _ => fake::refused(Status::InvalidRequest, "not in this test"),
+        });
+        let (printed, result) = boomtool(&format!("quota set shop --tasks 1000 --addr {address}")).await;
+        result.unwrap();
+        assert_eq!(printed, "shop  limited\n");
+        let (printed, result) = boomtool(&format!("quota show --addr {address}")).await;
+        result.unwrap();
+        assert!(printed.contains("7 of 1000"), "{printed}");
+    }
+}

@@ -1,0 +1,129 @@
+//! Shows how much there is of somebody, and how much there may be.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::administration::page;
+use super::operation::{Operation, Respond};
+use super::put_quota::quota_to;
+use super::tasks::{since, whose};
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::server::quotas::load;
+use crate::server::quotas::messages::Load;
+use crate::store::codec;
+use crate::store::format::Format;
+use crate::store::keys::{Key, Parsed, parse_state};
+use crate::store::rows::ClientRow;
+use crate::task::{ClientId, NamespaceId, Owner, Reach, Right};
+use crate::wire::proto::{Usage, UsageRequest, UsageResponse};
+
+const CLIENTS_MAX: usize = 1_000;
+/// All nodes look at so many in each of their shards before anybody else has a turn.
+const COUNTED_AT_ONCE: usize = 64;
+
+impl Operation for UsageRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        let service = service.clone();
+        // All nodes are asked, and what this connection asks for next does not wait for them.
+        tokio::spawn(async move { respond(usage(&service, &session, self).await) });
+    }
+
+    fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
+        if self.each { frame_bytes_max } else { 0 }
+    }
+}
+
+async fn usage(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: UsageRequest,
+) -> Result<UsageResponse, Problem> {
+    since(service, Format::QUOTAS)?;
+    let caller = &session.caller;
+    let of = match (request.client_id.as_str(), whose(service, session, &request.client_id, Right::See)?) {
+        ("", _) | (_, Reach::Namespace(_)) => (caller.client.to_string(), caller.owner),
+        (name, Reach::Own(owner)) => (name.to_owned(), owner),
+    };
+    let mut asked = vec![of];
+    let seen = match caller.reach(Right::See) {
+        Reach::Namespace(namespace) => Some(namespace),
+        Reach::Own(_) => None,
+    };
+    if let Some(namespace) = seen {
+        asked.push((String::new(), Owner::everybody_in(namespace)));
+        if request.each {
+            // It takes as long as a page of a list, and waits for its turn as those do.
+            let read = move |service: &Service, _: &Session| clients_in(service, namespace);
+            asked.extend(service.read_page(session.clone(), read).await?);
+        }
+    }
+    let owners: Vec<Owner> = asked.iter().map(|(_, of)| *of).collect();
+    let mut found = Vec::with_capacity(owners.len());
+    for some in owners.chunks(COUNTED_AT_ONCE) {
+        found.extend(load::of_cluster(service, some).await.stored);
+    }
+    let mut shown = asked.into_iter().zip(found).map(|((client_id, of), load)| {
+        let Load { amount, dead_letters, dead_letter_bytes } = load;
+        Usage {
+            client_id,
+            tasks: amount.tasks,
+            payload_bytes: amount.bytes,
+            dead_letters,
+            dead_letter_bytes,
+            quota: Some(quota_to(service.quotas.of(of))),
+        }
+    });
+    let client = shown.next();
+    let namespace = seen.and_then(|_| shown.next());
+    Ok(UsageResponse { client, namespace, clients: shown.collect(), ..Default::default() })
+}
+
+/// Those who are registered and have a role there, and those with a quota, by name.
+fn clients_in(service: &Service, namespace: NamespaceId) -> Result<BTreeMap<String, Owner>, Problem> {
+    let (mut found, mut names) = (BTreeMap::new(), BTreeMap::new());
+    page(service, Key::client_range(), CLIENTS_MAX, |key, value| {
+        let row: ClientRow = codec::decode(value)?;
+        if let Some((_, Parsed::Client(name))) = parse_state(key) {
+            names.insert(row.number, name.clone());
+            if !row.grants.roles_in(namespace).is_empty() {
+                found.insert(name, Owner { client: row.number, namespace });
+                return Ok(Some(()));
+            }
+        }
+        Ok(None)
+    })?;
+    for of in service.quotas.all_in(namespace).into_iter().filter(|of| !of.is_everybody()) {
+        let name = names.get(&of.client).cloned().unwrap_or_else(|| of.client.to_string());
+        found.insert(name, of);
+    }
+    // Whoever is an administrator everywhere registers tasks only where it works.
+    found.remove(ClientId::ADMIN);
+    Ok(found.into_iter().take(CLIENTS_MAX).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::rig::{Rig, check};
+    use super::*;
+    use crate::wire::problems::Code;
+
+    #[tokio::test(start_paused = true)]
+    async fn who_may_see_how_much_there_is_of_whom() {
+        let rig = Rig::start().await;
+        rig.register().await;
+        let of = |client: &str| UsageRequest { client_id: client.into(), each: false };
+        let own = rig.ask(&rig.client(), of("")).await.unwrap();
+        assert_eq!((own.client.unwrap().tasks, own.namespace), (1, None));
+        let refusal = rig.refusal(&rig.client(), of("stranger")).await;
+        check("another's", &refusal, Code::Unauthorized, "registered itself");
+        let crowd = rig.service.readers.crowd();
+        let each = UsageRequest { each: true, ..UsageRequest::default() };
+        check("busy", &rig.refusal(&rig.admin(), each.clone()).await, Code::Overloaded, "wait");
+        drop(crowd);
+        rig.ask(&rig.admin(), each).await.expect("there is room again");
+        let rig = Rig::start_in(Format::SCHEDULES).await;
+        check("an older cluster", &rig.refusal(&rig.client(), of("")).await, Code::Conflict, "cluster upgrade");
+    }
+}

@@ -1,0 +1,177 @@
+//! The keeper gives room, at the node that leads group 0, for registrations everywhere in the cluster.
+//!
+//! Of each client and namespace with a quota it knows what was left when it looked last, less what it has given since. When that
+//! is not enough it looks again, so that nobody is refused for what has ended meanwhile. All who wait then are looked at
+//! together, and one after the other: between a look and what is given by it nothing else is given.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use tokio::time::{Duration, Instant};
+
+use super::messages::{Amount, Given, Lack, Want};
+use super::window::Window;
+use super::{Quotas, both, load};
+use crate::server::Service;
+use crate::task::{GroupId, Limited, Owner, Quota};
+
+/// The others may wait as long for somebody who asks again and again and has no room.
+const LOOK_EVERY: Duration = Duration::from_millis(2);
+/// Dead letters come without asking.
+const LETTERS_KNOWN_FOR: Duration = Duration::from_secs(1);
+/// What was given and never heard of, because whoever had asked has gone, counts no longer than this.
+const HEARD_WITHIN: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Keeper(tokio::sync::Mutex<Accounts>);
+
+#[derive(Default)]
+struct Accounts {
+    /// In which this node leads group 0.
+    term: u64,
+    looked: Option<Instant>,
+    of: HashMap<Owner, Account>,
+    /// What each node was given last.
+    told: HashMap<u64, LastGiven>,
+}
+
+struct Account {
+    quota: Quota,
+    /// Without a limit, more than anybody wants.
+    left: Amount,
+    dead_letters: u64,
+    looked: Instant,
+    registered: Window,
+}
+
+struct LastGiven {
+    number: u64,
+    at: Instant,
+    amounts: BTreeMap<Owner, Amount>,
+}
+
+impl Account {
+    fn covers(&self, quota: Quota, wanted: Amount, now: Instant) -> bool {
+        let letters_fit =
+            quota.dead_letters.is_none_or(|most| self.dead_letters < most && now < self.looked + LETTERS_KNOWN_FOR);
+        self.quota == quota && wanted.tasks <= self.left.tasks && wanted.bytes <= self.left.bytes && letters_fit
+    }
+
+    /// How much of `wanted` there is room for, and of what there is not enough.
+    fn room(&mut self, wanted: Amount, now: Instant) -> (Amount, Option<(Limited, u64, Duration)>) {
+        let Quota { tasks, payload_bytes, dead_letters, registrations_per_second } = self.quota;
+        if let Some(most) = dead_letters.filter(|most| self.dead_letters >= *most) {
+            return (Amount::default(), Some((Limited::DeadLetters, most, Duration::ZERO)));
+        }
+        let mut room = Amount { tasks: wanted.tasks.min(self.left.tasks), bytes: wanted.bytes.min(self.left.bytes) };
+        let mut lack = None;
+        if room.bytes < wanted.bytes {
+            // Of a single one, there is all or nothing.
+            room.tasks = if wanted.tasks == 1 { 0 } else { room.tasks };
+            lack = payload_bytes.map(|most| (Limited::PayloadBytes, most, Duration::ZERO));
+        }
+        if self.left.tasks < wanted.tasks {
+            lack = tasks.map(|most| (Limited::Tasks, most, Duration::ZERO));
+        }
+        if let Some(most) = registrations_per_second {
+            let (registrations, again) = self.registered.room(now, most);
+            if registrations < room.tasks {
+                room.tasks = registrations;
+                lack = Some((Limited::Registrations, most, again));
+            }
+        }
+        (room, lack)
+    }
+}
+
+impl Keeper {
+    /// One answer for each; `None` when this node does not lead group 0.
+    pub async fn give(&self, service: &Service, node_id: u64, number: u64, wants: &[Want]) -> Option<Vec<Given>> {
+        let mut accounts = self.0.lock().await;
+        let term = service.router.leads(GroupId::CLUSTER)?;
+        if accounts.term != term {
+            *accounts = Accounts { term, ..Accounts::default() };
+        }
+        accounts.look_at_short(service, wants).await;
+        let now = Instant::now();
+        let given: Vec<Given> = wants.iter().map(|want| accounts.give(&service.quotas, *want, now)).collect();
+        let mut amounts = BTreeMap::<Owner, Amount>::new();
+        for (want, given) in wants.iter().zip(&given) {
+            both(want.of).into_iter().for_each(|of| amounts.entry(of).or_default().add(given.amount));
+        }
+        accounts.told.insert(node_id, LastGiven { number, at: now, amounts });
+        Some(given)
+    }
+}
+
+impl Accounts {
+    /// Looks at those of whom more is wanted than is known to be left.
+    async fn look_at_short(&mut self, service: &Service, wants: &[Want]) {
+        let mut wanted = BTreeMap::<Owner, Amount>::new();
+        for want in wants {
+            both(want.of).into_iter().for_each(|of| wanted.entry(of).or_default().add(want.amount));
+        }
+        let now = Instant::now();
+        let short: BTreeSet<Owner> = wanted
+            .into_iter()
+            .filter(|(of, wanted)| {
+                let quota = service.quotas.of(*of);
+                !quota.is_none() && !self.of.get(of).is_some_and(|account| account.covers(quota, *wanted, now))
+            })
+            .map(|(of, _)| of)
+            .collect();
+        if short.is_empty() {
+            return;
+        }
+        if let Some(looked) = self.looked {
+            tokio::time::sleep_until(looked + LOOK_EVERY).await;
+        }
+        let short: Vec<Owner> = short.into_iter().collect();
+        let found = load::of_cluster(service, &short).await;
+        let now = Instant::now();
+        self.looked = Some(now);
+        self.of.retain(|of, _| !service.quotas.of(*of).is_none());
+        for (place, of) in short.into_iter().enumerate() {
+            let mut used = found.stored[place];
+            // Whoever has not heard of an answer does not say yet what it has by it.
+            let not_heard = self.told.iter().filter(|(node_id, told)| {
+                found.heard.get(node_id).is_none_or(|heard| *heard < told.number) && now < told.at + HEARD_WITHIN
+            });
+            not_heard.filter_map(|(_, told)| told.amounts.get(&of)).for_each(|amount| used.amount.add(*amount));
+            used.amount.add(found.on_their_way[place]);
+            let quota = service.quotas.of(of);
+            let most =
+                Amount { tasks: quota.tasks.unwrap_or(u64::MAX), bytes: quota.payload_bytes.unwrap_or(u64::MAX) };
+            let mut left = most;
+            left.take(used.amount);
+            let account = self.of.entry(of).or_insert_with(|| Account {
+                quota,
+                left,
+                dead_letters: 0,
+                looked: now,
+                registered: Window::starting_at(now),
+            });
+            (account.quota, account.left, account.looked) = (quota, left, now);
+            account.dead_letters = used.dead_letters;
+        }
+    }
+
+    /// As much as both the client and its namespace may have.
+    fn give(&mut self, quotas: &Quotas, want: Want, now: Instant) -> Given {
+        let mut given = Given { amount: want.amount, lack: None };
+        let limited = both(want.of).map(|of| (!quotas.of(of).is_none()).then_some(of));
+        for of in limited.into_iter().flatten() {
+            let Some(account) = self.of.get_mut(&of) else { continue };
+            let (room, lack) = account.room(given.amount, now);
+            if let Some((limited, most, retry_after)) = lack {
+                given.lack = Some(Lack { limited, most, of_namespace: of.is_everybody(), retry_after });
+            }
+            given.amount = room;
+        }
+        for of in limited.into_iter().flatten() {
+            let Some(account) = self.of.get_mut(&of) else { continue };
+            account.left.take(given.amount);
+            account.registered.add(now, given.amount.tasks);
+        }
+        given
+    }
+}

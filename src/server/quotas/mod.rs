@@ -1,0 +1,383 @@
+//! Quotas: how much clients and namespaces may have, and how much they have.
+//!
+//! ```text
+//!   a registration --> room? --- nobody limits its client ---> proposed
+//!                        |
+//!                        v  with all who ask meanwhile
+//!                     the keeper, at the leader of group 0 --- has room ---> proposed
+//!                        |
+//!                        v  when what it knows of is used up
+//!                     all nodes: what their shards have, and what is on its way there
+//! ```
+//!
+//! - [`load`]: what there is, here and in the whole cluster. Shards count it as they apply (`shard::usage`)
+//! - [`keeper`]: who gives room, so that no limit is exceeded whichever nodes are asked
+//! - [`window`]: how many there were within the last second; [`messages`]: what nodes say to each other about it
+//!
+//! Room is given before a registration is proposed, and not while it is applied: there it would have to be divided among the shards
+//! beforehand, and who has nearly all that it may have would be refused by one shard while another has room. What comes again
+//! and was stored before is answered whatever there is room for; so it is proposed without room, and `apply` decides.
+//!
+//! When no keeper can be asked, everybody has room: a limit is there for the others, and nobody is helped by tasks that are
+//! refused while group 0 has no leader.
+
+mod keeper;
+pub(in crate::server) mod load;
+pub(in crate::server) mod messages;
+mod window;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::Service;
+use super::problem::Problem;
+use super::routing::Route;
+use super::routing::forward::{self, Forwarded};
+use crate::raft::Observer;
+use crate::shard::Effect;
+use crate::store::keys::{Key, Parsed, parse_state};
+use crate::store::rows::{NamespaceRow, QuotaRow, ShardMetaRow};
+use crate::store::{Store, StoreError, codec};
+use crate::task::locks::{Mutex, RwLock};
+use crate::task::{GroupId, Limited, NamespaceName, Owner, Quota};
+use crate::wire::problems::Code;
+use crate::wire::proto::Detail;
+use crate::wire::proto::detail::UsedUp;
+use keeper::Keeper;
+use messages::{Amount, Given, Lack, Want};
+
+/// So long a keeper is looked for; an election takes less.
+const KEEPER_WITHIN: Duration = Duration::from_secs(1);
+const KEEPER_AGAIN_AFTER: Duration = Duration::from_millis(20);
+
+/// Whoever looks at metrics keeps each name for long.
+const NAMESPACES_SHOWN_MAX: usize = 100;
+/// To count them takes many reads, and anybody may look.
+const SHOWN_FOR: Duration = Duration::from_secs(5);
+
+impl From<Lack> for Problem {
+    fn from(lack: Lack) -> Self {
+        let Lack { limited, most, of_namespace, retry_after } = lack;
+        let who = if of_namespace { "the clients of this namespace together" } else { "this client" };
+        let text = match limited {
+            Limited::Tasks => format!("{who} may have {most} tasks at a time"),
+            Limited::PayloadBytes => format!("{who} may have {most} bytes of payloads at a time"),
+            Limited::DeadLetters => {
+                format!(
+                    "{who} may have {most} dead letters; nothing new is registered before some are replayed or purged"
+                )
+            }
+            Limited::Registrations => format!("{who} may register {most} tasks a second"),
+        };
+        let used_up = match limited {
+            Limited::Tasks => UsedUp::Tasks,
+            Limited::PayloadBytes => UsedUp::PayloadBytes,
+            Limited::DeadLetters => UsedUp::DeadLetters,
+            Limited::Registrations => UsedUp::RegistrationsPerSecond,
+        };
+        let retry_after_ms = u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX);
+        let detail =
+            Detail { retry_after_ms, used_up: used_up.into(), quota_max: most, of_namespace, ..Detail::default() };
+        Self { code: Code::LimitReached, text: format!("quota: {text}"), detail: Some(detail) }
+    }
+}
+
+/// Those of the cluster, as one node knows them.
+pub struct Quotas {
+    store: Store,
+    /// As group 0 has them.
+    set: RwLock<HashMap<Owner, Quota>>,
+    /// There are none: nobody need look.
+    is_empty: AtomicBool,
+    on_their_way: Mutex<OnTheirWay>,
+    wanted: Mutex<Vec<(Want, oneshot::Sender<Room>)>>,
+    /// The number of the last request to the keeper. There is one at a time.
+    asking: tokio::sync::Mutex<u64>,
+    keeper: Keeper,
+    /// What [`of_namespaces`] has found, and when.
+    shown: Mutex<Option<(Instant, Vec<InNamespace>)>>,
+}
+
+/// Tasks and dead letters.
+type InNamespace = (NamespaceName, u64, u64);
+
+/// What this node was given room for, and is neither stored nor refused.
+#[derive(Default)]
+struct OnTheirWay {
+    /// The number of the last answer of the keeper.
+    heard: u64,
+    amounts: HashMap<Owner, Amount>,
+}
+
+impl OnTheirWay {
+    fn add(&mut self, of: Owner, amount: Amount) {
+        for of in both(of) {
+            self.amounts.entry(of).or_default().add(amount);
+        }
+    }
+
+    fn take(&mut self, of: Owner, amount: Amount) {
+        for of in both(of) {
+            let Some(known) = self.amounts.get_mut(&of) else { continue };
+            known.take(amount);
+            if *known == Amount::default() {
+                self.amounts.remove(&of);
+            }
+        }
+    }
+}
+
+/// Whose quotas a client's registrations count for: its own, and its namespace's.
+fn both(of: Owner) -> [Owner; 2] {
+    [of, Owner::everybody_in(of.namespace)]
+}
+
+/// Room for some registrations of one client. What is not used of it is given back when it is dropped.
+pub(in crate::server) struct Room {
+    /// `None`: nobody limits it.
+    of: Option<(Arc<Quotas>, Owner)>,
+    left: Amount,
+    lack: Option<Lack>,
+}
+
+/// Room for one task, until that is stored or certainly is not.
+pub(in crate::server) struct Place(#[expect(dead_code, reason = "it is there to be dropped")] Option<Room>);
+
+impl Room {
+    /// For whom nobody limits.
+    pub fn unlimited() -> Self {
+        Self { of: None, left: Amount::default(), lack: None }
+    }
+
+    /// For a task with so many bytes of payload.
+    pub fn place(&mut self, bytes: usize) -> Result<Place, Lack> {
+        let Some((quotas, of)) = &self.of else { return Ok(Place(None)) };
+        let wanted = Amount { tasks: 1, bytes: bytes as u64 };
+        if let Some(lack) = &self.lack
+            && (self.left.tasks == 0 || self.left.bytes < wanted.bytes)
+        {
+            return Err(lack.clone());
+        }
+        self.left.take(wanted);
+        Ok(Place(Some(Self { of: Some((quotas.clone(), *of)), left: wanted, lack: None })))
+    }
+}
+
+impl Room {
+    /// All that was asked for, or what there is not enough of.
+    pub fn whole(mut self) -> Result<Self, Lack> {
+        match self.lack.take() {
+            Some(lack) => Err(lack),
+            None => Ok(self),
+        }
+    }
+}
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        if let Some((quotas, of)) = &self.of
+            && self.left != Amount::default()
+        {
+            quotas.on_their_way.lock().take(*of, self.left);
+        }
+    }
+}
+
+impl Quotas {
+    pub fn new(store: Store) -> Result<Arc<Self>, StoreError> {
+        let quotas = Self {
+            store,
+            set: RwLock::default(),
+            is_empty: AtomicBool::new(true),
+            on_their_way: Mutex::default(),
+            wanted: Mutex::default(),
+            asking: tokio::sync::Mutex::default(),
+            keeper: Keeper::default(),
+            shown: Mutex::default(),
+        };
+        quotas.read()?;
+        Ok(Arc::new(quotas))
+    }
+
+    fn read(&self) -> Result<(), StoreError> {
+        let (from, until) = Key::quota_range();
+        let mut found = HashMap::new();
+        for (key, value) in self.store.scan_state(&from, &until, usize::MAX)? {
+            let Some((_, Parsed::Quota(of))) = parse_state(&key) else {
+                return Err(StoreError::damaged("the quotas", "among them is something else"));
+            };
+            let QuotaRow(quota) = codec::decode(&value)?;
+            found.insert(of, quota);
+        }
+        let mut set = self.set.write();
+        self.is_empty.store(found.is_empty(), Ordering::Release);
+        *set = found;
+        Ok(())
+    }
+
+    /// The most that somebody may have.
+    pub(in crate::server) fn of(&self, of: Owner) -> Quota {
+        self.set.read().get(&of).copied().unwrap_or_default()
+    }
+
+    /// All that limit clients in this namespace, or all of them together.
+    pub(in crate::server) fn all_in(&self, namespace: crate::task::NamespaceId) -> Vec<Owner> {
+        let set = self.set.read();
+        let mut found: Vec<Owner> = set.keys().filter(|of| of.namespace == namespace).copied().collect();
+        found.sort();
+        found
+    }
+
+    /// Nobody is limited.
+    pub(in crate::server) fn are_none(&self) -> bool {
+        self.is_empty.load(Ordering::Acquire)
+    }
+
+    /// Whether room must be asked for what a client registers.
+    pub(in crate::server) fn limits(&self, of: Owner) -> bool {
+        if self.are_none() || of.is_notices() {
+            return false;
+        }
+        let set = self.set.read();
+        both(of).iter().any(|of| set.contains_key(of))
+    }
+
+    /// Room for what a client is about to register, as much as there is: so many tasks, with so many bytes of payload together.
+    pub(in crate::server) async fn room(
+        self: &Arc<Self>,
+        service: &Service,
+        of: Owner,
+        tasks: usize,
+        bytes: usize,
+    ) -> Room {
+        if !self.limits(of) {
+            return Room::unlimited();
+        }
+        let want = Want { of, amount: Amount { tasks: tasks as u64, bytes: bytes as u64 } };
+        loop {
+            let (tell, told) = oneshot::channel();
+            self.wanted.lock().push((want, tell));
+            // Whoever asks, asks for all who have come meanwhile.
+            self.ask_for_all(service).await;
+            // Whoever did may have gone in the middle of it.
+            if let Ok(room) = told.await {
+                return room;
+            }
+        }
+    }
+
+    async fn ask_for_all(self: &Arc<Self>, service: &Service) {
+        let mut number = self.asking.lock().await;
+        let wanted = std::mem::take(&mut *self.wanted.lock());
+        if wanted.is_empty() {
+            return;
+        }
+        *number = (*number + 1).max(service.clock.now_us());
+        let wants: Vec<Want> = wanted.iter().map(|(want, _)| *want).collect();
+        let given = self.ask(service, *number, &wants).await;
+        let mut rooms = Vec::with_capacity(wants.len());
+        {
+            let mut on_their_way = self.on_their_way.lock();
+            on_their_way.heard = *number;
+            for (want, Given { amount, lack }) in wants.iter().zip(given) {
+                on_their_way.add(want.of, amount);
+                rooms.push(Room { of: Some((self.clone(), want.of)), left: amount, lack });
+            }
+        }
+        for ((_, tell), room) in wanted.into_iter().zip(rooms) {
+            // What nobody waits for any more is given back.
+            let _ = tell.send(room);
+        }
+    }
+
+    /// One answer for each.
+    async fn ask(&self, service: &Service, number: u64, wants: &[Want]) -> Vec<Given> {
+        let until = Instant::now() + KEEPER_WITHIN;
+        let mut past = None;
+        loop {
+            let given = match service.router.route(GroupId::CLUSTER, past) {
+                Route::Here => self.keeper.give(service, service.cluster.node_id(), number, wants).await,
+                Route::Nobody => None,
+                Route::At(node_id) => match forward::room(service, node_id, number, wants).await {
+                    Forwarded::Answer(given) => Some(given),
+                    Forwarded::Elsewhere => None,
+                    Forwarded::NotSent | Forwarded::Unknown(_) => {
+                        past = Some(node_id);
+                        None
+                    }
+                },
+            };
+            if let Some(given) = given.filter(|given| given.len() == wants.len()) {
+                return given;
+            }
+            if Instant::now() >= until {
+                tracing::warn!(
+                    wants = wants.len(),
+                    "nobody says whether there is room for these: their quotas do not count now"
+                );
+                return wants.iter().map(|want| Given { amount: want.amount, lack: None }).collect();
+            }
+            tokio::time::sleep(KEEPER_AGAIN_AFTER).await;
+        }
+    }
+
+    /// For another node. `None` when this one does not lead group 0.
+    pub(in crate::server) async fn give(
+        &self,
+        service: &Service,
+        node_id: u64,
+        number: u64,
+        wants: &[Want],
+    ) -> Option<Vec<Given>> {
+        self.keeper.give(service, node_id, number, wants).await
+    }
+}
+
+/// Of some namespaces, how many tasks and dead letters they have in the shards that this node leads, or led a moment ago.
+pub fn of_namespaces(service: &Service) -> Vec<InNamespace> {
+    let now = Instant::now();
+    let mut shown = service.quotas.shown.lock();
+    let (_, found) = match shown.take().filter(|(at, _)| now < *at + SHOWN_FOR) {
+        Some(known) => shown.insert(known),
+        None => shown.insert((now, count_namespaces(service))),
+    };
+    found.clone()
+}
+
+fn count_namespaces(service: &Service) -> Vec<InNamespace> {
+    let named = |(name, row): (NamespaceName, NamespaceRow)| (name, Owner::everybody_in(row.id));
+    // A store that cannot be read ends the node elsewhere.
+    let namespaces = service.auth.namespaces().unwrap_or_default().into_iter().take(NAMESPACES_SHOWN_MAX).map(named);
+    let (names, owners): (Vec<_>, Vec<_>) = namespaces.unzip();
+    let led = load::here(service, &owners).unwrap_or_default().shards.into_iter().filter(|shard| shard.leads);
+    let mut found: Vec<_> = names.into_iter().map(|name| (name, 0, 0)).collect();
+    for shard in led {
+        for ((_, tasks, dead_letters), load) in found.iter_mut().zip(shard.of) {
+            *tasks += load.amount.tasks;
+            *dead_letters += load.dead_letters;
+        }
+    }
+    found
+}
+
+impl Observer for Quotas {
+    fn applied(&self, group: GroupId, _: &ShardMetaRow, effects: &[Effect]) {
+        if group == GroupId::CLUSTER && effects.contains(&Effect::QuotasChanged) {
+            self.replaced(group);
+        }
+    }
+
+    fn replaced(&self, group: GroupId) {
+        if group == GroupId::CLUSTER
+            && let Err(error) = self.read()
+        {
+            // It shows itself to `apply` as well, and ends the node there.
+            tracing::error!(%error, "cannot read the quotas");
+        }
+    }
+}

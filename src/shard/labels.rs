@@ -1,0 +1,95 @@
+//! Names and labels of tasks, and how many tasks have a label. Touches: by tag, by label, label use.
+//!
+//! Tasks with a label lie in the order in which they are due, and move there whenever they are due at another instant. Those that
+//! were stored before [`Format::QUOTAS`] lie where they are, as names do.
+
+use std::collections::BTreeMap;
+
+use super::{Shard, TIMELINE_ROW_BYTES};
+use crate::store::StoreError;
+use crate::store::format::Format;
+use crate::store::keys::{Key, TagKind};
+use crate::store::rows::{CursorRow, LabelUseRow, Role, TaskRow, TimelineRow};
+use crate::task::{GroupId, InstantMs, Owner, Tags, TaskId};
+
+/// By the key of its uses: how many tasks with a label have come to where they stand in this batch, and how many have gone
+/// from there. Stored once, at its end.
+pub(super) type LabelChanges = BTreeMap<Key, (LabelUseRow, LabelUseRow)>;
+
+/// By which a task is found. A copy is no task of the client's.
+fn tags(task: &TaskRow) -> Option<&Tags> {
+    task.tags.as_ref().filter(|_| !matches!(task.role, Role::Copy(_)))
+}
+
+/// As they are looked for: like `key=value`.
+fn labels(task: &TaskRow) -> Vec<String> {
+    let labels = tags(task).into_iter().flat_map(Tags::labels);
+    labels.map(|(key, value)| format!("{key}={value}")).collect()
+}
+
+/// The places of a task in the index of texts, as it is written in `format`.
+pub(super) fn tag_keys(group: GroupId, id: TaskId, task: &TaskRow, format: Format) -> Vec<Key> {
+    let name = tags(task).and_then(Tags::name).map(|name| Key::by_tag(group, task.owner, TagKind::Name, name, id));
+    let old_labels = if format < Format::QUOTAS { labels(task) } else { Vec::new() };
+    let old_labels = old_labels.iter().map(|label| Key::by_tag(group, task.owner, TagKind::Label, label, id));
+    name.into_iter().chain(old_labels).collect()
+}
+
+impl Shard<'_, '_> {
+    /// Those that lie in the order in which their tasks are due.
+    fn labels_by_due(&self, id: TaskId, task: &TaskRow) -> Result<Vec<String>, StoreError> {
+        let labels = labels(task);
+        let are_by_due = !labels.is_empty() && self.format_of(id)? >= Format::QUOTAS;
+        Ok(if are_by_due { labels } else { Vec::new() })
+    }
+
+    pub(super) fn schedule_labels(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        due_ms: InstantMs,
+        row: &TimelineRow,
+    ) -> Result<(), StoreError> {
+        for label in self.labels_by_due(id, task)? {
+            let key = Key::by_label(self.group, task.owner, &label, due_ms, id);
+            self.rows.put_once(key, row, TIMELINE_ROW_BYTES);
+            self.count_label(task.owner, &label, due_ms, row.attempt);
+        }
+        Ok(())
+    }
+
+    pub(super) fn unschedule_labels(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
+        for label in self.labels_by_due(id, task)? {
+            self.rows.delete_once(Key::by_label(self.group, task.owner, &label, at.due_ms, id));
+            self.uncount_label(task.owner, &label, at.due_ms, at.attempt);
+        }
+        Ok(())
+    }
+
+    pub(super) fn count_label(&mut self, owner: Owner, label: &str, due_ms: InstantMs, attempt: u32) {
+        let (come, _) = self.labels.entry(Key::label_use(self.group, owner, label)).or_default();
+        *come = come.plus(LabelUseRow::one(due_ms, attempt));
+    }
+
+    pub(super) fn uncount_label(&mut self, owner: Owner, label: &str, due_ms: InstantMs, attempt: u32) {
+        let (_, gone) = self.labels.entry(Key::label_use(self.group, owner, label)).or_default();
+        *gone = gone.plus(LabelUseRow::one(due_ms, attempt));
+    }
+
+    pub(super) fn store_labels(&mut self) -> Result<(), StoreError> {
+        let mut changes = std::mem::take(&mut self.labels);
+        // Those of a recurring task that goes on stand where they stood.
+        changes.retain(|_, (come, gone)| come != gone);
+        self.rows.read_ahead(changes.keys().cloned().collect())?;
+        for (key, (come, gone)) in changes {
+            let before: Option<LabelUseRow> = self.rows.get(&key)?;
+            let after = before.unwrap_or_default().plus(come).minus(gone).expect("a label that a task has was counted");
+            if after == LabelUseRow::default() {
+                self.rows.delete(key);
+            } else {
+                self.rows.put(key, &after);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,101 @@
+//! What clients have in a shard: tasks, dead letters, and the bytes of their payloads; each client by itself, and all clients of a
+//! namespace together. Touches: usage.
+//!
+//! Rows that were stored before [`Format::QUOTAS`] are not counted, so whoever removes one looks at its format: but for dead
+//! letters of single clients, which say themselves whether they are.
+
+use std::collections::BTreeMap;
+
+use super::Shard;
+use crate::store::StoreError;
+use crate::store::format::Format;
+use crate::store::keys::Key;
+use crate::store::rows::{DeadLetterRow, Role, TaskRow, UsageRow};
+use crate::task::{DeadLetterId, Owner, TaskId};
+
+/// Of those of whom something has come or gone in this batch; stored once, at its end.
+pub(super) type Usage = BTreeMap<Owner, UsageRow>;
+
+impl Shard<'_, '_> {
+    /// One has come, and was or will be written in `format`.
+    pub(super) fn count_task(&mut self, task: &TaskRow, format: Option<Format>) -> Result<(), StoreError> {
+        self.change_tasks(task, format, |usage, bytes| {
+            usage.tasks += 1;
+            usage.task_bytes += bytes;
+        })
+    }
+
+    /// One goes that is still stored.
+    pub(super) fn uncount_task(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
+        let format = self.rows.format_of(&Key::task(self.group, id))?;
+        self.change_tasks(task, format, |usage, bytes| {
+            usage.tasks = usage.tasks.checked_sub(1).expect("a task that is there was counted");
+            usage.task_bytes = usage.task_bytes.checked_sub(bytes).expect("its payload was counted");
+        })
+    }
+
+    fn change_tasks(
+        &mut self,
+        task: &TaskRow,
+        format: Option<Format>,
+        change: impl Fn(&mut UsageRow, u64),
+    ) -> Result<(), StoreError> {
+        // The copy of a dead letter is nothing that the client has.
+        if format < Some(Format::QUOTAS) || matches!(task.role, Role::Copy(_)) {
+            return Ok(());
+        }
+        let bytes = task.payload.size() as u64;
+        for of in task.owner.counted_for() {
+            change(self.usage(of)?, bytes);
+        }
+        Ok(())
+    }
+
+    /// One has come, which says what it counts for, and was or will be written in `format`.
+    pub(super) fn count_letter(&mut self, letter: &DeadLetterRow, format: Option<Format>) -> Result<(), StoreError> {
+        let Some(bytes) = letter.counted_bytes else { return Ok(()) };
+        for of in counted_for(letter, format) {
+            let usage = self.usage(of)?;
+            usage.dead_letters += 1;
+            usage.dead_letter_bytes += bytes;
+        }
+        Ok(())
+    }
+
+    /// One goes that is still stored.
+    pub(super) fn uncount_letter(&mut self, id: DeadLetterId, letter: &DeadLetterRow) -> Result<(), StoreError> {
+        let Some(bytes) = letter.counted_bytes else { return Ok(()) };
+        let format = self.rows.format_of(&Key::dead_letter(self.group, id))?;
+        for of in counted_for(letter, format) {
+            let usage = self.usage(of)?;
+            *usage = usage.without(bytes);
+        }
+        Ok(())
+    }
+
+    fn usage(&mut self, of: Owner) -> Result<&mut UsageRow, StoreError> {
+        use std::collections::btree_map::Entry;
+        Ok(match self.usage.entry(of) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => {
+                let stored = self.rows.get(&Key::usage(self.group, of))?;
+                unknown.insert(stored.unwrap_or_default())
+            }
+        })
+    }
+
+    pub(super) fn store_usage(&mut self) {
+        for (owner, usage) in std::mem::take(&mut self.usage) {
+            let key = Key::usage(self.group, owner);
+            match usage {
+                UsageRow { dead_letters: 0, tasks: 0, .. } => self.rows.delete(key),
+                _ => self.rows.put(key, &usage),
+            }
+        }
+    }
+}
+
+fn counted_for(letter: &DeadLetterRow, format: Option<Format>) -> impl Iterator<Item = Owner> + use<> {
+    let owner = letter.owner;
+    owner.counted_for().filter(move |of| *of == owner || format >= Some(Format::QUOTAS))
+}
