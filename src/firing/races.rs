@@ -517,7 +517,7 @@ impl<'r> World<'r> {
                 schedule,
                 without_room: false,
             },
-            Ask::Trigger(id) => propose::Ask::Trigger { id, reach },
+            Ask::Trigger(id) => propose::Ask::Trigger { id, reach, dedup: None },
             Ask::Cancel(id) => propose::Ask::Cancel { id, reach },
             Ask::Edit { id, version, due_ms, destination } => {
                 let payload = Some(large(b'2'));

@@ -178,6 +178,8 @@ fn every_request(format: Format) -> Vec<Request> {
         requests.push(Request::Backfill(Backfill { id: id(), reach, from_ms, until_ms, stand_ins }));
     }
     if format >= Format::QUOTAS {
+        let dedup = Dedup { hash: DedupHash([7; 16]), expires_ms: 8, said: None };
+        requests.push(Request::TriggerOnce(Trigger { id: id(), reach, claim: claims[2], copy: id() }, dedup));
         let acts = [Act::PutQuota(owner, quota()), Act::PutNotices("shop".parse().unwrap(), Some(policy()))];
         requests.extend(
             acts.map(|act| Request::Administer(Box::new(Administer { act, entry: entry.clone(), within: None }))),

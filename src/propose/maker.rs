@@ -248,10 +248,16 @@ impl Maker {
                     held = Some(id);
                     Request::Pause(Pause { id, reach, paused, claim })
                 }
-                Ask::Trigger { id, reach } => {
+                Ask::Trigger { id, reach, dedup } => {
                     let claim = self.dispatches.hold(self.group, self.term, id);
                     held = Some(id);
-                    Request::Trigger(Trigger { id, reach, claim, copy: self.new_id(now_ms, id.slot()) })
+                    let trigger = Trigger { id, reach, claim, copy: self.new_id(now_ms, id.slot()) };
+                    match dedup {
+                        Some((hash, ttl_ms)) => {
+                            Request::TriggerOnce(trigger, Dedup { hash, expires_ms: now_ms + ttl_ms, said: None })
+                        }
+                        None => Request::Trigger(trigger),
+                    }
                 }
                 Ask::Backfill { id, reach, from_ms, until_ms } => {
                     let stand_ins = (0..STAND_INS_MAX).map(|_| self.new_id(now_ms, id.slot())).collect();

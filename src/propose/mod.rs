@@ -133,6 +133,8 @@ pub enum Ask {
     Trigger {
         id: TaskId,
         reach: Reach,
+        /// A deduplication key, and for how many milliseconds it is remembered.
+        dedup: Option<(DedupHash, u64)>,
     },
     /// Occurrences that were due in this time, both ends included, go out again.
     Backfill {

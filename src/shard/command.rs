@@ -160,6 +160,8 @@ pub enum Request {
     /// Since [`Format::SCHEDULES`], as the next one.
     Trigger(Trigger),
     Backfill(Backfill),
+    /// A trigger with a deduplication key, which lies in the slot of the task. Since [`Format::QUOTAS`].
+    TriggerOnce(Trigger, Dedup),
 }
 
 /// See [`set_back`](super::set_back).
@@ -472,6 +474,11 @@ pub enum Reply {
     },
     /// This task is due at once.
     Triggered {
+        id: TaskId,
+        due_ms: InstantMs,
+    },
+    /// The answer to an earlier trigger with the same key; nothing was changed.
+    TriggeredBefore {
         id: TaskId,
         due_ms: InstantMs,
     },

@@ -276,6 +276,7 @@ impl Shard<'_, '_> {
             }
             Request::SetBack(to) => self.set_back(to),
             Request::Trigger(trigger) => self.trigger(trigger),
+            Request::TriggerOnce(trigger, dedup) => self.trigger_once(trigger, dedup),
             Request::Backfill(backfill) => self.backfill(backfill),
             Request::StillOut(out) => {
                 self.effects.push(Effect::StillOut(out.into()));

@@ -6,6 +6,7 @@ use crate::store::StoreError;
 use crate::store::format::Format;
 use crate::store::keys::Key;
 use crate::store::rows::{CursorRow, DedupRow, NEVER, Role, ScheduleRow, TaskRow};
+use crate::task::{InstantMs, TaskId};
 
 impl Shard<'_, '_> {
     pub(super) fn register(&mut self, register: Register) -> Result<Reply, StoreError> {
@@ -34,7 +35,6 @@ impl Shard<'_, '_> {
             return Ok(reply);
         }
         if let Some(dedup) = dedup
-            && !Fault::ForgetDedup.is_on()
             && let Some(reply) = self.registered_before(dedup)?
         {
             return Ok(reply);
@@ -77,9 +77,8 @@ impl Shard<'_, '_> {
             });
         }
         self.add(id, &task)?;
-        if let Some(Dedup { hash, expires_ms, said }) = dedup {
-            self.rows.put(Key::dedup(self.group, hash), &DedupRow { id, due_ms, expires_ms, said });
-            self.expiries.entry(expires_ms).or_default().push(hash);
+        if let Some(dedup) = dedup {
+            self.remember_key(dedup, id, due_ms);
         }
         if let Some(numbered) = numbered {
             self.remember(numbered, id, due_ms);
@@ -90,15 +89,24 @@ impl Shard<'_, '_> {
 
     /// The answer to the first registration with this key, unless it has expired.
     fn registered_before(&self, dedup: Dedup) -> Result<Option<Reply>, StoreError> {
-        let known: Option<DedupRow> = self.rows.get(&Key::dedup(self.group, dedup.hash))?;
-        // The index of expiries may name it still, under the old one.
-        let Some(DedupRow { id, due_ms, said, .. }) = known.filter(|known| known.expires_ms > self.meta.now_ms) else {
-            return Ok(None);
-        };
+        let Some(DedupRow { id, due_ms, said, .. }) = self.known_key(dedup)? else { return Ok(None) };
         Ok(Some(match (said, dedup.said) {
             (Some(first), Some(now)) if first != now => Reply::KeyTaken { id },
             _ => Reply::Registered { id, due_ms, duplicate: true },
         }))
+    }
+
+    /// What is remembered under a key that has not expired.
+    pub(super) fn known_key(&self, dedup: Dedup) -> Result<Option<DedupRow>, StoreError> {
+        let known: Option<DedupRow> = self.rows.get(&Key::dedup(self.group, dedup.hash))?;
+        // The index of expiries may name it still, under the old one.
+        Ok(known.filter(|known| known.expires_ms > self.meta.now_ms && !Fault::ForgetDedup.is_on()))
+    }
+
+    pub(super) fn remember_key(&mut self, dedup: Dedup, id: TaskId, due_ms: InstantMs) {
+        let Dedup { hash, expires_ms, said } = dedup;
+        self.rows.put(Key::dedup(self.group, hash), &DedupRow { id, due_ms, expires_ms, said });
+        self.expiries.entry(expires_ms).or_default().push(hash);
     }
 
     /// One row for all keys of this batch that expire at one instant.

@@ -104,7 +104,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         Request::Pause(pause) => of(pause.id.slot()),
         Request::CatchUp(catch_up) => of(catch_up.id.slot()),
         Request::Detach(detach) => of(detach.id.slot()),
-        Request::Trigger(trigger) => of(trigger.id.slot()),
+        Request::Trigger(trigger) | Request::TriggerOnce(trigger, _) => of(trigger.id.slot()),
         Request::Backfill(backfill) => of(backfill.id.slot()),
         Request::Replay(replay) => of(replay.letter.task.slot()),
         Request::Purge(purge) => of(purge.letter.task.slot()),

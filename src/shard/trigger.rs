@@ -1,9 +1,9 @@
-//! Deliveries that somebody asks for besides the due instants. Touches: task, payload, timeline, cursor, policy, stand-ins.
+//! Deliveries that somebody asks for besides the due instants. Touches: task, payload, timeline, cursor, policy, stand-ins, dedup.
 
 use super::recur::{STAND_INS_MAX, once};
-use super::{Backfill, Reply, Shard, Trigger};
+use super::{Backfill, Dedup, Reply, Shard, Trigger};
 use crate::store::StoreError;
-use crate::store::rows::{CursorRow, TaskRow};
+use crate::store::rows::{CursorRow, DedupRow, TaskRow};
 use crate::task::{InstantMs, Invalid};
 
 impl Shard<'_, '_> {
@@ -33,6 +33,17 @@ impl Shard<'_, '_> {
         self.schedule(id, &moved, &to)?;
         self.tell_due(id, &moved, due_ms);
         Ok(Reply::Triggered { id, due_ms })
+    }
+
+    pub(super) fn trigger_once(&mut self, trigger: Trigger, dedup: Dedup) -> Result<Reply, StoreError> {
+        if let Some(DedupRow { id, due_ms, .. }) = self.known_key(dedup)? {
+            return Ok(Reply::TriggeredBefore { id, due_ms });
+        }
+        let reply = self.trigger(trigger)?;
+        if let Reply::Triggered { id, due_ms } = reply {
+            self.remember_key(dedup, id, due_ms);
+        }
+        Ok(reply)
     }
 
     /// Each goes out in its own name, so that a receiver that has done it knows it again.

@@ -394,7 +394,7 @@ impl Client {
     /// Has a task delivered now. One that is due once is due now instead; of one that comes back again and again, another one is, and it
     /// goes on as it would have.
     pub async fn trigger(&self, task: impl Into<TaskRef>) -> Result<Triggered, ClientError> {
-        let request = proto::TriggerTaskRequest { task_id: task.into().to_string() };
+        let request = proto::TriggerTaskRequest { task_id: task.into().to_string(), ..Default::default() };
         let answer = self.submit(Payload::TriggerTaskRequest(request)).await?.await?;
         if let Payload::TriggerTaskResponse(answer) = &answer {
             match Status::try_from(answer.status) {

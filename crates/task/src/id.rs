@@ -168,10 +168,23 @@ impl DedupHash {
 
     /// That of a sender of registrations, which counts what it registers in each slot by itself.
     pub fn of_sender(owner: Owner, sender: &str, slot: Slot) -> Result<Self, Invalid> {
-        let Self(mut hash) = Self::new(owner, sender)?;
+        Ok(Self::new(owner, sender)?.in_slot(slot))
+    }
+
+    /// That of the key with which a task is triggered: another one for each task, in the task's slot.
+    pub fn of_trigger(owner: Owner, key: &str, task: TaskId) -> Result<Self, Invalid> {
+        let Self(mut hash) = Self::new(owner, key)?;
+        // No text has this byte, so it is never the hash of anybody's key for a registration.
+        let digest = Sha256::new().chain_update(hash).chain_update(task.0).chain_update([0xff]).finalize();
+        hash.copy_from_slice(&digest[..16]);
+        Ok(Self(hash).in_slot(task.slot()))
+    }
+
+    fn in_slot(self, slot: Slot) -> Self {
+        let Self(mut hash) = self;
         let rest = u16::from_be_bytes([hash[0], hash[1]]) & 0xf;
         hash[..2].copy_from_slice(&(slot.0 << 4 | rest).to_be_bytes());
-        Ok(Self(hash))
+        Self(hash)
     }
 
     /// Where it lives: a repeated request meets itself.

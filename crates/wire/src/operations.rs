@@ -57,7 +57,7 @@ macro_rules! for_each_operation {
             CancellationBatch: CancellationBatch => CancellationBatchResponse, changes, Change, |batch, _| Target::of_cancellations(batch);
             UpdateTaskRequest: UpdateTaskRequest => UpdateTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
             PauseTaskRequest: PauseTaskRequest => PauseTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
-            TriggerTaskRequest: TriggerTaskRequest => TriggerTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
+            TriggerTaskRequest: TriggerTaskRequest => TriggerTaskResponse, |ask| keyed(&ask.dedup_key), Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
             BackfillTaskRequest: BackfillTaskRequest => BackfillTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
             GetTaskRequest: GetTaskRequest => GetTaskResponse, reads, See, |ask, asker| asker.task(&ask.task_id, Access::Read);
             ListTasksRequest: ListTasksRequest => ListTasksResponse, reads, See, |_, _| Target::Page;
@@ -98,6 +98,11 @@ fn changes<M>(_: &M) -> Effect {
 /// Done twice, it is what it is done once.
 fn settles<M>(_: &M) -> Effect {
     Effect::SameAgain
+}
+
+/// A change that is done once however often it is asked for, if it has a deduplication key.
+fn keyed(dedup_key: &str) -> Effect {
+    if dedup_key.is_empty() { Effect::Change } else { Effect::SameAgain }
 }
 
 /// A schedule that is due once may be over when it comes again, and would be due once more.

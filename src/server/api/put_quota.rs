@@ -194,7 +194,7 @@ mod tests {
         check("too large", &rig.refusal(&shop, update(1_001)).await, Code::LimitReached, "1000 bytes");
         rig.ask(&shop, update(10)).await.expect("it becomes smaller");
         rig.ask(&shop, with_payload(1)).await.unwrap();
-        let trigger = TriggerTaskRequest { task_id: tick };
+        let trigger = TriggerTaskRequest { task_id: tick, ..Default::default() };
         let refusal = rig.refusal(&shop, trigger.clone()).await;
         check("one more of it", &refusal, Code::LimitReached, "2 tasks");
         check("others", &rig.refusal(&rig.stranger(), trigger).await, Code::NotFound, "is not known");

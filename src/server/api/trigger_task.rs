@@ -4,37 +4,55 @@ use std::sync::Arc;
 
 use super::operation::{Operation, Respond};
 use super::tasks::{Wanted, not_found, room_for, since};
+use crate::blocking;
 use crate::propose::{Ask, Refused};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::shard::Reply;
 use crate::store::format::Format;
-use crate::store::rows::TaskRow;
+use crate::store::keys::Key;
+use crate::store::overlay::get_row;
+use crate::store::rows::{DedupRow, TaskRow};
+use crate::task::{DedupHash, GroupId, TaskId};
 use crate::wire::proto::{TriggerTaskRequest, TriggerTaskResponse};
+
+/// Time for which the key of a trigger is remembered.
+pub(in crate::server) const TRIGGER_KEY_TTL_MS: u64 = 24 * 3_600_000;
+
+/// Whether a trigger with this key is stored, so that another one adds nothing and needs no room in a quota.
+fn is_known(service: &Service, group: GroupId, key: Option<DedupHash>) -> Result<bool, Problem> {
+    let Some(hash) = key.filter(|_| !service.quotas.are_none()) else { return Ok(false) };
+    let row: Option<DedupRow> = blocking::in_place(|| get_row(&service.store, &Key::dedup(group, hash)))?;
+    Ok(row.is_some_and(|row| row.expires_ms > service.clock.now_ms()))
+}
 
 impl Operation for TriggerTaskRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        if let Err(problem) = since(service, Format::SCHEDULES) {
-            return respond(Err(problem));
-        }
         let found = async {
+            let has_key = !self.dedup_key.is_empty();
+            since(service, if has_key { Format::QUOTAS } else { Format::SCHEDULES })?;
             let wanted = Wanted::of(service, &session, &self.task_id).await?;
+            let key =
+                has_key.then(|| DedupHash::of_trigger(session.caller.owner, &self.dedup_key, wanted.id)).transpose()?;
             // Of one that comes back again and again, another one is made.
             let copy = |task: &TaskRow| task.recurrence.map_or((0, 0), |_| (1, task.payload.size()));
-            let room = room_for(service, &wanted, copy).await?;
-            Ok((wanted, room))
+            let room =
+                if is_known(service, wanted.group, key)? { None } else { room_for(service, &wanted, copy).await? };
+            Ok((wanted, key, room))
         };
-        let (Wanted { id, group, reach }, room) = match found.await {
+        let (Wanted { id, group, reach }, key, room) = match found.await {
             Ok(found) => found,
             Err(problem) => return respond(Err(problem)),
         };
         let reply = move |result: Result<Reply, Refused>| {
             drop(room);
+            let due = |id: TaskId, scheduled_time_ms, duplicate| {
+                Ok(TriggerTaskResponse { task_id: id.to_string(), scheduled_time_ms, duplicate, ..Default::default() })
+            };
             respond(match result {
-                Ok(Reply::Triggered { id, due_ms }) => {
-                    Ok(TriggerTaskResponse { task_id: id.to_string(), scheduled_time_ms: due_ms, ..Default::default() })
-                }
+                Ok(Reply::Triggered { id, due_ms }) => due(id, due_ms, false),
+                Ok(Reply::TriggeredBefore { id, due_ms }) => due(id, due_ms, true),
                 Ok(Reply::NotFound) => Err(not_found(id)),
                 Ok(Reply::TooLate { occurrence, attempt }) => {
                     Err(Problem::too_late(occurrence, attempt, "nothing was changed"))
@@ -43,7 +61,8 @@ impl Operation for TriggerTaskRequest {
                 Err(refused) => Err(refused.into()),
             });
         };
-        service.proposer.submit(group, Ask::Trigger { id, reach }, Box::new(reply)).await;
+        let dedup = key.map(|hash| (hash, TRIGGER_KEY_TTL_MS));
+        service.proposer.submit(group, Ask::Trigger { id, reach, dedup }, Box::new(reply)).await;
     }
 }
 
@@ -55,7 +74,7 @@ mod tests {
     use crate::wire::proto::{GetTaskRequest, Task};
 
     fn trigger(task_id: impl Into<String>) -> TriggerTaskRequest {
-        TriggerTaskRequest { task_id: task_id.into() }
+        TriggerTaskRequest { task_id: task_id.into(), ..Default::default() }
     }
 
     #[tokio::test(start_paused = true)]
@@ -72,6 +91,23 @@ mod tests {
         let still = GetTaskRequest { task_id: id, history: false };
         let still = rig.ask(&rig.client(), still).await.unwrap().task.unwrap();
         assert!(still.expiration_ms > now.scheduled_time_ms + 3_000_000, "{still:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_key_triggers_each_task_once() {
+        let rig = Rig::start().await;
+        for _ in 0..2 {
+            let recurring = Task { repeat_interval_ms: 3_600_000, ..in_an_hour() };
+            let id = rig.ask(&rig.client(), recurring).await.unwrap().task_id;
+            let with = async |key: &str| {
+                let request = TriggerTaskRequest { dedup_key: key.into(), ..trigger(&id) };
+                rig.ask(&rig.client(), request).await.unwrap()
+            };
+            let first = with("one").await;
+            assert!(!first.duplicate, "the key is new for this task: {first:?}");
+            assert_eq!(with("one").await, TriggerTaskResponse { duplicate: true, ..first.clone() });
+            assert_ne!(with("two").await.task_id, first.task_id, "another key is another delivery");
+        }
     }
 
     #[tokio::test(start_paused = true)]

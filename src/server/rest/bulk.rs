@@ -124,7 +124,11 @@ async fn bulk(asker: Asker, Bulk { filter, dry_run, cursor }: Bulk, act: Act) ->
     let results: Vec<Result<(), Problem>> = match act {
         Act::Trigger => {
             let ask = |task_id| async move {
-                asker.ask(TriggerTaskRequest { task_id }).await.map(|_| ()).map_err(Failure::into_problem)
+                asker
+                    .ask(TriggerTaskRequest { task_id, ..Default::default() })
+                    .await
+                    .map(|_| ())
+                    .map_err(Failure::into_problem)
             };
             stream::iter(ids).map(ask).buffered(SIDE_BY_SIDE).collect().await
         }

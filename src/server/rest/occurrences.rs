@@ -9,7 +9,7 @@ use super::asker::{Asker, Where};
 use super::failure::{Failure, Refusals};
 use super::json::{Json, Path, Query, ok};
 use super::task::Occurrence;
-use super::tasks::IDEMPOTENCY_KEY;
+use super::tasks::{IDEMPOTENCY_KEY, header};
 use super::times::Instant;
 use crate::server::problem::Problem;
 use crate::task::Recurrence;
@@ -96,10 +96,8 @@ pub(super) struct Triggered {
 }
 
 pub(super) async fn trigger_now(asker: &Asker, headers: &HeaderMap, id: String) -> Result<Response, Failure> {
-    if headers.contains_key(IDEMPOTENCY_KEY) {
-        return Err(Failure::invalid("Idempotency-Key: is not for this: what is asked for twice is delivered twice"));
-    }
-    let now = asker.ask(TriggerTaskRequest { task_id: id }).await?;
+    let dedup_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
+    let now = asker.ask(TriggerTaskRequest { task_id: id, dedup_key }).await?;
     Ok(ok(&Triggered { id: now.task_id, due: Instant(now.scheduled_time_ms) }))
 }
 
@@ -108,7 +106,8 @@ pub(super) async fn trigger_now(asker: &Asker, headers: &HeaderMap, id: String) 
 /// One that is due once is due now instead. Of one that comes back again and again, another one is, and it goes on as it would have.
 #[utoipa::path(
     post, path = "/v1/tasks/{id}/trigger", tag = "tasks", operation_id = "trigger_task",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), Where),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), Where,
+        ("Idempotency-Key" = Option<String>, Header, description = "For a day, the same key triggers this task once")),
     responses((status = 200, description = "What is due now", body = Triggered), Refusals)
 )]
 pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Path(id): Path<String>) -> Result<Response, Failure> {

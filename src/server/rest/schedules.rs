@@ -154,7 +154,8 @@ pub(super) async fn resume(asker: Asker, Path(name): Path<String>) -> Result<Res
 /// It goes on as it would have.
 #[utoipa::path(
     post, path = "/v1/schedules/{name}/trigger", tag = "schedules", operation_id = "trigger_schedule",
-    params(("name" = String, Path, min_length = 1, max_length = 128), Where),
+    params(("name" = String, Path, min_length = 1, max_length = 128), Where,
+        ("Idempotency-Key" = Option<String>, Header, description = "For a day, the same key triggers this task once")),
     responses((status = 200, description = "What is due now", body = Triggered), Refusals)
 )]
 pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Path(name): Path<String>) -> Result<Response, Failure> {

@@ -281,8 +281,9 @@ async fn a_task_says_when_it_is_due_and_comes_when_it_is_asked_for() {
     let once = world.post("/v1/tasks", task()).await.header("location").to_owned();
     assert_eq!(world.get(&format!("{once}/next-times")).await.body["times"].as_array().map(Vec::len), Some(1));
     let key = [("idempotency-key", "k")];
-    let refused = world.ask("shop", Method::POST, &format!("{once}/trigger"), &key, &Value::Null).await;
-    assert_eq!(refused.problem().0, 400, "nobody may think that it is done once");
+    let trigger = async || world.ask("shop", Method::POST, &format!("{place}/trigger"), &key, &Value::Null).await;
+    let (first, again) = (trigger().await, trigger().await);
+    assert_eq!((again.status, again.body), (StatusCode::OK, first.body), "the same key gets the same copy");
     let now = world.post(&format!("{once}/trigger"), Value::Null).await.body;
     assert_eq!(now["id"], once.rsplit_once('/').unwrap().1);
 }

@@ -446,6 +446,7 @@ fn reply_and_effects(reply: &Reply, effects: &[Effect]) -> String {
         Reply::Resumed { due_ms } => format!("resumed due {due_ms}"),
         Reply::Replayed { id } => format!("replayed as {}", name_of(*id)),
         Reply::Replaced { id, due_ms } => format!("in its place {}, due {}", name_of(*id), instant(*due_ms)),
+        Reply::TriggeredBefore { id, due_ms } => format!("{} was due {due_ms}", name_of(*id)),
         Reply::Triggered { id, due_ms } => format!("{} is due {due_ms}", name_of(*id)),
         Reply::Backfilled { occurrences } => format!("{occurrences} go out again"),
         Reply::GivenUp => "given up".into(),
