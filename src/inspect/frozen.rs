@@ -21,7 +21,7 @@ use crate::store::format::Format;
 use crate::store::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
 use crate::store::memory::MemoryDisk;
 use crate::store::rows::{
-    AccessMetaRow, ApiKeyRow, Applied, AuditRow, ClientRow, CursorRow, DeadLetterRow, DedupRow, HistoryRow,
+    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkRow, ClientRow, CursorRow, DeadLetterRow, DedupRow, HistoryRow,
     HistoryUseRow, LabelUseRow, NamespaceRow, OwnedRow, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, ScheduleRow,
     SenderRow, ShardMetaRow, SlotsRow, StandInsRow, TaskRow, TimelineRow, UsageRow,
 };
@@ -94,6 +94,7 @@ fn again(family: &str, key: &[u8], value: &[u8]) -> Vec<u8> {
         Parsed::PayloadUses(_) => same::<PayloadUsesRow>(value),
         Parsed::Usage(_) => same::<UsageRow>(value),
         Parsed::HistoryUse(_) => same::<HistoryUseRow>(value),
+        Parsed::Bulk(_) => same::<BulkRow>(value),
         Parsed::Quota(_) => same::<QuotaRow>(value),
         Parsed::LabelUse(..) => same::<LabelUseRow>(value),
         // The log has one as well.

@@ -22,7 +22,7 @@ use crate::store::codec::Stored;
 use crate::store::engine::Family;
 use crate::store::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
 use crate::store::rows::{
-    AccessMetaRow, ApiKeyRow, Applied, AuditRow, ClientRow, CursorRow, DeadLetterRow, DedupRow, HistoryRow,
+    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkRow, ClientRow, CursorRow, DeadLetterRow, DedupRow, HistoryRow,
     HistoryUseRow, LabelUseRow, MovingRow, NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow,
     PolicyRow, QuotaRow, Role, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StandInsRow, TaskRow, TimelineRow,
     UsageRow,
@@ -167,6 +167,7 @@ pub enum StateRow {
     Usage(UsageRow),
     HistoryUse(HistoryUseRow),
     Quota(QuotaRow),
+    Bulk(BulkRow),
     LabelUse(LabelUseRow),
     NodeOpened,
 }
@@ -201,6 +202,7 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::Usage(_) => StateRow::Usage(read(value)?),
         Parsed::HistoryUse(_) => StateRow::HistoryUse(read(value)?),
         Parsed::Quota(_) => StateRow::Quota(read(value)?),
+        Parsed::Bulk(_) => StateRow::Bulk(read(value)?),
         Parsed::LabelUse(..) => StateRow::LabelUse(read(value)?),
         // Written at every start, and empty.
         Parsed::NodeOpened => StateRow::NodeOpened,
@@ -239,6 +241,7 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::Usage(_) => "usage",
         Parsed::HistoryUse(_) => "history-use",
         Parsed::Quota(_) => "quota",
+        Parsed::Bulk(_) => "bulk-changes",
         Parsed::ByLabel(..) => "by-label",
         Parsed::LabelUse(..) => "label-use",
         Parsed::NodeOpened => "node opened",
@@ -266,7 +269,9 @@ fn state_name(key: &Parsed) -> String {
         Parsed::Payload(PayloadId { task, version }) | Parsed::PayloadUses(PayloadId { task, version }) => {
             format!("{kind} {task} version={version}")
         }
-        Parsed::Usage(of) | Parsed::HistoryUse(of) | Parsed::Quota(of) => format!("{kind} {}", owner(*of)),
+        Parsed::Usage(of) | Parsed::HistoryUse(of) | Parsed::Quota(of) | Parsed::Bulk(of) => {
+            format!("{kind} {}", owner(*of))
+        }
         Parsed::Applied
         | Parsed::Membership
         | Parsed::ShardMeta
@@ -309,6 +314,7 @@ impl StateRow {
                 "dead-letters={dead_letters} dead-letter-bytes={dead_letter_bytes} tasks={tasks} task-bytes={task_bytes}"
             ),
             Self::Quota(QuotaRow(quota)) => quota_shown(quota),
+            Self::Bulk(BulkRow(changes)) => format!("{changes:?}"),
             Self::LabelUse(LabelUseRow { scheduled, retrying, paused }) => {
                 format!("scheduled={scheduled} retrying={retrying} paused={paused}")
             }

@@ -119,6 +119,7 @@ fn key_names(key: &Parsed, id: TaskId) -> bool {
         | Parsed::Usage(_)
         | Parsed::HistoryUse(_)
         | Parsed::Quota(_)
+        | Parsed::Bulk(_)
         | Parsed::LabelUse(..)
         | Parsed::NodeOpened => false,
     }
@@ -181,6 +182,7 @@ fn tasks_of(request: &Request) -> Vec<TaskId> {
         Request::Purge(purge) => [Some(purge.letter.task), None],
         Request::Administer(_)
         | Request::Seen(_)
+        | Request::Bulk(..)
         | Request::Forget(_)
         | Request::Mark(_)
         | Request::Move(_)
@@ -207,6 +209,7 @@ fn verb(request: &Request) -> &'static str {
         Request::Purge(_) => "purge",
         Request::Administer(_) => "administer",
         Request::Seen(_) => "seen",
+        Request::Bulk(..) => "bulk",
         Request::Forget(_) => "forget",
         Request::Mark(_) => "mark",
         Request::Expire(_) => "expire",

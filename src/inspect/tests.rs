@@ -8,19 +8,19 @@ use openraft::entry::{Entry, EntryPayload};
 use crate::raft::types::{Command, LogEntry, Member, Membership, Vote, VoteRow, encode_entry, log_id};
 use crate::sealing::{KeyName, WrappedKey};
 use crate::shard::{
-    Act, Administer, Backfill, Batch, Cancel, CatchUp, Change, Claim, ClockOfShard, Dedup, Detach, Edit, Floors,
-    Forget, Look, Map, MapStep, Move, MoveStep, NewSchedule, Numbered, OutAttempt, Pause, Purge, PutApiKey, PutClient,
-    Register, Replay, Request, Seen, SetBack, Settle, StillOut, Trigger,
+    Act, Administer, Backfill, Batch, BulkStep, Cancel, CatchUp, Change, Claim, ClockOfShard, Dedup, Detach, Edit,
+    Floors, Forget, Look, Map, MapStep, Move, MoveStep, NewSchedule, Numbered, OutAttempt, Pause, Purge, PutApiKey,
+    PutClient, Register, Replay, Request, Seen, SetBack, Settle, StillOut, Trigger,
 };
 use crate::store::codec::Stored;
 use crate::store::format::Format;
 use crate::store::keys::{Key, TagKind};
 use crate::store::overlay::Write as StateWrite;
 use crate::store::rows::{
-    AccessMetaRow, ApiKeyRow, Applied, AuditRow, ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow, Ended,
-    HistoryRow, HistoryUseRow, LabelUseRow, MovingRow, NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow,
-    PayloadUsesRow, PolicyRow, QuotaRow, Role, SaidHash, Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow,
-    StandInsRow, StoredRow, TaskRow, TimelineRow, UsageRow,
+    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkOrder, BulkProgress, BulkRow, BulkState,
+    ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow, Ended, HistoryRow, HistoryUseRow, LabelUseRow, MovingRow,
+    NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Role, SaidHash,
+    Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StandInsRow, StoredRow, TaskRow, TimelineRow, UsageRow,
 };
 use crate::store::{LogWrite, Store, codec};
 use crate::task::{
@@ -180,6 +180,10 @@ fn every_request(format: Format) -> Vec<Request> {
     if format >= Format::QUOTAS {
         let dedup = Dedup { hash: DedupHash([7; 16]), expires_ms: 8, said: None };
         requests.push(Request::TriggerOnce(Trigger { id: id(), reach, claim: claims[2], copy: id() }, dedup));
+        let BulkChange { number, order, client, roles, progress, .. } = bulk_changes().0.remove(0);
+        let steps =
+            [BulkStep::Start(order, client, roles), BulkStep::Advance(progress), BulkStep::Stop, BulkStep::Forget];
+        requests.extend(steps.map(|step| Request::Bulk(owner, number, Box::new(step))));
         let acts = [Act::PutQuota(owner, quota()), Act::PutNotices("shop".parse().unwrap(), Some(policy()))];
         requests.extend(
             acts.map(|act| Request::Administer(Box::new(Administer { act, entry: entry.clone(), within: None }))),
@@ -190,6 +194,30 @@ fn every_request(format: Format) -> Vec<Request> {
 
 fn schedule(format: Format, name: DedupHash) -> Option<Schedule> {
     (format >= Format::SCHEDULES).then_some(Schedule { name, definition: [9; 16] })
+}
+
+fn bulk_changes() -> BulkRow {
+    let actions = [BulkAction::Cancel, BulkAction::Pause, BulkAction::Resume, BulkAction::Trigger];
+    let states = [BulkState::Running, BulkState::Done, BulkState::Stopped, BulkState::Failed];
+    let change = |(action, state)| BulkChange {
+        number: 1,
+        order: BulkOrder { action, filter: "filter".into(), dry_run: true },
+        client: "orders".parse().unwrap(),
+        roles: Grants::administrator().everywhere,
+        started_ms: 2,
+        updated_ms: 3,
+        progress: BulkProgress {
+            steps: 4,
+            state,
+            cursor: "t00".into(),
+            found: 18,
+            done: 5,
+            not_found: 6,
+            too_late: 7,
+            problem: "busy".into(),
+        },
+    };
+    BulkRow(actions.into_iter().zip(states).map(change).collect())
 }
 
 fn said(format: Format) -> Option<SaidHash> {
@@ -358,6 +386,7 @@ pub fn fill_in(format: Format, store: &Store) {
     put_in(format, store, Key::namespace(&"shop".parse().unwrap()), &row);
     if is_counted {
         put_in(format, store, Key::quota(owner), &QuotaRow(quota()));
+        put_in(format, store, Key::bulk(owner), &bulk_changes());
     }
     let row = AuditRow {
         at_ms: 1,

@@ -47,6 +47,7 @@ use crate::server::access::sealing_key::{self, SealingKeyError};
 use crate::server::access::sessions::{Ending, Sessions};
 use crate::server::access::sightings::{self, Sightings};
 use crate::server::access::tokens::Tokens;
+use crate::server::bulk;
 use crate::server::http::HttpSettings;
 use crate::server::notices::{self, Notices};
 use crate::server::peer::Forwarding;
@@ -350,6 +351,7 @@ impl Node {
             limits: settings.server.limits,
             quotas,
             notices,
+            bulk_news: Default::default(),
             frame_bytes_max: settings.server.tcp.frame_bytes_max,
             settings: settings.shown.clone(),
             cluster: cluster.clone(),
@@ -387,6 +389,7 @@ impl Node {
         helpers.spawn(groups.alarmed("who moves slots", rebalance::run(leaders)));
         helpers.spawn(groups.alarmed("who looks after the sealing key", sealing_key::run(service.clone())));
         helpers.spawn(groups.alarmed("who tells operators", notices::run(service.clone())));
+        helpers.spawn(groups.alarmed("who carries out bulk changes", bulk::run(service.clone())));
         let reports = sightings::run(service.clone(), settings.server.audit);
         helpers.spawn(groups.alarmed("who reports what was seen", reports));
         let noting = service.clone();

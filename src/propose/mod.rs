@@ -191,7 +191,10 @@ impl Ask {
     fn refused_by(&self, disk: &DiskState) -> Option<String> {
         match (self, disk) {
             // What makes room is let through as long as anything is.
-            (Ask::Plain(Request::Purge(_) | Request::Expire(_) | Request::Forget(_)), DiskState::Low(_)) => None,
+            (
+                Ask::Plain(Request::Purge(_) | Request::Expire(_) | Request::Forget(_) | Request::Bulk(..)),
+                DiskState::Low(_),
+            ) => None,
             // Half way, nobody would have the slots.
             (Ask::Plain(Request::Move(asked)), DiskState::Low(_)) if asked.step != MoveStep::Ask => None,
             (Ask::Plain(Request::Map(asked)), DiskState::Low(_)) if !matches!(asked.step, MapStep::Begin(_)) => None,

@@ -14,12 +14,14 @@
 //! - [`api`]: what can be asked for; [`problem`]: what can go wrong with it
 //! - [`routing`]: which node leads what, and how a request gets there
 //! - [`quotas`]: how much somebody may have; [`notices`]: who is told when something has gone wrong
+//! - [`bulk`]: carries out changes of all tasks that a filter names
 //! - [`access`]: who somebody is, what it may do, and until when; [`guests`]: how many may be connected; [`tls`]: what they
 //!   speak in
 //! - [`scan`]: an index of all shards as one; [`readers`]: who reads it; [`flags`]: the room's settings
 
 pub mod access;
 mod api;
+pub mod bulk;
 pub mod flags;
 pub mod guests;
 mod health;
@@ -37,6 +39,8 @@ pub mod tls;
 
 use std::sync::Arc;
 use std::time::Duration;
+
+use tokio::sync::watch;
 
 use crate::clock::Clock;
 use crate::flags::ShownSetting;
@@ -88,6 +92,8 @@ pub struct Service {
     pub quotas: Arc<Quotas>,
     /// What the operators of a namespace are to be told.
     pub notices: Arc<Notices>,
+    /// Signalled when this node has stored a step of a bulk change.
+    pub bulk_news: watch::Sender<()>,
     /// No answer is larger, for its receiver has the same limit.
     pub frame_bytes_max: usize,
     /// What the node runs with, for people.

@@ -8,10 +8,10 @@ use crate::sealing::{KeyName, WrappedKey};
 use crate::store::StoreError;
 use crate::store::codec::{self, Stored, read_fields, stored, write_fields};
 use crate::store::format::Format;
-use crate::store::rows::{ApiKeyRow, AuditRow, SaidHash, Schedule};
+use crate::store::rows::{ApiKeyRow, AuditRow, BulkOrder, BulkProgress, SaidHash, Schedule};
 use crate::task::{
     Callback, ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Grants, Headers, InstantMs, Invalid,
-    NamespaceId, NamespaceName, Outcome, Owner, Policy, Quota, Reach, Recurrence, Retry, Tags, TaskId,
+    NamespaceId, NamespaceName, Outcome, Owner, Policy, Quota, Reach, Recurrence, Retry, Roles, Tags, TaskId,
 };
 
 /// One log entry: everything that reached a shard while the entry before it was under way.
@@ -162,6 +162,19 @@ pub enum Request {
     Backfill(Backfill),
     /// A trigger with a deduplication key, which lies in the slot of the task. Since [`Format::QUOTAS`].
     TriggerOnce(Trigger, Dedup),
+    /// About the bulk change of this owner and number. Since [`Format::QUOTAS`].
+    Bulk(Owner, u64, Box<BulkStep>),
+}
+
+/// An event in the life of a bulk change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BulkStep {
+    /// By a client of this name and these roles.
+    Start(BulkOrder, ClientId, Roles),
+    Advance(BulkProgress),
+    Stop,
+    /// Removes it, if it has ended.
+    Forget,
 }
 
 /// See [`set_back`](super::set_back).

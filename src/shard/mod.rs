@@ -29,6 +29,7 @@
 //! A storage error inside `apply` is the node's end. A request that cannot be understood does not decode, which is
 //! one: skipping it would let replicas differ.
 
+mod bulk;
 mod cancel;
 mod clients;
 mod command;
@@ -53,12 +54,13 @@ mod usage;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub use bulk::BULK_KEPT_MAX;
 use bytes::Bytes;
 pub use clients::key_ends;
 pub use command::{
-    Act, Administer, Backfill, Batch, Cancel, CatchUp, Change, Claim, ClockOfShard, Dedup, Detach, Edit, Forget, Look,
-    NewSchedule, Numbered, OutAttempt, Pause, Purge, PutApiKey, PutClient, Register, Replay, Reply, Request, Seen,
-    SetBack, Settle, StillOut, Trigger,
+    Act, Administer, Backfill, Batch, BulkStep, Cancel, CatchUp, Change, Claim, ClockOfShard, Dedup, Detach, Edit,
+    Forget, Look, NewSchedule, Numbered, OutAttempt, Pause, Purge, PutApiKey, PutClient, Register, Replay, Reply,
+    Request, Seen, SetBack, Settle, StillOut, Trigger,
 };
 pub use payloads::with_payload;
 pub use recur::{STAND_INS_MAX, must_catch_up};
@@ -260,6 +262,7 @@ impl Shard<'_, '_> {
             Request::Settle(settle) => self.settle(settle),
             Request::Administer(administer) => self.administer(*administer),
             Request::Seen(seen) => self.note_seen(seen),
+            Request::Bulk(owner, number, step) => self.bulk(owner, number, *step),
             Request::Edit(edit) => self.edit(edit),
             Request::Pause(pause) => self.pause(pause),
             Request::CatchUp(catch_up) => self.catch_up(catch_up),

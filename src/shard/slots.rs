@@ -111,6 +111,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         // What looks after the shard finds rows by itself, and is told apart where it matters.
         Request::Administer(_)
         | Request::Seen(_)
+        | Request::Bulk(..)
         | Request::Forget(_)
         | Request::Mark(_)
         | Request::Expire(_)

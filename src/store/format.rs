@@ -43,6 +43,7 @@ impl Format {
     pub const SCHEDULES: Self = Self(13);
     /// With it, what clients and namespaces have is counted, so that it can be limited; the timeline says whose each task is; a
     /// deduplication key remembers what it was used for; and tasks with a label lie in the order in which they are due.
+    /// Also `Request::TriggerOnce` and `Request::Bulk`.
     pub const QUOTAS: Self = Self(14);
     /// The newest that this release knows.
     pub const NEWEST: Self = Self::QUOTAS;

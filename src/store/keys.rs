@@ -29,6 +29,7 @@
 //!      24 quota        owner                (group 0 only)
 //!      25 by label     owner, text 0 due:u64 id
 //!      26 label use    owner, text
+//!      27 bulk changes owner                (group 0 only)
 //! ```
 //!
 //! What is indexed by client begins with its owner, which is the client's number and that of the namespace, so that a page of
@@ -70,6 +71,7 @@ const SCHEDULE: u8 = 23;
 const QUOTA: u8 = 24;
 const BY_LABEL: u8 = 25;
 const LABEL_USE: u8 = 26;
+const BULK: u8 = 27;
 
 /// The name of the choice that [`is_read_alone`] makes. Files say by which name their filters were made, and a filter of
 /// another choice is not asked; so a change of the choice needs another name, or rows that are there are not found. Kinds of rows
@@ -79,7 +81,7 @@ pub const READ_ALONE_NAME: &str = "read-alone-2";
 /// Whether rows of this kind are read one by one, by their whole key. All others are only met by scans, which filters
 /// do not help.
 pub fn is_read_alone(key: &[u8]) -> bool {
-    const READ_ALONE: [u8; 18] = [
+    const READ_ALONE: [u8; 19] = [
         TASK,
         CURSOR,
         POLICY,
@@ -98,6 +100,7 @@ pub fn is_read_alone(key: &[u8]) -> bool {
         SCHEDULE,
         QUOTA,
         LABEL_USE,
+        BULK,
     ];
     key.get(2).is_some_and(|tag| READ_ALONE.contains(tag))
 }
@@ -360,6 +363,15 @@ impl Key {
         (Self::new(group.0, USAGE, &[]), Self::new(group.0, USAGE + 1, &[]))
     }
 
+    /// The bulk changes that somebody has started.
+    pub fn bulk(of: Owner) -> Self {
+        Self::new(GroupId::CLUSTER.0, BULK, &[&of.to_bytes()])
+    }
+
+    pub fn bulk_range() -> (Self, Self) {
+        (Self::new(GroupId::CLUSTER.0, BULK, &[]), Self::new(GroupId::CLUSTER.0, BULK + 1, &[]))
+    }
+
     /// The most that somebody may have.
     pub fn quota(of: Owner) -> Self {
         Self::new(GroupId::CLUSTER.0, QUOTA, &[&of.to_bytes()])
@@ -526,6 +538,7 @@ pub enum Parsed {
     Usage(Owner),
     HistoryUse(Owner),
     Quota(Owner),
+    Bulk(Owner),
     NodeOpened,
 }
 
@@ -561,6 +574,7 @@ impl Parsed {
             | Self::LabelUse(..)
             | Self::HistoryUse(_)
             | Self::Quota(_)
+            | Self::Bulk(_)
             | Self::NodeOpened => None,
         }
     }
@@ -659,6 +673,7 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         AUDIT => Parsed::Audit(u64::from_be_bytes(rest.try_into().ok()?)),
         PAYLOAD => Parsed::Payload(payload(rest)?),
         PAYLOAD_USES => Parsed::PayloadUses(payload(rest)?),
+        BULK => Parsed::Bulk(Owner::from_bytes(rest.try_into().ok()?)),
         QUOTA => Parsed::Quota(Owner::from_bytes(rest.try_into().ok()?)),
         USAGE => Parsed::Usage(Owner::from_bytes(rest.try_into().ok()?)),
         HISTORY_USE => Parsed::HistoryUse(Owner::from_bytes(rest.split_first_chunk::<8>()?.1.try_into().ok()?)),

@@ -13,7 +13,8 @@ use crate::sabotage::Fault;
 use crate::sealing::WrappedKey;
 use crate::task::{
     ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Failure, Grants, Headers, InstantMs, NamespaceId,
-    Owner, Policy, PolicyId, Quota, Recurrence, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags, TaskId,
+    Owner, Policy, PolicyId, Quota, Recurrence, Roles, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags,
+    TaskId,
 };
 
 /// What a client gave a task to carry.
@@ -425,6 +426,73 @@ impl LabelUseRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaRow(pub Quota);
 
+/// The latest bulk changes of one owner, oldest first; since [`Format::QUOTAS`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BulkRow(pub Vec<BulkChange>);
+
+/// One action on all tasks that a filter names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BulkChange {
+    /// Unique among those of its owner: random, or a hash of an idempotency key.
+    pub number: u64,
+    pub order: BulkOrder,
+    /// Name of the client that started it.
+    pub client: ClientId,
+    /// Its roles at that time; used only if it is not registered, and so has no row to look them up in.
+    pub roles: Roles,
+    pub started_ms: InstantMs,
+    pub updated_ms: InstantMs,
+    pub progress: BulkProgress,
+}
+
+/// What a client has asked for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BulkOrder {
+    pub action: BulkAction,
+    /// A `ListTasksRequest` of `proto/client.proto`, encoded.
+    pub filter: Bytes,
+    pub dry_run: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BulkAction {
+    Cancel,
+    Pause,
+    Resume,
+    Trigger,
+}
+
+/// How far a bulk change has come. The counts are those of `BulkChange` in `proto/client.proto`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BulkProgress {
+    /// Number of times that progress was stored: a report that is not the next one is refused.
+    pub steps: u64,
+    pub state: BulkState,
+    /// Cursor of the next page of tasks; empty for the first.
+    pub cursor: String,
+    pub found: u64,
+    pub done: u64,
+    pub not_found: u64,
+    pub too_late: u64,
+    /// Why it has failed, or what holds it up; empty when nothing does.
+    pub problem: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BulkState {
+    #[default]
+    Running,
+    Done,
+    Stopped,
+    Failed,
+}
+
+impl BulkChange {
+    pub fn is_running(&self) -> bool {
+        self.progress.state == BulkState::Running
+    }
+}
+
 /// Of the occurrences of a client in a shard, in one namespace, within one hour; gone with the hour.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryUseRow {
@@ -772,6 +840,7 @@ stored! {
     PayloadRow: "a payload",
     PayloadUsesRow: "the uses of a payload",
     QuotaRow: "a quota",
+    BulkRow: "the bulk changes of a client",
     LabelUseRow: "the uses of a label",
     HistoryUseRow: "how much of a client has ended",
     CursorRow: "a cursor",

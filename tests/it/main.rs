@@ -9,6 +9,7 @@ mod common;
 mod access;
 mod administration;
 mod bad_input;
+mod bulk;
 mod clock;
 mod crowds;
 mod etcd_access;

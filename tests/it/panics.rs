@@ -22,6 +22,7 @@ const ALWAYS: [&str; 14] = [
     "who notes what was removed",
     "who reports what was seen",
     "who tells operators",
+    "who carries out bulk changes",
     "who watches the disk",
 ];
 /// Of the nodes of clusters.

@@ -59,6 +59,9 @@ macro_rules! for_each_operation {
             PauseTaskRequest: PauseTaskRequest => PauseTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
             TriggerTaskRequest: TriggerTaskRequest => TriggerTaskResponse, |ask| keyed(&ask.dedup_key), Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
             BackfillTaskRequest: BackfillTaskRequest => BackfillTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
+            StartBulkRequest: StartBulkRequest => StartBulkResponse, |ask| keyed(&ask.dedup_key), Change, |_, _| Target::KNOWN;
+            ListBulkRequest: ListBulkRequest => ListBulkResponse, reads, See, |_, _| Target::KNOWN;
+            StopBulkRequest: StopBulkRequest => StopBulkResponse, settles, Change, |_, _| Target::KNOWN;
             GetTaskRequest: GetTaskRequest => GetTaskResponse, reads, See, |ask, asker| asker.task(&ask.task_id, Access::Read);
             ListTasksRequest: ListTasksRequest => ListTasksResponse, reads, See, |_, _| Target::Page;
             ListLabelsRequest: ListLabelsRequest => ListLabelsResponse, reads, See, |_, _| Target::Page;

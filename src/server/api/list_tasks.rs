@@ -121,6 +121,11 @@ fn part(
     Ok(part)
 }
 
+/// Refuses a filter that a list would refuse.
+pub(super) fn check_filter(service: &Service, session: &Session, request: &ListTasksRequest) -> Result<(), Problem> {
+    Filter::new(service, session, request).map(drop)
+}
+
 /// A page, from what was found for it.
 fn answer(
     service: &Service,

@@ -6,6 +6,7 @@
 //! - [`operation`]: what an operation is
 //! - tasks: [`register_task`], [`register_tasks`], [`cancel_task`], [`cancel_tasks`], [`update_task`], [`pause_task`],
 //!   [`trigger_task`], [`backfill_task`], [`get_task`], [`list_tasks`]; what they share: [`tasks`], [`gathered`]
+//! - all tasks that a filter names: [`start_bulk`], [`list_bulk`], [`stop_bulk`]; what they share: [`bulk_changes`]
 //! - [`list_labels`]: how many tasks have which
 //! - [`list_events`]: what has happened lately; which labels are meant there and in lists: [`labels`]
 //! - dead letters: [`list_dead_letters`], [`get_dead_letter`], [`replay_dead_letters`], [`purge_dead_letters`]; what they
@@ -16,6 +17,7 @@
 
 mod administration;
 mod backfill_task;
+pub(super) mod bulk_changes;
 mod cancel_task;
 mod cancel_tasks;
 mod cluster;
@@ -26,6 +28,7 @@ mod get_dead_letter;
 mod get_task;
 mod labels;
 mod list_audit;
+mod list_bulk;
 mod list_clients;
 mod list_dead_letters;
 mod list_events;
@@ -48,6 +51,8 @@ mod revoke_key;
 #[cfg(test)]
 pub(super) mod rig;
 mod shard_map;
+mod start_bulk;
+mod stop_bulk;
 mod tasks;
 mod trigger_task;
 mod update_task;

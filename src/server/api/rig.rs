@@ -331,6 +331,7 @@ impl Rig {
             limits: Limits::default(),
             quotas,
             notices,
+            bulk_news: Default::default(),
             frame_bytes_max: crate::wire::FRAME_BYTES_MAX,
             settings: Arc::new([]),
             cluster,

@@ -18,7 +18,7 @@ use crate::task::{DedupHash, GroupId, TaskId};
 use crate::wire::proto::{TriggerTaskRequest, TriggerTaskResponse};
 
 /// Time for which the key of a trigger is remembered.
-pub(in crate::server) const TRIGGER_KEY_TTL_MS: u64 = 24 * 3_600_000;
+pub(super) const TRIGGER_KEY_TTL_MS: u64 = 24 * 3_600_000;
 
 /// Whether a trigger with this key is stored, so that another one adds nothing and needs no room in a quota.
 fn is_known(service: &Service, group: GroupId, key: Option<DedupHash>) -> Result<bool, Problem> {

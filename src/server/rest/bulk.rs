@@ -1,25 +1,19 @@
-//! What is done to all tasks that a filter names: a page of them at a time, and whoever asks goes on with the next. So nothing is held
-//! open, and a client that dies half way asks again: what is done twice is as if it were done once, but for a trigger.
+//! Bulk changes: one action on all tasks that a filter names. They are started, watched and stopped here.
 
-use axum::response::Response;
-use futures::{StreamExt, stream};
+use axum::http::header::LOCATION;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, IntoResponses, ToSchema};
 
 use super::asker::{Asker, Where};
 use super::failure::{Failure, Refusals};
-use super::json::{Json, object, ok};
+use super::json::{Json, Path, Query, answer, object, ok};
 use super::task::State;
-use super::tasks::{due_before, next_of};
+use super::tasks::{IDEMPOTENCY_KEY, due_before, header, next_of};
 use super::times::Instant;
-use crate::server::problem::Problem;
-use crate::wire::problems::Code;
-use crate::wire::proto::{self, CancellationBatch, ListTasksRequest, PauseTaskRequest, TriggerTaskRequest};
-
-/// Tasks of one request.
-const TASKS_AT_ONCE: u32 = 1_000;
-/// Those that are paused or resumed beside each other.
-const SIDE_BY_SIDE: usize = 64;
+use crate::wire::proto::bulk_change::{self, Action};
+use crate::wire::proto::{self, ListBulkRequest, ListTasksRequest, StartBulkRequest, StopBulkRequest};
 
 /// Which tasks; at least one thing must be said
 #[derive(Debug, Default, Deserialize, ToSchema)]
@@ -37,160 +31,213 @@ struct Chosen {
     due_before: Option<Instant>,
     /// Whose names begin so
     name: Option<String>,
+    /// Whose names have this in them
+    name_part: Option<String>,
     /// Like `key=value`, or `key=begin*` for how the value begins: tasks that have all of them
     labels: Vec<String>,
     /// Whose callback goes to a URL that begins so; passwords in it do not count
     callback: Option<String>,
 }
 
-/// What is to be done to which
+/// The tasks that are to be changed
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Bulk {
     #[serde(deserialize_with = "object")]
     filter: Chosen,
-    /// Only say how many there are on this page, and change nothing
+    /// Only count them, as `found`, and change nothing
     #[serde(default)]
     dry_run: bool,
-    /// `next` of the answer before, with the same filter
-    cursor: Option<String>,
 }
 
-/// What became of a page of them
+/// One action on all tasks that a filter names, and how far it has come
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct BulkDone {
-    /// Tasks that the filter names, on this page, and that are not yet as they should be
-    found: usize,
-    /// Those that are as they should be
-    done: usize,
-    /// Those that have ended since, or that whoever asks may see and not change
-    not_found: usize,
-    /// Those of which an attempt may be out; nothing follows it
-    too_late: usize,
-    /// There may be more: ask again with this `cursor`
+pub(super) struct BulkChange {
+    id: String,
+    /// The client that started it
+    client: String,
+    /// `cancel`, `pause`, `resume` or `trigger`
+    action: String,
+    dry_run: bool,
+    /// `running`, then one of `done`, `stopped` and `failed`
+    state: String,
+    /// Tasks so far that the filter names and that needed the action. Except in a dry run, the sum of the next three
+    found: u64,
+    /// Tasks that were changed
+    done: u64,
+    /// Tasks that ended between being found and being changed
+    not_found: u64,
+    /// Tasks of which an attempt may be out
+    too_late: u64,
+    started: Instant,
+    updated: Instant,
+    /// Why it has failed, or what holds it up
     #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<String>,
+    problem: Option<String>,
 }
 
-enum Act {
-    Trigger,
-    Cancel,
-    Pause(bool),
+impl From<proto::BulkChange> for BulkChange {
+    fn from(change: proto::BulkChange) -> Self {
+        Self {
+            action: change.action().as_str_name().to_ascii_lowercase(),
+            state: change.state().as_str_name().to_ascii_lowercase(),
+            id: change.id,
+            client: change.client_id,
+            dry_run: change.dry_run,
+            found: change.found,
+            done: change.done,
+            not_found: change.not_found,
+            too_late: change.too_late,
+            started: Instant(change.started_ms),
+            updated: Instant(change.updated_ms),
+            problem: Some(change.problem).filter(|text| !text.is_empty()),
+        }
+    }
 }
 
-async fn bulk(asker: Asker, Bulk { filter, dry_run, cursor }: Bulk, act: Act) -> Result<Response, Failure> {
-    let Chosen { all, client, state, recurring, due_after, due_before: before, name, labels, callback } = filter;
+#[derive(IntoResponses)]
+#[expect(dead_code, reason = "it is there to be described")]
+enum Started {
+    /// It has ended within a second; `state` says how
+    #[response(status = 200)]
+    Ended(BulkChange),
+    /// It is stored and goes on; `Location` shows its progress
+    #[response(status = 202)]
+    Running(BulkChange),
+}
+
+async fn start(
+    asker: Asker,
+    headers: &HeaderMap,
+    Bulk { filter, dry_run }: Bulk,
+    action: Action,
+) -> Result<Response, Failure> {
+    let Chosen { all, client, state, recurring, due_after, due_before: before, name, name_part, labels, callback } =
+        filter;
     // As a script says it whose variable is not set.
-    for (field, text) in [("client", &client), ("name", &name), ("callback", &callback)] {
+    for (field, text) in [("client", &client), ("name", &name), ("name_part", &name_part), ("callback", &callback)] {
         if text.as_deref() == Some("") {
             return Err(Failure::invalid(format!("filter.{field}: is empty, which would mean everything there is")));
         }
     }
-    let due_after = due_after.filter(|due| due.0 > 0);
-    let says_who = client.is_some() || name.is_some() || callback.is_some() || !labels.is_empty();
-    let says_how = state.is_some() || recurring.is_some() || due_after.is_some() || before.is_some();
-    if !all && !says_who && !says_how {
-        return Err(Failure::invalid("filter: says nothing; with 'all' it means everything there is"));
-    }
-    let request = ListTasksRequest {
+    let filter = Some(ListTasksRequest {
         client_id: client.unwrap_or_default(),
         scheduled_after: due_after.map_or(0, |due| due.0),
         scheduled_before: due_before(before),
         is_recurring: recurring,
-        limit: TASKS_AT_ONCE,
-        next_token: cursor.unwrap_or_default(),
         state: state.map_or(0, |state| proto::TaskState::from(state).into()),
         name_prefix: name.unwrap_or_default(),
+        name_part: name_part.unwrap_or_default(),
         labels,
         callback_prefix: callback.unwrap_or_default(),
         ..Default::default()
-    };
-    let asker = &asker.of_many();
-    let page = asker.ask(request).await?;
-    let paused = i32::from(proto::TaskState::Paused);
-    // A task that is paused goes to the end of the list, where it would be met again.
-    let now_ms = asker.now_ms();
-    let is_to_do = |task: &proto::TaskDetails| match act {
-        // What is due goes out anyway; among it are those that were triggered a moment ago.
-        Act::Trigger => task.expiration_ms > now_ms || task.state == paused,
-        Act::Cancel => true,
-        Act::Pause(wanted) => (task.state == paused) != wanted,
-    };
-    let ids: Vec<String> = page.tasks.into_iter().filter(is_to_do).map(|task| task.task_id).collect();
-    let mut done = BulkDone { found: ids.len(), done: 0, not_found: 0, too_late: 0, next: next_of(page.next_token) };
-    if dry_run || ids.is_empty() {
-        return Ok(ok(&done));
-    }
-    let results: Vec<Result<(), Problem>> = match act {
-        Act::Trigger => {
-            let ask = |task_id| async move {
-                asker
-                    .ask(TriggerTaskRequest { task_id, ..Default::default() })
-                    .await
-                    .map(|_| ())
-                    .map_err(Failure::into_problem)
-            };
-            stream::iter(ids).map(ask).buffered(SIDE_BY_SIDE).collect().await
-        }
-        Act::Cancel => {
-            let answers = asker.ask(CancellationBatch { task_ids: ids }).await?.responses;
-            answers.into_iter().map(|answer| Problem::unless_done(answer).map(|_| ())).collect()
-        }
-        Act::Pause(paused) => {
-            let ask = |task_id| async move {
-                asker.ask(PauseTaskRequest { task_id, paused }).await.map(|_| ()).map_err(Failure::into_problem)
-            };
-            stream::iter(ids).map(ask).buffered(SIDE_BY_SIDE).collect().await
-        }
-    };
-    for result in results {
-        match result.map_err(|problem| problem.code) {
-            Ok(()) => done.done += 1,
-            Err(Code::NotFound) => done.not_found += 1,
-            Err(Code::TooLate) => done.too_late += 1,
-            // Whoever asks again with the same cursor does the rest.
-            Err(code) => return Err(Problem::new(code, "some of these tasks are as they were; ask again").into()),
-        }
-    }
-    Ok(ok(&done))
+    });
+    let dedup_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
+    let request = StartBulkRequest { action: action.into(), filter, all, dry_run, dedup_key };
+    let change = asker.ask(request).await?.change.unwrap_or_default();
+    let status = if change.state() == bulk_change::State::Running { StatusCode::ACCEPTED } else { StatusCode::OK };
+    let place = format!("/v1/bulk/{}", change.id);
+    Ok(([(LOCATION, place)], answer(status, &BulkChange::from(change))).into_response())
 }
 
 /// Cancel tasks by a filter
-///
-/// A thousand at a time: ask again with `next` until there is none. `dry_run` counts them first.
 #[utoipa::path(
-    post, path = "/v1/tasks/cancel", tag = "tasks", operation_id = "cancel_tasks", params(Where), request_body = Bulk,
-    responses((status = 200, description = "What became of a page of them", body = BulkDone), Refusals)
+    post, path = "/v1/tasks/cancel", tag = "bulk", operation_id = "cancel_tasks", request_body = Bulk,
+    params(Where, ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same bulk change")),
+    responses(Started, Refusals)
 )]
-pub(super) async fn cancel(asker: Asker, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
-    bulk(asker, wanted, Act::Cancel).await
+pub(super) async fn cancel(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+    start(asker, &headers, wanted, Action::Cancel).await
 }
 
 /// Pause tasks by a filter
 #[utoipa::path(
-    post, path = "/v1/tasks/pause", tag = "tasks", operation_id = "pause_tasks", params(Where), request_body = Bulk,
-    responses((status = 200, description = "What became of a page of them", body = BulkDone), Refusals)
+    post, path = "/v1/tasks/pause", tag = "bulk", operation_id = "pause_tasks", request_body = Bulk,
+    params(Where, ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same bulk change")),
+    responses(Started, Refusals)
 )]
-pub(super) async fn pause(asker: Asker, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
-    bulk(asker, wanted, Act::Pause(true)).await
+pub(super) async fn pause(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+    start(asker, &headers, wanted, Action::Pause).await
 }
 
 /// Resume tasks by a filter
 #[utoipa::path(
-    post, path = "/v1/tasks/resume", tag = "tasks", operation_id = "resume_tasks", params(Where), request_body = Bulk,
-    responses((status = 200, description = "What became of a page of them", body = BulkDone), Refusals)
+    post, path = "/v1/tasks/resume", tag = "bulk", operation_id = "resume_tasks", request_body = Bulk,
+    params(Where, ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same bulk change")),
+    responses(Started, Refusals)
 )]
-pub(super) async fn resume(asker: Asker, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
-    bulk(asker, wanted, Act::Pause(false)).await
+pub(super) async fn resume(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+    start(asker, &headers, wanted, Action::Resume).await
 }
 
 /// Deliver tasks now, by a filter
 ///
-/// Each as `trigger` does it. Whoever asks again for a page whose answer was lost has it delivered again.
+/// Each of them once, as `trigger` does it.
 #[utoipa::path(
-    post, path = "/v1/tasks/trigger", tag = "tasks", operation_id = "trigger_tasks", params(Where), request_body = Bulk,
-    responses((status = 200, description = "What became of a page of them", body = BulkDone), Refusals)
+    post, path = "/v1/tasks/trigger", tag = "bulk", operation_id = "trigger_tasks", request_body = Bulk,
+    params(Where, ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same bulk change")),
+    responses(Started, Refusals)
 )]
-pub(super) async fn trigger(asker: Asker, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
-    bulk(asker, wanted, Act::Trigger).await
+pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+    start(asker, &headers, wanted, Action::Trigger).await
+}
+
+/// Which page of bulk changes is listed
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Page {
+    /// Where to look; by itself, where the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$")]
+    _namespace: Option<String>,
+    /// `next` of the page before
+    cursor: Option<String>,
+}
+
+/// A page of bulk changes
+#[derive(Debug, Serialize, ToSchema)]
+struct BulkChanges {
+    changes: Vec<BulkChange>,
+    /// The `cursor` of the next page; absent on the last one
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<String>,
+}
+
+/// List bulk changes
+///
+/// The latest sixteen of each client, until a day after their end.
+#[utoipa::path(
+    get, path = "/v1/bulk", tag = "bulk", operation_id = "list_bulk_changes", params(Page),
+    responses((status = 200, description = "A page of them", body = BulkChanges), Refusals)
+)]
+pub(super) async fn list(asker: Asker, Query(page): Query<Page>) -> Result<Response, Failure> {
+    let page = asker.ask(ListBulkRequest { id: String::new(), next_token: page.cursor.unwrap_or_default() }).await?;
+    Ok(ok(&BulkChanges {
+        changes: page.changes.into_iter().map(BulkChange::from).collect(),
+        next: next_of(page.next_token),
+    }))
+}
+
+/// Show the progress of a bulk change
+#[utoipa::path(
+    get, path = "/v1/bulk/{id}", tag = "bulk", operation_id = "get_bulk_change",
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{1,16}-[0-9a-f]{16}$"), Where),
+    responses((status = 200, description = "As it stands now", body = BulkChange), Refusals)
+)]
+pub(super) async fn show(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
+    let mut found = asker.ask(ListBulkRequest { id, next_token: String::new() }).await?;
+    Ok(ok(&BulkChange::from(found.changes.pop().unwrap_or_default())))
+}
+
+/// Stop a bulk change
+///
+/// Nothing is undone, and the page of up to 1,000 tasks that is under way is finished.
+#[utoipa::path(
+    post, path = "/v1/bulk/{id}/stop", tag = "bulk", operation_id = "stop_bulk_change",
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{1,16}-[0-9a-f]{16}$"), Where),
+    responses((status = 200, description = "As it stands now", body = BulkChange), Refusals)
+)]
+pub(super) async fn stop(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
+    Ok(ok(&BulkChange::from(asker.ask(StopBulkRequest { id }).await?.change.unwrap_or_default())))
 }

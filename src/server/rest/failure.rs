@@ -62,13 +62,15 @@ pub(super) struct Failure {
 }
 
 /// What fields are called in messages, and here. Longer names first, where one holds another.
-const NAMES: [(&str, &str); 24] = [
+const NAMES: [(&str, &str); 25] = [
     ("dead_letter_id", "id"),
     ("task_id", "id"),
     ("key_id", "id"),
     ("client_id", "client"),
     ("name_prefix", "name"),
     ("labels: '", "label: '"),
+    // In a body it is a list, and called so.
+    ("filter.label: ", "filter.labels: "),
     ("from_ms", "from"),
     ("until_ms", "until"),
     ("next_token", "cursor"),

@@ -29,12 +29,13 @@ use crate::wire::proto::{
     BackfillTaskResponse, CancellationBatch, CancellationBatchResponse, CancellationRequest, CancellationResponse,
     ClientDeregistrationRequest, ClientDeregistrationResponse, ClientRegistrationRequest, ClientRegistrationResponse,
     ClusterRequest, ClusterResponse, Event, GetDeadLetterRequest, GetDeadLetterResponse, GetTaskRequest,
-    GetTaskResponse, ListApiKeysRequest, ListApiKeysResponse, ListAuditRequest, ListAuditResponse, ListClientsRequest,
-    ListClientsResponse, ListDeadLettersRequest, ListDeadLettersResponse, ListEventsRequest, ListEventsResponse,
-    ListLabelsRequest, ListLabelsResponse, ListNamespacesRequest, ListNamespacesResponse, ListTasksRequest,
-    ListTasksResponse, NamespaceRequest, NamespaceResponse, PauseTaskRequest, PauseTaskResponse,
-    PurgeDeadLettersRequest, PurgeDeadLettersResponse, QuotaRequest, QuotaResponse, RegistrationBatch,
-    RegistrationBatchResponse, RegistrationResponse, ReplayDeadLettersRequest, ReplayDeadLettersResponse, Task,
+    GetTaskResponse, ListApiKeysRequest, ListApiKeysResponse, ListAuditRequest, ListAuditResponse, ListBulkRequest,
+    ListBulkResponse, ListClientsRequest, ListClientsResponse, ListDeadLettersRequest, ListDeadLettersResponse,
+    ListEventsRequest, ListEventsResponse, ListLabelsRequest, ListLabelsResponse, ListNamespacesRequest,
+    ListNamespacesResponse, ListTasksRequest, ListTasksResponse, NamespaceRequest, NamespaceResponse, PauseTaskRequest,
+    PauseTaskResponse, PurgeDeadLettersRequest, PurgeDeadLettersResponse, QuotaRequest, QuotaResponse,
+    RegistrationBatch, RegistrationBatchResponse, RegistrationResponse, ReplayDeadLettersRequest,
+    ReplayDeadLettersResponse, StartBulkRequest, StartBulkResponse, StopBulkRequest, StopBulkResponse, Task,
     TriggerTaskRequest, TriggerTaskResponse, UpdateTaskRequest, UpdateTaskResponse, UsageRequest, UsageResponse,
 };
 
@@ -196,6 +197,9 @@ serve! {
     backfill_task: BackfillTaskRequest => BackfillTaskResponse;
     cancel_task: CancellationRequest => CancellationResponse;
     cancel_tasks: CancellationBatch => CancellationBatchResponse;
+    start_bulk: StartBulkRequest => StartBulkResponse;
+    list_bulk: ListBulkRequest => ListBulkResponse;
+    stop_bulk: StopBulkRequest => StopBulkResponse;
     list_events: ListEventsRequest => ListEventsResponse;
     list_dead_letters: ListDeadLettersRequest => ListDeadLettersResponse;
     get_dead_letter: GetDeadLetterRequest => GetDeadLetterResponse;

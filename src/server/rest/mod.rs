@@ -90,6 +90,7 @@ pub(super) struct Rest {
     ),
     tags(
         (name = "tasks", description = "What is to come back, and when"),
+        (name = "bulk", description = "One action on all tasks that a filter names; it goes on when the client or a node dies"),
         (name = "schedules", description = "Tasks that their client knows by a name, of which there is one"),
         (name = "dead letters", description = "Occurrences whose every attempt has failed"),
         (name = "events", description = "What has happened lately, for those who watch"),
@@ -111,6 +112,9 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(bulk::pause))
         .routes(routes!(bulk::resume))
         .routes(routes!(bulk::trigger))
+        .routes(routes!(bulk::list))
+        .routes(routes!(bulk::show))
+        .routes(routes!(bulk::stop))
         .routes(routes!(occurrences::history))
         .routes(routes!(occurrences::next_times))
         .routes(routes!(occurrences::trigger))

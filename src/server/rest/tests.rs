@@ -490,17 +490,26 @@ async fn whatever_is_wrong_is_told_with_its_path() {
 #[tokio::test(start_paused = true)]
 async fn many_tasks_are_changed_by_a_filter() {
     let world = World::start().await;
+    tokio::spawn(crate::server::bulk::run(world.rig.service.clone()));
+    let outcome = |change: &Value| json!([change["state"], change["found"], change["done"]]);
     let of = |team: &str| with(task(), json!({"labels": {"team": team}}));
     world.post("/v1/tasks/batch", json!({"tasks": [of("blue"), of("blue"), of("red")]})).await;
     let blue = json!({"filter": {"labels": ["team=blue"]}});
     let seen = world.post("/v1/tasks/cancel", with(blue.clone(), json!({"dry_run": true}))).await;
-    assert_eq!(seen.body, json!({"found": 2, "done": 0, "not_found": 0, "too_late": 0}));
+    assert_eq!((seen.status, outcome(&seen.body)), (StatusCode::OK, json!(["done", 2, 0])));
+    assert_eq!(world.get(seen.header("location")).await.body, seen.body);
+    assert_eq!(world.post(&format!("{}/stop", seen.header("location")), Value::Null).await.body, seen.body);
+    assert_eq!(world.get("/v1/bulk").await.body, json!({"changes": [seen.body]}));
+    assert_eq!(
+        world.post("/v1/tasks/cancel", json!({"filter": {"labels": ["blue"]}})).await.body["field"],
+        "filter.labels"
+    );
     assert_eq!(world.post("/v1/tasks/pause", blue.clone()).await.body["done"], 2);
     assert_eq!(world.post("/v1/tasks/pause", blue.clone()).await.body["found"], 0, "they are not met again");
     assert_eq!(world.get("/v1/tasks?state=paused").await.body["tasks"].as_array().map(Vec::len), Some(2));
     assert_eq!(world.post("/v1/tasks/resume", json!({"filter": {"state": "paused"}})).await.body["done"], 2);
     let done = world.post("/v1/tasks/cancel", blue).await.body;
-    assert_eq!(done, json!({"found": 2, "done": 2, "not_found": 0, "too_late": 0}));
+    assert_eq!(outcome(&done), json!(["done", 2, 2]));
     let first = "1970-01-01T00:00:00Z";
     for filter in
         [json!({}), json!({"all": false}), json!({"client": ""}), json!({"name": ""}), json!({"due_after": first})]
@@ -519,7 +528,7 @@ async fn many_tasks_are_changed_by_a_filter() {
     world.rig.ask(&world.rig.admin(), request).await.unwrap();
     let all = json!({"filter": {"all": true}});
     let of_others = world.ask("clerk", Method::POST, "/v1/tasks/cancel", &[], &all).await.body;
-    assert_eq!(of_others, json!({"found": 1, "done": 0, "not_found": 1, "too_late": 0}));
+    assert_eq!(outcome(&of_others), json!(["done", 0, 0]), "it sees that task, and may not change it");
     assert_eq!(world.get("/v1/tasks").await.body["tasks"].as_array().map(Vec::len), Some(1));
     assert_eq!(world.post("/v1/tasks/cancel", json!({"filter": {"all": true}})).await.body["done"], 1);
 }

@@ -1,0 +1,87 @@
+//! Stores a bulk change, which [`bulk`](crate::server::bulk) then carries out.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prost::Message;
+
+use super::bulk_changes::{read, shown, store};
+use super::list_tasks::check_filter;
+use super::operation::{Operation, Respond};
+use super::tasks::{since, whose};
+use crate::server::Service;
+use crate::server::access::auth::random_hex;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::shard::{BULK_KEPT_MAX, BulkStep, Reply};
+use crate::store::format::Format;
+use crate::store::rows::{BulkAction, BulkOrder};
+use crate::task::{DedupHash, Reach, Right};
+use crate::wire::problems::Code;
+use crate::wire::proto::bulk_change::Action;
+use crate::wire::proto::{ListTasksRequest, StartBulkRequest, StartBulkResponse};
+
+/// Time that the answer waits for the change to end, so that a small one takes a single request.
+const WAIT_FOR_END: Duration = Duration::from_secs(1);
+/// Size of an encoded filter; it is written again with each page of tasks.
+const FILTER_BYTES_MAX: usize = 4_096;
+
+impl Operation for StartBulkRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        // Rare, and large: not a part of what each connection keeps.
+        respond(Box::pin(start(service, &session, self)).await);
+    }
+}
+
+async fn start(service: &Service, session: &Session, request: StartBulkRequest) -> Result<StartBulkResponse, Problem> {
+    since(service, Format::QUOTAS)?;
+    let caller = &session.caller;
+    let order = order(service, session, &request)?;
+    let key = if request.dedup_key.is_empty() { random_hex(16) } else { request.dedup_key };
+    let number = u64::from_be_bytes(*DedupHash::new(caller.owner, &key)?.0.first_chunk().expect("8 of 16 bytes"));
+    let step = BulkStep::Start(order.clone(), caller.client.clone(), caller.roles);
+    if store(service, caller.owner, number, step).await? == Reply::NoRoom {
+        let text = format!("this client has {BULK_KEPT_MAX} bulk changes running: wait for one to end, or stop it");
+        return Err(Problem::new(Code::LimitReached, text));
+    }
+    let (mut news, deadline) = (service.bulk_news.subscribe(), tokio::time::Instant::now() + WAIT_FOR_END);
+    let mut change = read(service, caller.owner, number)?;
+    if change.order != order {
+        return Err(Problem::new(Code::Conflict, "the key was used for another bulk change; nothing was started"));
+    }
+    while change.is_running() && tokio::time::timeout_at(deadline, news.changed()).await.is_ok() {
+        // It was started, whatever has replaced it since.
+        change = read(service, caller.owner, number).unwrap_or(change);
+    }
+    Ok(StartBulkResponse { change: Some(shown(caller.owner, change)), ..Default::default() })
+}
+
+fn order(service: &Service, session: &Session, request: &StartBulkRequest) -> Result<BulkOrder, Problem> {
+    let action = match request.action() {
+        Action::Cancel => BulkAction::Cancel,
+        Action::Pause => BulkAction::Pause,
+        Action::Resume => BulkAction::Resume,
+        Action::Trigger => BulkAction::Trigger,
+        Action::Unspecified => return Err(Problem::invalid("action: is none of CANCEL, PAUSE, RESUME and TRIGGER")),
+    };
+    let mut filter =
+        ListTasksRequest { limit: 0, next_token: String::new(), ..request.filter.clone().unwrap_or_default() };
+    match filter.encoded_len() {
+        0 if !request.all => {
+            return Err(Problem::invalid("filter: says nothing; with 'all' it means everything there is"));
+        }
+        ..=FILTER_BYTES_MAX => {}
+        bytes => return Err(Problem::invalid(format!("filter: {bytes} bytes, the limit is {FILTER_BYTES_MAX}"))),
+    }
+    check_filter(service, session, &filter).map_err(|problem| match problem.code {
+        Code::InvalidRequest => Problem::invalid(format!("filter.{}", problem.text)),
+        _ => problem,
+    })?;
+    // A caller may see more than it may change, and a name may go to another client while this runs.
+    filter.client_id = match whose(service, session, &filter.client_id, Right::Change)? {
+        Reach::Own(owner) if owner == session.caller.owner => session.caller.client.to_string(),
+        Reach::Own(owner) => owner.client.to_string(),
+        Reach::Namespace(_) => String::new(),
+    };
+    Ok(BulkOrder { action, filter: filter.encode_to_vec().into(), dry_run: request.dry_run })
+}

@@ -1,0 +1,312 @@
+//! Carries out bulk changes, on the node that leads group 0.
+//!
+//! A step lists one page of tasks and changes them by the operations of [`api`], in the name of the client that started it; then
+//! it stores the cursor and the counts. The next leader goes on from there, and so may do one page again. That is harmless: cancel,
+//! pause and resume find nothing left to do, and each trigger carries a deduplication key. Only the counts may lack that page.
+//!
+//! Clients take turns, a step each. The changes of one client run in the order in which they were started.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use prost::Message;
+
+use super::Service;
+use super::access::sessions::Session;
+use super::api::operation::Operation;
+use super::api::{
+    self,
+    bulk_changes::{RUNNING_MS_MAX, owners_page, read, store},
+};
+use super::problem::Problem;
+use crate::blocking;
+use crate::shard::BulkStep;
+use crate::store::rows::{BulkAction, BulkChange, BulkProgress, BulkRow, BulkState};
+use crate::task::{ClientLimits, GroupId, InstantMs, Owner, Right};
+use crate::wire::problems::Code;
+use crate::wire::proto::{
+    CancellationBatch, ListTasksRequest, PauseTaskRequest, TaskDetails, TaskState, TriggerTaskRequest,
+};
+use crate::wire::routing::Access;
+
+const TASKS_PER_STEP: u32 = 1_000;
+/// Requests under way at a time, of the actions that have no batch.
+const SIDE_BY_SIDE: usize = 128;
+/// Pause before a page that was refused is tried again, and the longest that a new leader takes to notice its work.
+const LOOK_EVERY_MS: u64 = 500;
+/// Time for which a change is shown after it has ended.
+const KEPT_MS: u64 = 24 * 3_600_000;
+
+/// For as long as the node runs.
+pub async fn run(service: Arc<Service>) {
+    let mut news = service.bulk_news.subscribe();
+    loop {
+        if let Err(problem) = Box::pin(round(&service)).await {
+            tracing::debug!(why = problem.text, "bulk changes are held up");
+        }
+        // Each step that was stored is news, so this waits only when there is nothing to do.
+        let _ = tokio::time::timeout(Duration::from_millis(LOOK_EVERY_MS), news.changed()).await;
+    }
+}
+
+/// One step for each client.
+async fn round(service: &Arc<Service>) -> Result<(), Problem> {
+    let Some(term) = service.router.leads(GroupId::CLUSTER) else { return Ok(()) };
+    let mut behind = None;
+    while service.router.is_alone() || service.router.can_serve(GroupId::CLUSTER, Access::Read).await {
+        let (rows, more) = owners_page(service, behind, |_| true)?;
+        for (owner, BulkRow(changes)) in rows {
+            let idle_ms = |change: &BulkChange| service.clock.now_ms().abs_diff(change.updated_ms);
+            if let Some(old) = changes.iter().find(|change| !change.is_running() && idle_ms(change) > KEPT_MS) {
+                store(service, owner, old.number, BulkStep::Forget).await?;
+            }
+            let Some(first) = changes.iter().find(|change| change.is_running()) else { continue };
+            // It may have been stopped while others had their turns.
+            let change = read(service, owner, first.number)?;
+            if change.is_running() && (change.progress.problem.is_empty() || idle_ms(&change) >= LOOK_EVERY_MS) {
+                let progress = step(service, term, owner, &change).await;
+                store(service, owner, change.number, BulkStep::Advance(progress)).await?;
+            }
+        }
+        let Some(more) = more else { break };
+        behind = Some(more);
+    }
+    Ok(())
+}
+
+/// Deals with the next page, and returns where the change stands then.
+async fn step(service: &Arc<Service>, term: u64, owner: Owner, change: &BulkChange) -> BulkProgress {
+    let mut progress =
+        BulkProgress { steps: change.progress.steps + 1, problem: String::new(), ..change.progress.clone() };
+    let page = async {
+        let session = session(service, owner, change)?;
+        Step { service, term, session, change }.page(&mut progress).await
+    };
+    match page.await {
+        Ok(next) if next.is_empty() => BulkProgress { state: BulkState::Done, ..progress },
+        Ok(cursor) => BulkProgress { cursor, ..progress },
+        Err(problem) if is_transient(&problem) => BulkProgress { problem: problem.text, ..progress },
+        Err(problem) => BulkProgress { state: BulkState::Failed, problem: problem.text, ..progress },
+    }
+}
+
+fn is_transient(problem: &Problem) -> bool {
+    let has_retry_time = problem.detail.as_ref().is_some_and(|detail| detail.retry_after_ms > 0);
+    has_retry_time || matches!(problem.code, Code::NotLeader | Code::Overloaded | Code::MaybeDone)
+}
+
+/// The client that started the change, with the roles that it has now.
+fn session(service: &Service, owner: Owner, change: &BulkChange) -> Result<Arc<Session>, Problem> {
+    let mut roles = change.roles;
+    if owner.client.is_registered() {
+        let row = blocking::in_place(|| service.auth.client(&change.client))?.filter(|row| row.number == owner.client);
+        roles = row.map(|row| row.grants.roles_in(owner.namespace)).unwrap_or_default();
+    }
+    let session = Session::of_client(change.client.clone(), owner, roles, ClientLimits::default());
+    session.caller.check(Right::Change)?;
+    Ok(Arc::new(session))
+}
+
+struct Step<'a> {
+    service: &'a Arc<Service>,
+    /// Term of group 0 in which the change was read.
+    term: u64,
+    session: Arc<Session>,
+    change: &'a BulkChange,
+}
+
+impl Step<'_> {
+    async fn ask<O: Operation>(&self, request: O) -> Result<O::Answer, Problem> {
+        // The next leader may have gone on to a later change, which this one must not undo.
+        if self.service.router.leads(GroupId::CLUSTER) != Some(self.term) {
+            return Err(self.service.router.not_leader(GroupId::CLUSTER));
+        }
+        api::asked(self.service, self.session.clone(), request).await
+    }
+
+    /// Counts what it does in `progress`, also when some tasks are refused. Returns the next cursor, empty after the last page.
+    async fn page(&self, progress: &mut BulkProgress) -> Result<String, Problem> {
+        let BulkChange { order, started_ms, .. } = self.change;
+        if self.service.clock.now_ms() > started_ms + RUNNING_MS_MAX {
+            return Err(Problem::new(
+                Code::Failed,
+                format!("it has not ended within {} hours", RUNNING_MS_MAX / 3_600_000),
+            ));
+        }
+        let filter = ListTasksRequest::decode(order.filter.clone());
+        let filter =
+            filter.map_err(|error| Problem::new(Code::Failed, format!("its filter cannot be read: {error}")))?;
+        let page =
+            self.ask(ListTasksRequest { limit: TASKS_PER_STEP, next_token: progress.cursor.clone(), ..filter }).await?;
+        let now_ms = self.service.clock.now_ms();
+        let ids: Vec<String> =
+            page.tasks.into_iter().filter(|task| self.is_needed(task, now_ms)).map(|task| task.task_id).collect();
+        if order.dry_run || ids.is_empty() {
+            progress.found += ids.len() as u64;
+            return Ok(page.next_token);
+        }
+        let mut refusal = None;
+        for result in self.change_all(ids).await? {
+            match result {
+                Ok(true) => progress.done += 1,
+                Ok(false) => {}
+                Err(Problem { code: Code::NotFound, .. }) => progress.not_found += 1,
+                Err(Problem { code: Code::TooLate, .. }) => progress.too_late += 1,
+                Err(problem) => refusal = refusal.or(Some(problem)),
+            }
+        }
+        progress.found = progress.done + progress.not_found + progress.too_late;
+        refusal.map_or(Ok(page.next_token), Err)
+    }
+
+    fn is_needed(&self, task: &TaskDetails, now_ms: InstantMs) -> bool {
+        let is_paused = task.state() == TaskState::Paused;
+        match self.change.order.action {
+            BulkAction::Cancel => true,
+            BulkAction::Pause => !is_paused,
+            BulkAction::Resume => is_paused,
+            BulkAction::Trigger => {
+                // Among these are the copies that this change has made.
+                let came_due =
+                    task.expiration_ms <= now_ms || (self.change.started_ms..=now_ms).contains(&task.first_due_ms);
+                is_paused || task.repeat_interval_ms > 0 || !came_due
+            }
+        }
+    }
+
+    /// For each task, whether it was changed now and not by an earlier step.
+    async fn change_all(&self, task_ids: Vec<String>) -> Result<Vec<Result<bool, Problem>>, Problem> {
+        let action = self.change.order.action;
+        if action == BulkAction::Cancel {
+            let answers = self.ask(CancellationBatch { task_ids }).await?.responses;
+            return Ok(answers.into_iter().map(|answer| Problem::unless_done(answer).map(|_| true)).collect());
+        }
+        let one = |task_id| async move {
+            if action == BulkAction::Trigger {
+                let dedup_key = format!("bulk-{}-{}", self.change.number, self.change.started_ms);
+                return Ok(!self.ask(TriggerTaskRequest { task_id, dedup_key }).await?.duplicate);
+            }
+            self.ask(PauseTaskRequest { task_id, paused: action == BulkAction::Pause }).await.map(|_| true)
+        };
+        Ok(stream::iter(task_ids).map(one).buffer_unordered(SIDE_BY_SIDE).collect().await)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sabotage::{self, Fault};
+    use crate::server::api::rig::{DISK, HOUR_MS, Receivers, Rig, check, in_an_hour};
+    use crate::wire::proto::bulk_change::{Action, State};
+    use crate::wire::proto::{self, ListBulkRequest, StartBulkRequest, StopBulkRequest};
+
+    /// A node on which nothing runs until a test calls [`round`], and a registered client with so many hourly tasks.
+    async fn with_tasks(count: usize) -> (Rig, Arc<Session>) {
+        let rig = Rig::start().await.with_all_shards().await;
+        rig.set_receivers(Receivers::Hang);
+        set_role(&rig, "producer").await;
+        let shop = rig.session_of("shop");
+        for tasks in vec![proto::Task { repeat_interval_ms: HOUR_MS, ..in_an_hour() }; count].chunks(500) {
+            rig.ask(&shop, proto::RegistrationBatch { tasks: tasks.to_vec(), origin: None }).await.unwrap();
+        }
+        (rig, shop)
+    }
+
+    async fn set_role(rig: &Rig, role: &str) {
+        let (client_id, password, roles) = ("shop".into(), "a password".into(), vec![role.into()]);
+        let request = proto::ClientRegistrationRequest { client_id, password, roles, ..Default::default() };
+        rig.ask(&rig.admin(), request).await.unwrap();
+    }
+
+    fn of_all(action: Action) -> StartBulkRequest {
+        StartBulkRequest { action: action.into(), all: true, ..Default::default() }
+    }
+
+    /// Takes a round after the pause between two, and returns all changes.
+    async fn after_a_round(rig: &Rig) -> Vec<proto::BulkChange> {
+        tokio::time::advance(Duration::from_millis(LOOK_EVERY_MS)).await;
+        Box::pin(round(&rig.service)).await.unwrap();
+        rig.ask(&rig.admin(), ListBulkRequest::default()).await.unwrap().changes
+    }
+
+    fn progress(changes: &[proto::BulkChange]) -> Vec<(State, u64)> {
+        changes.iter().map(|change| (change.state(), change.done)).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn changes_run_in_order_page_by_page_until_they_are_stopped() {
+        let (rig, shop) = with_tasks(1_100).await;
+        let id = rig.ask(&shop, of_all(Action::Pause)).await.unwrap().change.unwrap().id;
+        rig.ask(&shop, of_all(Action::Resume)).await.unwrap();
+        assert_eq!(progress(&after_a_round(&rig).await), [(State::Running, 1_000), (State::Running, 0)]);
+        let stop = StopBulkRequest { id };
+        check("a stranger", &rig.refusal(&rig.stranger(), stop.clone()).await, Code::NotFound, "is not known");
+        assert_eq!(rig.ask(&rig.stranger(), ListBulkRequest::default()).await.unwrap().changes, []);
+        rig.ask(&shop, stop).await.unwrap();
+        after_a_round(&rig).await;
+        assert_eq!(progress(&after_a_round(&rig).await), [(State::Stopped, 1_000), (State::Done, 1_000)]);
+    }
+
+    /// Copies that are made of ten tasks, when a leader dies between triggering them and storing that it has.
+    async fn copies_after_a_lost_step() -> usize {
+        let (rig, shop) = with_tasks(10).await;
+        rig.ask(&shop, of_all(Action::Trigger)).await.unwrap();
+        let (owner, BulkRow(changes)) = owners_page(&rig.service, None, |_| true).unwrap().0.remove(0);
+        let term = rig.service.router.leads(GroupId::CLUSTER).unwrap();
+        Box::pin(step(&rig.service, term, owner, &changes[0])).await;
+        assert_eq!(after_a_round(&rig).await[0].state(), State::Done);
+        let copies = ListTasksRequest { is_recurring: Some(false), ..Default::default() };
+        rig.ask(&shop, copies).await.unwrap().tasks.len()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_page_that_is_done_again_triggers_nothing_twice() {
+        assert_eq!(copies_after_a_lost_step().await, 10);
+        sabotage::on_this_thread(&[Fault::ForgetDedup]);
+        assert_eq!(copies_after_a_lost_step().await, 20, "this test finds it when keys are not looked up");
+        sabotage::on_this_thread(&[]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_waits_for_room_and_keeps_to_a_rate() {
+        let (rig, shop) = with_tasks(25).await;
+        let quota = Some(proto::Quota { registrations_per_second: 10, ..Default::default() });
+        rig.ask(&rig.admin(), proto::QuotaRequest { quota, ..Default::default() }).await.unwrap();
+        rig.let_disk_run_low();
+        rig.ask(&shop, of_all(Action::Trigger)).await.unwrap();
+        let held_up = after_a_round(&rig).await.remove(0);
+        assert_eq!((held_up.state(), held_up.done), (State::Running, 0));
+        assert!(held_up.problem.contains(DISK) || held_up.problem.contains("quota"), "{held_up:?}");
+        rig.let_disk_be();
+        assert!(after_a_round(&rig).await[0].done <= 10, "ten a second");
+        for _ in 0..10 {
+            after_a_round(&rig).await;
+        }
+        assert_eq!(progress(&after_a_round(&rig).await), [(State::Done, 25)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_fails_when_its_client_loses_the_right_and_is_forgotten_after_a_day() {
+        let (rig, shop) = with_tasks(1).await;
+        rig.ask(&shop, of_all(Action::Cancel)).await.unwrap();
+        set_role(&rig, "viewer").await;
+        assert_eq!(progress(&after_a_round(&rig).await), [(State::Failed, 0)]);
+        tokio::time::advance(Duration::from_millis(KEPT_MS)).await;
+        assert_eq!(after_a_round(&rig).await, []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_key_starts_one_change() {
+        let (rig, shop) = with_tasks(0).await;
+        let keyed = |action| StartBulkRequest { dedup_key: "k".into(), ..of_all(action) };
+        let first = rig.ask(&shop, keyed(Action::Pause)).await.unwrap();
+        assert_eq!(rig.ask(&shop, keyed(Action::Pause)).await.unwrap(), first);
+        check(
+            "another action",
+            &rig.refusal(&shop, keyed(Action::Cancel)).await,
+            Code::Conflict,
+            "another bulk change",
+        );
+    }
+}
