@@ -289,7 +289,7 @@ pub(super) async fn keys(asker: Asker, Query(filter): Query<KeyFilter>) -> Resul
         limit: page_limit(filter.limit)?,
         next_token: filter.cursor.unwrap_or_default(),
     };
-    let found = asker.ask(request).await?;
+    let found = asker.ask_for_page(request).await?;
     Ok(ok(&Keys { keys: found.keys.into_iter().map(Key::from).collect(), next: next_of(found.next_token) }))
 }
 

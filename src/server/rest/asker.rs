@@ -32,7 +32,7 @@ use crate::server::api;
 use crate::server::api::operation::Operation;
 use crate::server::problem::Problem;
 use crate::task::locks::Mutex;
-use crate::task::{ClientId, ClientNumber, InstantMs};
+use crate::task::{ClientId, ClientNumber, InstantMs, NamespaceId};
 use crate::wire::PROTOCOL;
 use crate::wire::proto::AuthHandshake;
 
@@ -232,6 +232,10 @@ impl Asker {
 
     pub fn client(&self) -> ClientNumber {
         self.session.caller.owner.client
+    }
+
+    pub fn namespace(&self) -> NamespaceId {
+        self.session.caller.owner.namespace
     }
 
     pub fn watchers(&self) -> Arc<Watchers> {

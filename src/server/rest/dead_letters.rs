@@ -154,7 +154,7 @@ pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<R
         limit: page_limit(filter.limit)?,
         next_token: filter.cursor.unwrap_or_default(),
     };
-    let page = asker.ask(request).await?;
+    let page = asker.ask_for_page(request).await?;
     let dead_letters = page.dead_letters.into_iter().map(DeadLetter::from).collect();
     Ok(ok(&DeadLetters { dead_letters, next: next_of(page.next_token) }))
 }
@@ -269,7 +269,7 @@ pub(super) async fn replay(asker: Asker, Json(choice): Json<Choice>) -> Result<R
         limit: page_limit(filter.limit)?,
         next_token: filter.cursor.unwrap_or_default(),
     };
-    let done = asker.ask(request).await?;
+    let done = asker.ask_for_page(request).await?;
     let replayed =
         done.replayed.into_iter().map(|one| ReplayedLetter { id: one.dead_letter_id, task: next_of(one.task_id) });
     Ok(ok(&ReplayedLetters { replayed: replayed.collect(), next: next_of(done.next_token) }))
@@ -298,6 +298,6 @@ pub(super) async fn purge(asker: Asker, Json(choice): Json<Choice>) -> Result<Re
         limit: page_limit(filter.limit)?,
         next_token: filter.cursor.unwrap_or_default(),
     };
-    let done = asker.ask(request).await?;
+    let done = asker.ask_for_page(request).await?;
     Ok(ok(&Purged { purged: done.purged, next: next_of(done.next_token) }))
 }

@@ -72,6 +72,6 @@ pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<R
         limit: page_limit(filter.limit)?,
         next_token: filter.cursor.unwrap_or_default(),
     };
-    let page = asker.ask(request).await?;
+    let page = asker.ask_for_page(request).await?;
     Ok(ok(&Labels { labels: page.labels.into_iter().map(Label::from).collect(), next: next_of(page.next_token) }))
 }

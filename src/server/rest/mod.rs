@@ -7,7 +7,7 @@
 //!
 //! - [`asker`]: who asks, by the header `Authorization`; [`failure`]: what is answered when something is wrong
 //! - [`layers`]: what all of it has around it; [`reader`]: the description as a page
-//! - [`json`]: bodies and queries; [`times`]: spans and instants as people write them
+//! - [`json`]: bodies and queries; [`times`]: spans and instants as people write them; [`cursors`]: from page to page
 //! - [`tasks`], [`new_task`], [`task`], [`labels`], [`bulk`], [`occurrences`], [`schedules`], [`publish`], [`policy`], [`dead_letters`],
 //!   [`events`] with [`watchers`], [`administration`], [`quotas`], [`cluster`]: what there is
 //!
@@ -17,6 +17,7 @@ mod administration;
 pub(super) mod asker;
 mod bulk;
 mod cluster;
+mod cursors;
 mod dead_letters;
 mod events;
 mod failure;

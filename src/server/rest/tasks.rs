@@ -213,7 +213,7 @@ pub(super) async fn page(asker: &Asker, filter: Filter, schedules: Option<bool>)
         is_schedule: schedules,
         callback_prefix: filter.callback.unwrap_or_default(),
     };
-    let page = asker.ask(request).await?;
+    let page = asker.ask_for_page(request).await?;
     Ok(ok(&Tasks { tasks: page.tasks.into_iter().map(Task::from).collect(), next: next_of(page.next_token) }))
 }
 

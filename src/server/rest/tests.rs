@@ -488,6 +488,19 @@ async fn whatever_is_wrong_is_told_with_its_path() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cursor_goes_with_its_own_filter_only() {
+    let world = World::start().await;
+    let blue = with(task(), json!({"labels": {"team": "blue"}}));
+    world.post("/v1/tasks/batch", json!({"tasks": [blue, blue, blue]})).await;
+    let first = world.get("/v1/tasks?label=team%3Dblue&limit=1").await.body;
+    let cursor = first["next"].as_str().unwrap();
+    let rest = world.get(&format!("/v1/tasks?limit=5&label=team%3Dblue&cursor={cursor}")).await.body;
+    assert_eq!(rest["tasks"].as_array().map(Vec::len), Some(2), "{rest}");
+    let refused = world.get(&format!("/v1/tasks?label=team%3Dred&cursor={cursor}")).await;
+    assert_eq!((refused.problem().0, &refused.body["field"]), (400, &json!("cursor")));
+}
+
+#[tokio::test(start_paused = true)]
 async fn many_tasks_are_changed_by_a_filter() {
     let world = World::start().await;
     tokio::spawn(crate::server::bulk::run(world.rig.service.clone()));

@@ -1,0 +1,63 @@
+//! Cursors that are bound to their filter. The token of an operation is only a place in an index: with another filter, a list would
+//! silently lack what lies before it. So a cursor is the token behind a hash of the filter. That guards against mistakes, not against
+//! forgery: no place shows anybody more than they may see.
+
+use data_encoding::HEXLOWER;
+use prost::Message;
+use sha2::{Digest, Sha256};
+
+use super::asker::Asker;
+use super::failure::Failure;
+use crate::server::api::operation::Operation;
+use crate::wire::proto;
+
+const HASH_BYTES: usize = 4;
+
+/// A request for one page of what a filter names.
+pub(super) trait Paged: Operation + Message {
+    /// The request without its token and its page size, which may differ from page to page.
+    fn filter(&self) -> Self;
+    fn token(&mut self) -> &mut String;
+    fn next_token(answer: &mut Self::Answer) -> &mut String;
+}
+
+macro_rules! paged {
+    ($($request:ident),+) => {$(
+        impl Paged for proto::$request {
+            fn filter(&self) -> Self {
+                Self { limit: 0, next_token: String::new(), ..self.clone() }
+            }
+
+            fn token(&mut self) -> &mut String {
+                &mut self.next_token
+            }
+
+            fn next_token(answer: &mut Self::Answer) -> &mut String {
+                &mut answer.next_token
+            }
+        }
+    )+};
+}
+
+paged!(ListTasksRequest, ListLabelsRequest, ListApiKeysRequest);
+paged!(ListDeadLettersRequest, ReplayDeadLettersRequest, PurgeDeadLettersRequest);
+
+impl Asker {
+    /// Like [`Asker::ask`], with cursors in place of the tokens of request and answer.
+    pub async fn ask_for_page<P: Paged>(&self, mut request: P) -> Result<P::Answer, Failure> {
+        let digest =
+            Sha256::new().chain_update(self.namespace().0.to_be_bytes()).chain_update(request.filter().encode_to_vec());
+        let hash = HEXLOWER.encode(&digest.finalize()[..HASH_BYTES]);
+        let cursor = request.token();
+        if !cursor.is_empty() {
+            let foreign = || Failure::invalid("cursor: is not one that an earlier page with this filter answered with");
+            *cursor = cursor.strip_prefix(&hash).ok_or_else(foreign)?.to_owned();
+        }
+        let mut answer = self.ask(request).await?;
+        let next = P::next_token(&mut answer);
+        if !next.is_empty() {
+            next.insert_str(0, &hash);
+        }
+        Ok(answer)
+    }
+}
