@@ -3,8 +3,8 @@
 //! Each filter that narrows much has an index of its own: a client's tasks, those of its tasks that have a label, its names. Of
 //! several labels, each shard goes along the one that fewest tasks have. What the other filters (state, recurring, a part of the
 //! name) leave out is looked at in vain. Indexes of several clients are read as one. A page that would have to look at too many
-//! rows to find the ones asked for, or would not fit into a frame, ends early, with a cursor to go on from: so it costs the same at
-//! a million tasks as at a thousand.
+//! rows to find the ones asked for, or would not fit into a frame, ends early, with a cursor to go on from: so its cost is bounded by
+//! its size, however many tasks there are.
 //!
 //! Tasks with a label from before [`Format::QUOTAS`] are not in that order, and come behind the others.
 
@@ -35,8 +35,9 @@ use crate::wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskS
 
 const TASKS_DEFAULT: u32 = 100;
 const TASKS_MAX: u32 = 1_000;
-/// Rows looked at for one page.
-const LOOKED_AT_MAX: usize = 20_000;
+/// Rows looked at for each task that a page has room for, and for the smallest page.
+const LOOKED_AT_PER_TASK: usize = 20;
+const LOOKED_AT_MIN: usize = 1_000;
 /// Clients with names or labels in one shard whose indexes are read as one.
 const CLIENTS_MAX: usize = 1_000;
 /// Of a shard, those included that are out of reach.
@@ -105,7 +106,7 @@ fn part(
     let mut part = Part::default();
     let mut bytes = 0;
     let mut looked_at = 0;
-    while part.items.len() < room.items && looked_at < LOOKED_AT_MAX {
+    while part.items.len() < room.items && looked_at < LOOKED_AT_MIN.max(LOOKED_AT_PER_TASK * room.items) {
         let Some((group, place, row)) = scan.next()? else { return Ok(Part { more_behind: None, ..part }) };
         looked_at += 1;
         if let Some(task) = filter.take(service, group, &place, &row)? {

@@ -180,7 +180,7 @@ pub(super) struct Filter {
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Tasks {
     tasks: Vec<Task>,
-    /// The `cursor` of the next page; absent on the last one
+    /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
 }

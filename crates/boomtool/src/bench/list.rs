@@ -14,7 +14,7 @@ use super::load::{Registering, count, micros, now_ms};
 use super::local::{LocalCluster, Nodes};
 use super::report::{Counts, Report};
 use super::{Bench, configuration};
-use boomerang_client::{Client, ClientError, LabelFilter, TaskFilter};
+use boomerang_client::{Client, ClientError, LabelFilter, TaskFilter, TaskState};
 use boomerang_receiver::Percentiles;
 use boomerang_task::{Invalid, Protocol};
 
@@ -108,6 +108,11 @@ async fn ask_for_all(
         ("one label in ten", labels(&["team=3"])),
         ("two labels", labels(&["team=3", "part=0"])),
         ("names that begin so", Asked::Tasks(TaskFilter { name_prefix: "task 7".into(), ..all() })),
+        ("paused, of which there is none", Asked::Tasks(TaskFilter { state: Some(TaskState::Paused), ..all() })),
+        // These have no index, and nothing matches: the most that a page can cost.
+        ("retrying, of which there is none", Asked::Tasks(TaskFilter { state: Some(TaskState::Retrying), ..all() })),
+        ("a text that no name has", Asked::Tasks(TaskFilter { name_part: "none".into(), ..all() })),
+        ("a destination that no task has", Asked::Tasks(TaskFilter { callback_prefix: "udp:".into(), ..all() })),
         ("how many have a label", Asked::Labels(LabelFilter { prefix: "team=".into(), ..LabelFilter::default() })),
     ];
     let mut took = Vec::new();
