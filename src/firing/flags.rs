@@ -1,6 +1,6 @@
 //! The flags of this room: how precise, how far ahead, how much at a time.
 
-use super::FiringSettings;
+use super::{BURST_RATE_PER_CORE, FiringSettings};
 use crate::flags::{WrongFlag, duration_ms, within, wrong};
 
 /// Whoever wants to look back further wants it somewhere else.
@@ -31,6 +31,10 @@ pub struct FiringFlags {
     /// Callbacks under way at most; fewer where 'ulimit -n' is low [default: 16384]
     #[arg(long, value_name = "N", env = "BOOMERANG_IN_FLIGHT_MAX")]
     pub in_flight_max: Option<usize>,
+    /// Tasks a second at which thousands that one client has due at once go out while other clients have tasks coming due. More
+    /// ends the burst sooner, and makes the others later. Alone, a burst goes at full speed [default: 5000 for each core]
+    #[arg(long, value_name = "N", env = "BOOMERANG_BURST_RATE")]
+    pub burst_rate: Option<u64>,
     /// How long it is kept what became of each occurrence, for `boomtool task get`; 0s keeps nothing [default: 24h]
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_HISTORY")]
     pub history: Option<String>,
@@ -65,6 +69,9 @@ impl FiringFlags {
         settings.timers_max = within("--timers-max", timers_max, 1_000, 1 << 31)?;
         let in_flight = self.in_flight_max.unwrap_or(settings.in_flight_max);
         settings.in_flight_max = within("--in-flight-max", in_flight, 1, 1 << 20)?;
+        let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
+        let burst_rate = self.burst_rate.unwrap_or(cores * BURST_RATE_PER_CORE);
+        settings.burst_rate = within("--burst-rate", burst_rate, 1_000, 1_000_000_000)?;
         if let Some(history_ms) = duration_ms("--history", self.history.as_deref())? {
             settings.history_ms = within("--history", history_ms, 0, HISTORY_MS_MAX)?;
         }

@@ -20,7 +20,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use super::FiringSettings;
 use super::held::Held;
-use super::lines::{Lines, Timer};
+use super::lines::{Lines, Pace, Timer};
 use crate::callback::{DestinationName, Permit, Ticket, Waiters};
 use crate::clock::Clock;
 use crate::propose::Dispatches;
@@ -113,6 +113,8 @@ struct Leading {
     wheel: Wheel<Timer>,
     /// What is due and was not handed over yet.
     lines: Lines,
+    /// The lines wait for the pace and not for room: the driver comes back in a millisecond by itself.
+    is_paced: bool,
     /// Handed over, and not looked at by the dispatcher.
     handed: usize,
     /// The end of the window: what is scheduled before it comes to the wheel by itself.
@@ -226,15 +228,11 @@ impl Leading {
     }
 
     /// What is due and armed, and is to go next: at most `room`.
-    fn next_due(&mut self, now_ms: InstantMs, room: usize) -> DueIds {
+    fn next_due(&mut self, now_ms: InstantMs, room: usize, pace: &mut Pace) -> DueIds {
         let mut due = Vec::new();
         // Nothing that is not armed leaves the wheel, however due it is.
         self.wheel.expire(now_ms.min(self.armed_ms), LINED_UP_MAX, &mut due);
-        if self.lines.is_empty() && due.len() <= room {
-            return due.into_iter().map(|(due_ms, timer)| (due_ms, timer.id)).collect();
-        }
-        due.into_iter().for_each(|(due_ms, timer)| self.lines.push(due_ms, timer));
-        std::iter::from_fn(|| self.lines.pop()).take(room).collect()
+        self.lines.pass(due, room, pace)
     }
 
     /// Marks what leaves the wheel as out, unless it is out already.
@@ -313,6 +311,8 @@ pub struct Ledger {
     timers: AtomicUsize,
     /// The group to begin the next turn with, or one behind it, so that none is always the last to get what room there is.
     first: AtomicUsize,
+    /// Locked by the driver alone, for the length of a turn.
+    pace: Mutex<Pace>,
     sleep: Sleep,
     store: Store,
     clock: Arc<dyn Clock>,
@@ -331,6 +331,7 @@ impl Ledger {
             in_flight: AtomicUsize::new(0),
             timers: AtomicUsize::new(0),
             first: AtomicUsize::new(0),
+            pace: Mutex::new(Pace::new(settings.burst_rate)),
             sleep: Sleep::new(),
             store,
             clock,
@@ -384,7 +385,7 @@ impl Ledger {
         let mut shard = self.shard(group);
         let Some(leading) = shard.led(term) else { return };
         leading.handed -= many;
-        if many > 0 && !leading.lines.is_empty() {
+        if many > 0 && !leading.lines.is_empty() && !leading.is_paced {
             self.sleep.wake_at(0);
         }
     }
@@ -448,6 +449,7 @@ impl Ledger {
             // What is overdue in the wheel leaves it at once, so its clock begins where the watermark is.
             wheel: Wheel::new(self.settings.wheel, now_ms.min(armed_ms)),
             lines: Lines::default(),
+            is_paced: false,
             handed: 0,
             horizon: begins,
             loaded: begins,
@@ -645,20 +647,23 @@ impl Ledger {
         let all = 0..u16::try_from(self.shards().len()).expect("groups are numbered");
         let first = self.first.load(Ordering::Relaxed) % usize::from(all.end).max(1);
         let mut moved_on = false;
+        let mut pace = self.pace.lock();
+        pace.advance(now_ms);
         for group in all.clone().cycle().skip(first).take(all.len()).map(GroupId) {
             let mut shard = self.shard(group);
             let Shard { leading: Some(leading), held, .. } = &mut *shard else { continue };
             if leading.resting.is_some() || leading.suspended.is_some() {
                 continue;
             }
-            if !moved_on {
-                // Of those that could be first, each in turn: the others may be many, and all on one side.
-                self.first.store(usize::from(group.0) + 1, Ordering::Relaxed);
-                moved_on = true;
-            }
             let room = self.room(leading);
-            let mut due = leading.next_due(now_ms, room);
+            let mut due = leading.next_due(now_ms, room, &mut pace);
+            leading.is_paced = due.len() < room && !leading.lines.is_empty();
             if !due.is_empty() {
+                if !moved_on {
+                    // Of those that could be first, each in turn: the others may be many, and all on one side.
+                    self.first.store(usize::from(group.0) + 1, Ordering::Relaxed);
+                    moved_on = true;
+                }
                 self.remove_timers(due.len());
                 due.retain(|(_, id)| {
                     leading.slots.contains(id.slot()) && !held.is_held(leading.term, *id) && leading.hand_over(*id)
@@ -670,7 +675,7 @@ impl Ledger {
                 leading.news.room.notify_one();
             }
             if !leading.lines.is_empty() && self.room(leading) > 0 {
-                sleep_until_ms = now_ms;
+                sleep_until_ms = sleep_until_ms.min(now_ms + u64::from(leading.is_paced));
             }
             let Some(wake_ms) = leading.wheel.next_wake_ms() else { continue };
             if wake_ms <= leading.armed_ms {

@@ -1,10 +1,22 @@
 //! Whose turn it is, of those that are due and for whom there is no room yet: each client has a line of its own, and the lines
 //! have their turns one after the other. So a client with a million tasks due at midnight keeps nobody waiting but itself.
+//!
+//! Turns alone are not enough for that. At full speed such a *burst* fills every queue behind the lines, and the processors, and whoever
+//! has the next turn waits there. So while other clients have tasks coming due, bursts leave at a set [`Pace`].
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{Hash, Hasher};
 
 use crate::task::{ClientNumber, InstantMs, TaskId};
+
+/// Length from which a line is a burst, until it is empty.
+const BURST_TASKS_MIN: usize = 256;
+/// Time within which the tasks of a burst are due. Later ones are steady load, or a backlog after an outage, which no pace may hold up.
+const BURST_SPAN_MS: u64 = 1_000;
+/// Time for which bursts are paced after a task of another client has left.
+const PACED_FOR_MS: u64 = 10_000;
+/// Time whose allowance is saved up, for a driver that wakes late.
+const SAVED_MS_MAX: u64 = 4;
 
 /// A task in the wheel, by its id alone; and whose it is, as well as 32 bits tell: two clients may share a line.
 #[derive(Debug, Clone, Copy)]
@@ -41,11 +53,65 @@ impl Hash for Timer {
     }
 }
 
+/// How fast the bursts of all shards of a node leave together.
+pub(super) struct Pace {
+    tasks_per_ms: u64,
+    /// Tasks that may still leave at `now_ms`.
+    allowance: u64,
+    now_ms: InstantMs,
+    /// The last two lines from which a task left outside of a burst, and when; the latest first. Two, since a client may have a burst in
+    /// one shard and none in the next, and does not give way to itself.
+    steady: [Option<(u32, InstantMs)>; 2],
+}
+
+impl Pace {
+    pub fn new(tasks_per_second: u64) -> Self {
+        Self { tasks_per_ms: tasks_per_second.div_ceil(1_000), allowance: 0, now_ms: 0, steady: [None; 2] }
+    }
+
+    pub fn advance(&mut self, now_ms: InstantMs) {
+        let earned = now_ms.saturating_sub(self.now_ms).min(SAVED_MS_MAX) * self.tasks_per_ms;
+        (self.allowance, self.now_ms) = ((self.allowance + earned).min(SAVED_MS_MAX * self.tasks_per_ms), now_ms);
+    }
+
+    fn note_steady(&mut self, line: u32) {
+        if self.steady[0].is_some_and(|(latest, _)| latest != line) {
+            self.steady[1] = self.steady[0];
+        }
+        self.steady[0] = Some((line, self.now_ms));
+    }
+
+    /// Whether the first task of a line may leave now; if so, it is counted.
+    fn lets_go(&mut self, number: u32, line: &mut Line) -> bool {
+        let is_other = |(other, at_ms): &(u32, InstantMs)| *other != number && self.now_ms < at_ms + PACED_FOR_MS;
+        if !line.is_burst {
+            self.note_steady(number);
+        } else if line.unpaced > 0 {
+            line.unpaced -= 1;
+        } else if self.steady.iter().flatten().any(is_other) {
+            let Some(left) = self.allowance.checked_sub(1) else { return false };
+            self.allowance = left;
+        }
+        true
+    }
+}
+
+/// What is due of one client.
+#[derive(Default)]
+struct Line {
+    tasks: VecDeque<(InstantMs, TaskId)>,
+    /// Due instant of the task that it began with.
+    began_ms: InstantMs,
+    is_burst: bool,
+    /// Tasks that may leave whatever the pace: one for each that joined after [`BURST_SPAN_MS`], so that the pace never makes a line grow.
+    unpaced: usize,
+}
+
 /// Those of one shard. Tasks that end or move meanwhile stay in line until it is their turn: whoever hands them over looks them up
 /// anyway.
 #[derive(Default)]
 pub(super) struct Lines {
-    of: HashMap<u32, VecDeque<(InstantMs, TaskId)>>,
+    of: HashMap<u32, Line>,
     /// The next at the front; no line is there twice, and none that is empty.
     turns: VecDeque<u32>,
     len: usize,
@@ -60,22 +126,36 @@ impl Lines {
         self.len == 0
     }
 
-    /// Behind all of the same client.
-    pub fn push(&mut self, due_ms: InstantMs, timer: Timer) {
-        let line = self.of.entry(timer.line).or_default();
-        if line.is_empty() {
-            self.turns.push_back(timer.line);
+    /// Lines up what has come due, and returns what is to leave now: `room` tasks, or fewer if that is all or the pace allows no more.
+    pub fn pass(&mut self, due: Vec<(InstantMs, Timer)>, room: usize, pace: &mut Pace) -> Vec<(InstantMs, TaskId)> {
+        if self.is_empty() && due.len() <= room {
+            due.iter().for_each(|(_, timer)| pace.note_steady(timer.line));
+            return due.into_iter().map(|(due_ms, timer)| (due_ms, timer.id)).collect();
         }
-        line.push_back((due_ms, timer.id));
+        due.into_iter().for_each(|(due_ms, timer)| self.push(due_ms, timer));
+        std::iter::from_fn(|| self.pop(pace)).take(room).collect()
+    }
+
+    /// Behind all of the same client.
+    fn push(&mut self, due_ms: InstantMs, timer: Timer) {
+        let line = self.of.entry(timer.line).or_insert_with(|| {
+            self.turns.push_back(timer.line);
+            Line { began_ms: due_ms, ..Line::default() }
+        });
+        line.tasks.push_back((due_ms, timer.id));
+        line.is_burst |= line.tasks.len() >= BURST_TASKS_MIN;
+        line.unpaced += usize::from(line.is_burst && due_ms > line.began_ms + BURST_SPAN_MS);
         self.len += 1;
     }
 
-    pub fn pop(&mut self) -> Option<(InstantMs, TaskId)> {
-        let turn = self.turns.pop_front()?;
+    /// A line that the pace holds back keeps its turn.
+    fn pop(&mut self, pace: &mut Pace) -> Option<(InstantMs, TaskId)> {
+        let may_go = |turn: &u32| self.of.get_mut(turn).is_some_and(|line| pace.lets_go(*turn, line));
+        let turn = self.turns.remove(self.turns.iter().position(may_go)?)?;
         let line = self.of.get_mut(&turn).expect("who has a turn has a line");
-        let next = line.pop_front().expect("no line with a turn is empty");
+        let next = line.tasks.pop_front().expect("no line with a turn is empty");
         self.len -= 1;
-        if line.is_empty() {
+        if line.tasks.is_empty() {
             // Its memory goes with it.
             self.of.remove(&turn);
         } else {
@@ -96,7 +176,8 @@ mod tests {
 
     #[test]
     fn each_client_has_its_turn_and_its_own_go_in_their_order() {
-        let mut lines = Lines::default();
+        let (mut lines, mut pace) = (Lines::default(), Pace::new(1_000_000));
+        pace.advance(9);
         for n in 0..1_000 {
             lines.push(5, Timer::new(id(n), ClientNumber(1)));
         }
@@ -104,11 +185,32 @@ mod tests {
             lines.push(9, Timer::new(id(n), ClientNumber(2)));
         }
         lines.push(9, Timer::new(id(3_000), ClientNumber::of_unregistered("realm", &"somebody".parse().unwrap())));
-        let first: Vec<_> = (0..7).map_while(|_| lines.pop()).map(|(_, id)| id).collect();
+        let first: Vec<_> = (0..7).map_while(|_| lines.pop(&mut pace)).map(|(_, id)| id).collect();
         assert_eq!(first, [0, 2_000, 3_000, 1, 2_001, 2, 3].map(id));
         assert_eq!(lines.len(), 996);
-        assert!((0..996).all(|n| lines.pop() == Some((5, id(n + 4)))));
-        assert!(lines.is_empty() && lines.pop().is_none() && lines.of.is_empty() && lines.turns.is_empty());
+        assert!((0..996).all(|n| lines.pop(&mut pace) == Some((5, id(n + 4)))));
+        assert!(lines.is_empty() && lines.pop(&mut pace).is_none() && lines.of.is_empty() && lines.turns.is_empty());
+    }
+
+    #[test]
+    fn a_burst_is_paced_only_beside_other_clients_and_steady_load_never() {
+        let (mut shards, mut pace) = ([Lines::default(), Lines::default()], Pace::new(10_000));
+        // Instant, shard, client and number of the tasks that come due, and how many leave with room for 500.
+        let script = [
+            (100, 1, 1, 1, 1, "its own task in another shard"),
+            (100, 0, 1, 9_000, 500, "alone, a burst takes all the room"),
+            (100, 0, 2, 1, 42, "the burst has its turn, then the other client, then what was saved up"),
+            (100, 0, 2, 3, 3, "the other client needs no allowance"),
+            (100, 1, 1, 1, 1, "its own task does not make the other client forgotten"),
+            (101, 0, 1, 0, 10, "ten a millisecond"),
+            (2_000, 0, 1, 300, 340, "what joins later comes on top"),
+            (100 + PACED_FOR_MS, 0, 1, 0, 500, "the other client has been quiet for long"),
+        ];
+        for (now_ms, shard, client, due, leaving, rule) in script {
+            pace.advance(now_ms);
+            let due = (0..due).map(|n| (now_ms, Timer::new(id(n), ClientNumber(client)))).collect();
+            assert_eq!(shards[shard].pass(due, 500, &mut pace).len(), leaving, "{rule}");
+        }
     }
 
     #[test]

@@ -73,6 +73,8 @@ const HISTORY_MS: u64 = 24 * 3600 * 1000;
 const HISTORY_PART_OF_DISK: u64 = 10;
 /// About what a row takes with its key, as long as files are not merged.
 const HISTORY_ROW_BYTES: u64 = 100;
+/// Tasks a second: well below what a core delivers and settles, so that it is mostly free when another task comes due.
+const BURST_RATE_PER_CORE: u64 = 5_000;
 
 /// How far ahead, how much and how fine.
 #[derive(Debug, Clone, Copy)]
@@ -84,6 +86,8 @@ pub struct FiringSettings {
     pub timers_max: usize,
     /// The most attempts that are out at a time.
     pub in_flight_max: usize,
+    /// Tasks a second at which bursts leave while other clients have tasks coming due; see [`lines`].
+    pub burst_rate: u64,
     /// How long it is kept what became of occurrences; 0 keeps nothing.
     pub history_ms: u64,
     /// Of each client, so many that end within an hour are recorded, by all shards together.
@@ -112,6 +116,7 @@ impl Default for FiringSettings {
             window_ms: 30 * 60 * 1000,
             timers_max: 4_000_000,
             in_flight_max: 16_384,
+            burst_rate: BURST_RATE_PER_CORE,
             history_ms: HISTORY_MS,
             history_each: u64::MAX,
             letters: DeadLettersKept::default(),

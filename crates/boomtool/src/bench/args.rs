@@ -318,7 +318,7 @@ pub struct FairBench {
     /// Tasks a second of the other client
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = value_parser!(u64).range(10..=100_000))]
     pub rate: u64,
-    /// How long these are due before the many, and as long after them
+    /// How long these are due before the many; they go on for as long as the many are expected to take
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_timeout)]
     pub time: Duration,
     /// How much later 99 of 100 of them may come

@@ -19,6 +19,8 @@ use boomerang_task::{InstantMs, Protocol, TaskId};
 const BATCH: u32 = 1_000;
 /// How fast a node is trusted to register those.
 const REGISTERED_PER_MS: u64 = 40;
+/// How fast it is trusted to deliver them: the other client has tasks for that long.
+const DELIVERED_PER_MS: u64 = 9;
 const LEAD_MS_MIN: u64 = 3_000;
 const PASSWORD: &str = "bench";
 
@@ -28,18 +30,19 @@ pub(super) async fn run(args: FairBench, global: &Global) -> Result<Report, Tool
     let own = json!({ "many": many, "rate": rate, "time_ms": millis(time), "wait_ms": millis(wait) });
     let configuration = configuration(&load, nodes.configuration(), own);
     let time_ms = millis(time);
-    let tasks = rate * 2 * time_ms / 1_000;
+    let spread_ms = time_ms + many.div_ceil(DELIVERED_PER_MS).max(time_ms);
+    let tasks = rate * spread_ms / 1_000;
     let few = Bench::connect(&load, as_client("few", nodes.options()).await?, Protocol::Tcp, tasks).await?;
     let crowd = Bench::connect(&load, as_client("many", nodes.options()).await?, Protocol::Tcp, many).await?;
     let (few, crowd) = (few.kept(), crowd.kept().with_batches(BATCH, false));
 
     let due_ms = now_ms() + LEAD_MS_MIN + many / REGISTERED_PER_MS + time_ms;
-    let schedule = Schedule::Spread { first_ms: due_ms - time_ms, spread_ms: 2 * time_ms, tasks };
+    let schedule = Schedule::Spread { first_ms: due_ms - time_ms, spread_ms, tasks };
     let of_few = few.register("registering the few", tasks, schedule).await;
     let at_once = Schedule::Spread { first_ms: due_ms, spread_ms: 0, tasks: many };
     let registering = crowd.register("registering the many", many, at_once).await;
-    let judgement = crowd.wait(&registering.acknowledged, wait).await;
     let found = few.wait(&of_few.acknowledged, wait).await;
+    let judgement = crowd.wait(&registering.acknowledged, wait).await;
 
     let due_between = |from_ms: InstantMs, until_ms: InstantMs| {
         let due = of_few.acknowledged.iter().filter(|(_, due_ms)| (from_ms..until_ms).contains(due_ms));
