@@ -65,6 +65,7 @@ pub use command::{
 pub use payloads::with_payload;
 pub use recur::{STAND_INS_MAX, must_catch_up};
 pub use slots::{Floors, Map, MapStep, Move, MoveStep, owned};
+pub use trigger::past_occurrences;
 
 use labels::LabelChanges;
 use payloads::PayloadChanges;

@@ -1,10 +1,24 @@
 //! Deliveries that somebody asks for besides the due instants. Touches: task, payload, timeline, cursor, policy, stand-ins, dedup.
 
+use std::ops::Range;
+
 use super::recur::{STAND_INS_MAX, once};
 use super::{Backfill, Dedup, Reply, Shard, Trigger};
 use crate::store::StoreError;
 use crate::store::rows::{CursorRow, DedupRow, TaskRow};
 use crate::task::{InstantMs, Invalid};
+
+/// The occurrences that are over and were due between two instants, both included, counted from the task's `first_occurrence`.
+/// `None` for a task that is due once.
+pub fn past_occurrences(task: &TaskRow, at: &CursorRow, from_ms: InstantMs, until_ms: InstantMs) -> Option<Range<u64>> {
+    let interval_ms = task.recurrence?.interval_ms;
+    // How many due instants there are before this one, from the first that is known.
+    let before = |instant_ms: InstantMs| {
+        instant_ms.checked_sub(task.first_due_ms).map_or(0, |passed| passed.div_ceil(interval_ms))
+    };
+    let over = at.occurrence.saturating_sub(task.first_occurrence);
+    Some(before(from_ms).min(over)..before(until_ms.saturating_add(1)).min(over))
+}
 
 impl Shard<'_, '_> {
     /// Also of a task that is paused.
@@ -50,16 +64,10 @@ impl Shard<'_, '_> {
     pub(super) fn backfill(&mut self, backfill: Backfill) -> Result<Reply, StoreError> {
         let Backfill { id, reach, from_ms, until_ms, stand_ins } = backfill;
         let Some(task) = self.reached(id, reach)? else { return Ok(Reply::NotFound) };
-        let Some(recurrence) = task.recurrence else {
+        let at = self.cursor(id, &task)?;
+        let Some(Range { start: first, end }) = past_occurrences(&task, &at, from_ms, until_ms) else {
             return Ok(Reply::Unfit(Invalid::new("task_id: is due once, so there is no past to go through again")));
         };
-        let at = self.cursor(id, &task)?;
-        // How many due instants there are before this one, from the first that is known.
-        let before = |instant_ms: InstantMs| {
-            instant_ms.checked_sub(task.first_due_ms).map_or(0, |passed| passed.div_ceil(recurrence.interval_ms))
-        };
-        let over = at.occurrence.saturating_sub(task.first_occurrence);
-        let (first, end) = (before(from_ms).min(over), before(until_ms.saturating_add(1)).min(over));
         let count = end.saturating_sub(first);
         let room = STAND_INS_MAX.min(stand_ins.len()).saturating_sub(self.stand_ins(id)?.len());
         if count > room as u64 {

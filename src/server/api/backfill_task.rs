@@ -3,23 +3,29 @@
 use std::sync::Arc;
 
 use super::operation::{Operation, Respond};
-use super::tasks::{Wanted, not_found, since};
+use super::tasks::{Wanted, not_found, room_for, since};
+use crate::blocking;
 use crate::propose::{Ask, Refused};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
-use crate::shard::Reply;
+use crate::server::quotas::Room;
+use crate::shard::{Reply, STAND_INS_MAX, first_cursor, past_occurrences};
 use crate::store::format::Format;
+use crate::store::keys::Key;
+use crate::store::overlay::get_row;
+use crate::store::rows::{CursorRow, TaskRow};
 use crate::task::Invalid;
 use crate::wire::proto::{BackfillTaskRequest, BackfillTaskResponse};
 
 impl Operation for BackfillTaskRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let Wanted { id, group, reach } = match wanted(service, &session, &self).await {
+        let (Wanted { id, group, reach }, room) = match wanted(service, &session, &self).await {
             Ok(wanted) => wanted,
             Err(problem) => return respond(Err(problem)),
         };
         let reply = move |result: Result<Reply, Refused>| {
+            drop(room);
             respond(match result {
                 Ok(Reply::Backfilled { occurrences }) => Ok(BackfillTaskResponse {
                     occurrences: occurrences.try_into().expect("a hundred at most"),
@@ -36,12 +42,28 @@ impl Operation for BackfillTaskRequest {
     }
 }
 
-async fn wanted(service: &Service, session: &Session, request: &BackfillTaskRequest) -> Result<Wanted, Problem> {
+/// The task, and room for its occurrences: each is a task of its own until it is settled.
+async fn wanted(
+    service: &Service,
+    session: &Session,
+    request: &BackfillTaskRequest,
+) -> Result<(Wanted, Option<Room>), Problem> {
     since(service, Format::SCHEDULES)?;
     if request.until_ms < request.from_ms {
         return Err(Invalid::new("until_ms: is before from_ms").into());
     }
-    Wanted::of(service, session, &request.task_id).await
+    let wanted = Wanted::of(service, session, &request.task_id).await?;
+    let at = blocking::in_place(|| get_row::<CursorRow>(&service.store, &Key::cursor(wanted.group, wanted.id)))?;
+    let stand_ins = |task: &TaskRow| {
+        let at = at.unwrap_or_else(|| first_cursor(task));
+        match past_occurrences(task, &at, request.from_ms, request.until_ms).map_or(0, Iterator::count) {
+            count if count <= STAND_INS_MAX => (count, count * task.payload.size()),
+            // The shard refuses so many whatever the quota, and says why.
+            _ => (0, 0),
+        }
+    };
+    let room = room_for(service, &wanted, stand_ins).await?;
+    Ok((wanted, room))
 }
 
 #[cfg(test)]

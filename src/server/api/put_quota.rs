@@ -237,4 +237,37 @@ mod tests {
         let rig = Rig::start_in(Format::SCHEDULES).await;
         check("older", &rig.refusal(&rig.admin(), quota_of("", tasks(1))).await, Code::Conflict, "cluster upgrade");
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backfill_needs_room_for_its_occurrences() {
+        let rig = Rig::start().await;
+        let shop = client(&rig, "shop").await;
+        let hourly = Task { repeat_interval_ms: 3_600_000, delay_ms: 1, ..with_payload(100) };
+        let task_id = rig.ask(&shop, hourly).await.unwrap().task_id;
+        rig.attempted(1).await;
+        let past = proto::BackfillTaskRequest { task_id, from_ms: 0, until_ms: u64::MAX };
+        // The first occurrence is over when that is stored, a moment after it was acknowledged.
+        while rig.ask(&shop, past.clone()).await.unwrap().occurrences == 0 {}
+        let bytes = proto::Quota { payload_bytes: 199, ..Default::default() };
+        for (quota, text) in [(tasks(1), "1 tasks"), (bytes, "199 bytes")] {
+            rig.ask(&rig.admin(), quota_of("shop", quota)).await.unwrap();
+            check(text, &rig.refusal(&shop, past.clone()).await, Code::LimitReached, text);
+        }
+        let none = proto::BackfillTaskRequest { until_ms: 0, ..past.clone() };
+        rig.ask(&shop, none).await.expect("no occurrences need no room");
+        rig.ask(&rig.admin(), quota_of("shop", tasks(3))).await.unwrap();
+        assert_eq!(rig.ask(&shop, past).await.unwrap().occurrences, 1, "there is room for it now");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dead_letters_are_replayed_whatever_the_quota() {
+        let rig = Rig::start().await;
+        rig.register().await;
+        let letter = rig.bury().await;
+        rig.ask(&rig.admin(), quota_of("", proto::Quota { dead_letters: 1, ..tasks(1) })).await.unwrap();
+        check("a new task", &rig.refusal(&rig.client(), in_an_hour()).await, Code::LimitReached, "1 dead letters");
+        let replay = proto::ReplayDeadLettersRequest { dead_letter_ids: vec![letter], ..Default::default() };
+        let replayed = rig.ask(&rig.client(), replay).await.unwrap().replayed;
+        assert!(!replayed[0].task_id.is_empty(), "it is a task again: {replayed:?}");
+    }
 }

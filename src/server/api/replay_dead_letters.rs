@@ -1,4 +1,6 @@
 //! Registers dead letters again: those that are named, or some of those that a filter chooses.
+//!
+//! No quota refuses it: it stores nothing that was not stored before, and is how a client gets below its quota of dead letters.
 
 use std::sync::Arc;
 
