@@ -1,4 +1,4 @@
-//! Callbacks over HTTP: one POST per attempt, its body the payload as it is.
+//! Callbacks over HTTP: one POST per attempt, its body the payload as it is, unless the endpoint asks for an [`envelope`].
 //!
 //! Everything else about the delivery is in headers, in ASCII: whatever is not, and `%`, is percent-encoded. Any status
 //! from 200 to 299 is success. What the receiver says besides is read only as far as a failure's text has room, and as
@@ -37,7 +37,7 @@ use url::Url;
 use super::connect::{Connector, Late, NoWay};
 use super::socket::Socket;
 use super::trust::Trust;
-use super::{Attempt, CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, failures};
+use super::{Attempt, CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, envelope, failures};
 use crate::sealing::Keyring;
 use crate::task::{Delivery, Failure, FailureClass, Headers, Secret};
 
@@ -86,17 +86,22 @@ impl Http {
             .map_err(|error| Failure::new(FailureClass::Unreachable, format!("{place}: not a URL: {error}")))?;
         let secret = callback.options.secret.as_ref().map(|secret| self.keyring.open(secret)).transpose();
         let secret = secret.map_err(|error| Failure::new(FailureClass::Unreachable, error.to_string()))?;
-        let headers = headers(delivery, secret.as_ref());
+        let wants_envelope = callback.endpoint.wants_envelope();
+        let body = if wants_envelope { Bytes::from(envelope::request(delivery)) } else { delivery.payload.clone() };
+        let mut headers = headers(delivery, &body, secret.as_ref());
+        if wants_envelope {
+            headers.insert(CONTENT_TYPE, HeaderValue::from_static(envelope::CONTENT_TYPE));
+        }
         let deadline = Instant::now() + within;
         for _ in 0..=REDIRECTS_MAX {
             let place = shown(url.as_str());
             let client = self.client(&url, callback.options.http2);
             let asked = async {
-                let first = client.request(request(&url, &headers, &delivery.payload)?).await;
+                let first = client.request(request(&url, &headers, &body)?).await;
                 match first {
                     // It says that it has not looked at it: the connection is about to be closed.
                     Err(error) if was_not_processed(&error) => {
-                        Ok(client.request(request(&url, &headers, &delivery.payload)?).await)
+                        Ok(client.request(request(&url, &headers, &body)?).await)
                     }
                     first => Ok(first),
                 }
@@ -104,6 +109,10 @@ impl Http {
             let asked: Result<Result<_, Failure>, _> = timeout_at(deadline, asked).await;
             let answer = asked.map_err(|_| failures::no_answer(place, within))??;
             let response = answer.map_err(|error| not_sent(place, &error))?;
+            if wants_envelope && response.status().is_success() {
+                let ended = timeout_at(deadline, envelope_verdict(place, response)).await;
+                return ended.unwrap_or_else(|_| Err(failures::no_answer(place, within)));
+            }
             let next = if callback.options.follow_redirects { redirect(&url, &response) } else { None };
             let Some(next) = next else { return verdict(place, response, deadline).await };
             if url.scheme() == "https" && next.scheme() != "https" {
@@ -296,6 +305,18 @@ async fn verdict(place: &str, response: Response<Incoming>, deadline: Instant) -
     Err(failure)
 }
 
+/// The original's receivers answer 200 even when they say no, so the body decides, and is waited for.
+async fn envelope_verdict(place: &str, mut response: Response<Incoming>) -> Attempt {
+    let mut body = Vec::new();
+    while body.len() < BODY_BYTES_MAX {
+        let Some(frame) = response.frame().await else { break };
+        if let Ok(chunk) = frame.map_err(|error| failures::broken(place, &error))?.into_data() {
+            body.extend_from_slice(&chunk);
+        }
+    }
+    envelope::verdict(place, Bytes::from(body))
+}
+
 /// What of the body comes at once, up to a bound.
 async fn beginning(mut response: Response<Incoming>, deadline: Instant) -> Vec<u8> {
     let deadline = deadline.min(Instant::now() + BODY_WITHIN);
@@ -341,7 +362,7 @@ fn retry_after_ms(value: &HeaderValue) -> Option<u64> {
 }
 
 /// Signed, if there is a secret.
-fn headers(delivery: &Delivery, secret: Option<&Secret>) -> HeaderMap {
+fn headers(delivery: &Delivery, body: &Bytes, secret: Option<&Secret>) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(16);
     let mut put = |name: &'static str, text: &str| {
         headers.insert(HeaderName::from_static(name), encoded(text));
@@ -368,7 +389,7 @@ fn headers(delivery: &Delivery, secret: Option<&Secret>) -> HeaderMap {
     if let Some(secret) = secret {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let id = message_id(delivery);
-        put("webhook-signature", &signature(secret, &id, now, &delivery.payload));
+        put("webhook-signature", &signature(secret, &id, now, body));
         put("webhook-id", &id);
         put("webhook-timestamp", &now.to_string());
     }

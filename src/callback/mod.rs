@@ -20,6 +20,7 @@
 
 mod connect;
 mod destinations;
+mod envelope;
 mod failures;
 pub mod flags;
 mod gate;

@@ -1,4 +1,4 @@
-//! Callbacks over UDP: one datagram per attempt, which holds a bare `CallbackRequest`.
+//! Callbacks over UDP: one datagram per attempt, which holds a bare `CallbackRequest`, or an [`envelope`] with one.
 //!
 //! Without an acknowledgement an attempt is over when the datagram has left: it arrives once or not at all, and nobody
 //! knows. With one, an attempt has a socket of its own, connected to the receiver: so its answer cannot be taken for
@@ -15,7 +15,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
 use super::connect::Connector;
-use super::{Attempt, failures, response_verdict};
+use super::{Attempt, envelope, failures, response_verdict};
 use crate::task::{Delivery, Failure, FailureClass};
 use crate::wire::convert::callback_request;
 use crate::wire::proto::CallbackResponse;
@@ -39,8 +39,10 @@ impl Udp {
 
     pub async fn deliver(&self, delivery: &Delivery, within: Duration) -> Attempt {
         let callback = &delivery.policy.callback;
-        let place = callback.endpoint.as_str();
-        let datagram = callback_request(delivery).encode_to_vec();
+        let place = callback.endpoint.address();
+        let wants_envelope = callback.endpoint.wants_envelope();
+        let datagram =
+            if wants_envelope { envelope::request(delivery) } else { callback_request(delivery).encode_to_vec() };
         if datagram.len() > DATAGRAM_BYTES_MAX {
             return Err(too_large(place, datagram.len()));
         }
@@ -51,7 +53,9 @@ impl Udp {
             .map_err(|error| failures::cannot_connect(place, &*error))?;
         let ended = if callback.options.acknowledge {
             let _socket = self.connector.place().await.map_err(|error| failures::cannot_connect(place, &error))?;
-            timeout_at(deadline, ask(place, &addresses, &datagram)).await
+            let verdict =
+                |answer| if wants_envelope { envelope::verdict(place, answer) } else { bare_verdict(place, answer) };
+            timeout_at(deadline, ask(place, &addresses, &datagram)).await.map(|answer| answer.and_then(verdict))
         } else {
             timeout_at(deadline, self.send(place, addresses[0], &datagram)).await
         };
@@ -79,7 +83,7 @@ async fn any_port(to: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// The next address is tried only if nobody listens at the one before: then nobody has the datagram.
-async fn ask(place: &str, addresses: &[SocketAddr], datagram: &[u8]) -> Attempt {
+async fn ask(place: &str, addresses: &[SocketAddr], datagram: &[u8]) -> Result<Bytes, Failure> {
     let mut refused = None;
     for address in addresses {
         match ask_one(place, *address, datagram).await {
@@ -90,7 +94,7 @@ async fn ask(place: &str, addresses: &[SocketAddr], datagram: &[u8]) -> Attempt 
     Err(refused.expect("a name has at least one address"))
 }
 
-async fn ask_one(place: &str, address: SocketAddr, datagram: &[u8]) -> Attempt {
+async fn ask_one(place: &str, address: SocketAddr, datagram: &[u8]) -> Result<Bytes, Failure> {
     let mut buffer = vec![0; RESPONSE_BYTES_MAX];
     let asked = async {
         let socket = any_port(address).await?;
@@ -100,7 +104,11 @@ async fn ask_one(place: &str, address: SocketAddr, datagram: &[u8]) -> Attempt {
     };
     let bytes = asked.await.map_err(|error| not_sent(place, &error, datagram))?;
     buffer.truncate(bytes);
-    let response = CallbackResponse::decode(Bytes::from(buffer)).map_err(|error| {
+    Ok(Bytes::from(buffer))
+}
+
+fn bare_verdict(place: &str, answer: Bytes) -> Attempt {
+    let response = CallbackResponse::decode(answer).map_err(|error| {
         Failure::new(FailureClass::BadAnswer, format!("{place}: the answer is not a callback response: {error}"))
     })?;
     response_verdict(place, response)

@@ -13,6 +13,7 @@ use sha2::{Digest, Sha256};
 use super::{InstantMs, Invalid};
 
 const ENDPOINT_BYTES_MAX: usize = 2048;
+const ENVELOPE_SUFFIX: &str = "#envelope";
 const ATTEMPTS_MAX: u32 = 1_000;
 /// No pause between two attempts is longer than this.
 const RETRY_INTERVAL_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
@@ -164,6 +165,16 @@ impl fmt::Debug for Secret {
 pub struct Endpoint(String);
 
 impl Endpoint {
+    /// Whether it ends in `#envelope`: an HTTP or UDP receiver then gets a `BoomerangEnvelope`, as those of the original expect.
+    pub fn wants_envelope(&self) -> bool {
+        self.0.ends_with(ENVELOPE_SUFFIX)
+    }
+
+    /// The endpoint without `#envelope`.
+    pub fn address(&self) -> &str {
+        self.0.strip_suffix(ENVELOPE_SUFFIX).unwrap_or(&self.0)
+    }
+
     /// As it was given.
     pub fn as_str(&self) -> &str {
         &self.0
@@ -226,7 +237,8 @@ impl Callback {
             Protocol::Http => endpoint,
         };
         match protocol {
-            Protocol::Tcp | Protocol::Udp => check_host_port(endpoint)?,
+            Protocol::Tcp => check_host_port(endpoint)?,
+            Protocol::Udp => check_host_port(endpoint.strip_suffix(ENVELOPE_SUFFIX).unwrap_or(endpoint))?,
             Protocol::Http | Protocol::Grpc => {
                 let rest = endpoint.strip_prefix("http://").or_else(|| endpoint.strip_prefix("https://"));
                 match rest {
@@ -459,6 +471,9 @@ mod tests {
             (Protocol::Tcp, ":80", false),
             (Protocol::Tcp, "", false),
             (Protocol::Tcp, "a b:80", false),
+            (Protocol::Tcp, "h:80#envelope", false),
+            (Protocol::Udp, "udp://h:80#envelope", true),
+            (Protocol::Udp, "h:80#other", false),
             (Protocol::Http, "https://example.org/hook", true),
             (Protocol::Http, "example.org:80", false),
             (Protocol::Http, "http:///hook", false),

@@ -243,8 +243,11 @@ pub fn dead_letter_from(message: &proto::DlqPolicy) -> Result<Option<String>, In
     if bytes > DESTINATION_BYTES_MAX {
         return Err(Invalid::new(format!("dlq.destination: {bytes} bytes, the limit is {DESTINATION_BYTES_MAX}")));
     }
-    if let Some(Err(error)) = Callback::from_url(&message.destination) {
-        return Err(Invalid::new(format!("dlq.destination: {error}")));
+    let copy = Callback::from_url(&message.destination).transpose();
+    let copy = copy.map_err(|error| Invalid::new(format!("dlq.destination: {error}")))?;
+    // Each replica reads this URL when a task dies. One of an older release would make no copy, and differ from the others.
+    if copy.is_some_and(|copy| copy.protocol == Protocol::Udp && copy.endpoint.wants_envelope()) {
+        return Err(Invalid::new("dlq.destination: a copy over UDP cannot have #envelope"));
     }
     Ok((bytes > 0).then(|| message.destination.clone()))
 }
@@ -293,5 +296,12 @@ mod tests {
         assert_eq!(over.retry.attempts_max, 9);
         assert_eq!(policy_over(None, None, Some(&retry), None).unwrap(), None);
         assert_eq!(callback_to(&base.callback).endpoint, "h:1");
+    }
+
+    #[test]
+    fn a_copy_over_udp_has_no_envelope() {
+        for (url, is_taken) in [("udp://h:1", true), ("udp://h:1#envelope", false), ("http://h/#envelope", true)] {
+            assert_eq!(dead_letter_from(&proto::DlqPolicy { destination: url.into() }).is_ok(), is_taken, "{url}");
+        }
     }
 }

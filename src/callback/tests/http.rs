@@ -467,3 +467,29 @@ async fn a_redirect_never_leaves_tls() {
     assert_failed(ended, FailureClass::BadStatus, &["not followed from https://"]);
     assert!(arrived.try_recv().is_err());
 }
+
+#[tokio::test]
+async fn an_endpoint_can_ask_for_an_envelope_and_answers_with_one() {
+    let callbacks = sockets(settings());
+    let (address, mut seen) = receiver(|seen| match &*seen.path {
+        "/yes" => enveloped_response(0, "").into_response(),
+        "/no" => enveloped_response(1, "busy").into_response(),
+        _ => StatusCode::OK.into_response(),
+    })
+    .await;
+    let options = CallbackOptions { secret: Some(Secret::new("key").unwrap()), ..CallbackOptions::default() };
+    attempt(&callbacks, delivery(with(&format!("http://{address}/yes#envelope"), options), 1)).await.unwrap();
+    let seen = seen.recv().await.unwrap();
+    assert_eq!(payload_in(seen.body.clone()), "payload 1");
+    assert_eq!(seen.header("content-type"), "application/x-protobuf");
+    let mut message = format!("{}.{}.", seen.header("webhook-id"), seen.header("webhook-timestamp")).into_bytes();
+    message.extend_from_slice(&seen.body);
+    let expected = base64::engine::general_purpose::STANDARD.encode(hmac(b"key", &message));
+    assert_eq!(seen.header("webhook-signature"), format!("v1,{expected}"), "the body is signed as it is sent");
+    assert_failed(once(&callbacks, &hook(address, "/no#envelope")).await, FailureClass::BadStatus, &["ERROR: busy"]);
+    assert_failed(
+        once(&callbacks, &hook(address, "/empty#envelope")).await,
+        FailureClass::BadAnswer,
+        &["not an envelope"],
+    );
+}

@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use super::guard::Allowed;
 use super::*;
 use crate::task::{CallbackOptions, Fence, Policy, Retry, Slot};
+use crate::wire::proto::{BoomerangEnvelope, boomerang_envelope::Payload};
 use boomerang_client::fake::dead_address;
 
 /// Longer than anything takes that works.
@@ -29,6 +30,19 @@ const SHORT: Duration = Duration::from_millis(150);
 pub fn ticket(number: u64) -> Ticket {
     let task = TaskId::new(1_000, Slot(0), number);
     Ticket { client: ClientNumber(1), group: GroupId(1), term: 1, task, due_ms: 1_000 }
+}
+
+/// The payload of the callback request in an envelope.
+fn payload_in(envelope: Bytes) -> Bytes {
+    match crate::wire::decode_envelope(envelope).unwrap().payload {
+        Some(Payload::CallbackRequest(request)) => request.payload,
+        other => panic!("not a callback request: {other:?}"),
+    }
+}
+
+fn enveloped_response(status: i32, text: &str) -> Vec<u8> {
+    let payload = Some(Payload::CallbackResponse(CallbackResponse { status, error_message: text.into() }));
+    prost::Message::encode_to_vec(&BoomerangEnvelope { payload, ..Default::default() })
 }
 
 fn settings() -> CallbackSettings {

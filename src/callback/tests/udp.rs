@@ -112,3 +112,25 @@ async fn what_fits_no_datagram_is_not_sent() {
     let ended = attempt(&callbacks, sized(DATAGRAM_BYTES_MAX - frame + 1)).await;
     assert_failed(ended, FailureClass::TooLarge, &["65508 bytes", "65507"]);
 }
+
+#[tokio::test]
+async fn an_endpoint_can_ask_for_an_envelope() {
+    let callbacks = sockets(settings());
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("udp://{}#envelope", socket.local_addr().unwrap());
+    for acknowledge in [false, true] {
+        let to = with(&url, CallbackOptions { acknowledge, ..CallbackOptions::default() });
+        let refuse = async {
+            let mut buffer = vec![0; 65_536];
+            let (bytes, from) = timeout(PATIENCE, socket.recv_from(&mut buffer)).await.unwrap().unwrap();
+            assert_eq!(payload_in(Bytes::copy_from_slice(&buffer[..bytes])), "payload 1");
+            socket.send_to(&enveloped_response(1, "busy"), from).await.unwrap();
+        };
+        let (ended, ()) = tokio::join!(attempt(&callbacks, delivery(to, 1)), refuse);
+        if acknowledge {
+            assert_failed(ended, FailureClass::BadStatus, &["ERROR: busy"]);
+        } else {
+            ended.unwrap();
+        }
+    }
+}
