@@ -163,6 +163,13 @@ impl Events {
         self.last.send_replace(number);
     }
 
+    /// So many things of one kind have happened to tasks of `owner`; they are told as a number, with the next second.
+    pub fn count(&self, now_ms: InstantMs, what: What, owner: Owner, count: u64) {
+        let mut ring = self.ring.lock();
+        ring.turn(now_ms);
+        *ring.omitted.entry((owner, what)).or_default() += count;
+    }
+
     /// Something has happened to this node's part in a group.
     pub fn tell_of_group(&self, now_ms: InstantMs, what: What, group: GroupId) {
         let mut ring = self.ring.lock();

@@ -18,12 +18,12 @@ use super::access::caller::Caller;
 use super::access::sessions::Session;
 use super::api;
 use crate::blocking;
-use crate::events::{Details, Subject, What};
+use crate::events::{Details, Events, Subject, What};
 use crate::raft::Observer;
 use crate::shard::{Effect, Trouble};
 use crate::store::rows::ShardMetaRow;
 use crate::task::locks::Mutex;
-use crate::task::{ClientId, ClientLimits, GroupId, NamespaceId, Owner, Role, Roles};
+use crate::task::{ClientId, ClientLimits, GroupId, InstantMs, NamespaceId, Owner, Role, Roles};
 use crate::wire::proto::{Headers, Task};
 
 /// So often the operators of a namespace are told something.
@@ -45,6 +45,8 @@ struct Since {
     dead: u64,
     missed: u64,
     first: Vec<Trouble>,
+    /// The number of `missed` events that `first` had no room for, by client.
+    more_missed: HashMap<Owner, u64>,
 }
 
 impl Since {
@@ -55,6 +57,8 @@ impl Since {
         }
         if self.first.len() < NAMED_MAX {
             self.first.push(trouble.clone());
+        } else if trouble.dead.is_none() {
+            *self.more_missed.entry(trouble.owner).or_default() += 1;
         }
     }
 }
@@ -91,7 +95,7 @@ pub async fn run(service: Arc<Service>) {
             if service.router.leads(group).is_none() {
                 continue;
             }
-            tell_watchers(&service, &since);
+            tell_watchers(&service.metrics.events, service.clock.now_ms(), &since);
             match of_namespaces.entry(namespace) {
                 Entry::Vacant(first) => drop(first.insert(since)),
                 Entry::Occupied(mut known) => {
@@ -110,12 +114,15 @@ pub async fn run(service: Arc<Service>) {
 }
 
 /// That an occurrence is dead, they hear when its last attempt has failed.
-fn tell_watchers(service: &Service, since: &Since) {
+fn tell_watchers(events: &Events, now_ms: InstantMs, since: &Since) {
     for trouble in since.first.iter().filter(|trouble| trouble.dead.is_none()) {
         let Trouble { task, owner, client, tags, occurrence, due_ms, .. } = trouble;
         let subject = Subject::new(*task, *owner, client, tags.as_ref());
         let details = Details { occurrence: *occurrence, due_ms: *due_ms, ..Details::default() };
-        service.metrics.events.tell(service.clock.now_ms(), What::Missed, *owner, Some(subject), details);
+        events.tell(now_ms, What::Missed, *owner, Some(subject), details);
+    }
+    for (owner, count) in &since.more_missed {
+        events.count(now_ms, What::Missed, *owner, *count);
     }
 }
 
@@ -181,7 +188,9 @@ fn shown(trouble: &Trouble) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::events::About;
     use crate::server::api::rig::Rig;
+    use crate::task::{ClientNumber, Slot, TaskId};
     use crate::wire::proto::{self, CallbackConfig, ListTasksRequest, NamespaceRequest};
 
     #[tokio::test(start_paused = true)]
@@ -201,5 +210,20 @@ mod tests {
         assert_eq!((&said["namespace"], &said["dead"], &said["missed"]), (&json!("default"), &json!(1), &json!(0)));
         let first = said["first"].as_array().unwrap();
         assert_eq!((first.len(), &first[0]["dead_letter"]), (1, &json!(letter)), "{said}");
+    }
+
+    #[test]
+    fn missed_events_that_are_not_named_are_counted() {
+        let owner = Owner { client: ClientNumber(1), namespace: NamespaceId::DEFAULT };
+        let (task, client) = (TaskId::new(1, Slot(0), 1), "orders".parse().unwrap());
+        let missed = Trouble { task, owner, client, tags: None, occurrence: 0, due_ms: 1, count: 3, dead: None };
+        let (mut since, events) = (Since::default(), Events::default());
+        for _ in 0..NAMED_MAX + 7 {
+            since.add(&missed);
+        }
+        tell_watchers(&events, 5_000, &since);
+        let told = events.since(6_000, (0, 0), 6_000);
+        assert_eq!(told.len(), NAMED_MAX + 1, "the first one by one, then the rest as a number: {told:?}");
+        assert_eq!((told[NAMED_MAX].what, &told[NAMED_MAX].about), (What::Missed, &About::Many(owner, 7)));
     }
 }
