@@ -41,6 +41,10 @@ pub enum What {
     Leads,
     /// It does not any more.
     LeadsNoMore,
+    /// A node answers, again or for the first time.
+    NodeUp,
+    /// A node has not answered for three seconds.
+    NodeDown,
 }
 
 /// The task that an event is about.
@@ -71,6 +75,8 @@ pub enum About {
     /// So many more of the same kind within a second, of one client.
     Many(Owner, u64),
     Group(GroupId),
+    /// Another node, by its id.
+    Node(u64),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -172,8 +178,17 @@ impl Events {
 
     /// Something has happened to this node's part in a group.
     pub fn tell_of_group(&self, now_ms: InstantMs, what: What, group: GroupId) {
+        self.tell_of_cluster(now_ms, what, About::Group(group));
+    }
+
+    /// Another node has come or gone.
+    pub fn tell_of_node(&self, now_ms: InstantMs, what: What, node_id: u64) {
+        self.tell_of_cluster(now_ms, what, About::Node(node_id));
+    }
+
+    fn tell_of_cluster(&self, now_ms: InstantMs, what: What, about: About) {
         let mut ring = self.ring.lock();
-        ring.push(now_ms, what, About::Group(group));
+        ring.push(now_ms, what, about);
         let number = ring.number;
         drop(ring);
         self.last.send_replace(number);

@@ -56,7 +56,7 @@ use crate::server::readers::Readers;
 use crate::server::rest::RestSettings;
 use crate::server::routing::Router;
 use crate::server::tls::Tls;
-use crate::server::{Service, http, tcp};
+use crate::server::{Service, http, liveness, tcp};
 use crate::settings::Settings;
 use crate::shard::{Act, Administer, PutClient, Reply, Request};
 use crate::store::folder::{DataFolder, FolderError, Identity};
@@ -390,6 +390,7 @@ impl Node {
         helpers.spawn(groups.alarmed("who looks after the sealing key", sealing_key::run(service.clone())));
         helpers.spawn(groups.alarmed("who tells operators", notices::run(service.clone())));
         helpers.spawn(groups.alarmed("who carries out bulk changes", bulk::run(service.clone())));
+        helpers.spawn(groups.alarmed("who tells which nodes are up", liveness::run(service.clone())));
         let reports = sightings::run(service.clone(), settings.server.audit);
         helpers.spawn(groups.alarmed("who reports what was seen", reports));
         let noting = service.clone();

@@ -13,8 +13,8 @@
 //! - [`tcp`], [`peer`], [`http`] with [`rest`] and [`health`]: listeners; what they read becomes a request of [`api`], what it answers goes back
 //! - [`api`]: what can be asked for; [`problem`]: what can go wrong with it
 //! - [`routing`]: which node leads what, and how a request gets there
-//! - [`quotas`]: how much somebody may have; [`notices`]: who is told when something has gone wrong
 //! - [`bulk`]: carries out changes of all tasks that a filter names
+//! - [`quotas`]: how much somebody may have; [`notices`]: who is told when something has gone wrong; [`liveness`]: which nodes come and go
 //! - [`access`]: who somebody is, what it may do, and until when; [`guests`]: how many may be connected; [`tls`]: what they
 //!   speak in
 //! - [`scan`]: an index of all shards as one; [`readers`]: who reads it; [`flags`]: the room's settings
@@ -26,6 +26,7 @@ pub mod flags;
 pub mod guests;
 mod health;
 pub mod http;
+pub mod liveness;
 pub mod notices;
 pub mod peer;
 mod problem;

@@ -21,6 +21,7 @@ mod grpc;
 mod http;
 mod legacy;
 mod life;
+mod liveness;
 mod panics;
 mod peer_network;
 mod placement;

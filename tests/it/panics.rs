@@ -8,7 +8,7 @@ use crate::common::etcd::Etcd;
 use crate::common::node::{free_address, serve_until_panic};
 
 /// Of every node.
-const ALWAYS: [&str; 14] = [
+const ALWAYS: [&str; 16] = [
     "who answers over HTTP",
     "who beats for all groups",
     "who begins new shards",
@@ -23,6 +23,7 @@ const ALWAYS: [&str; 14] = [
     "who reports what was seen",
     "who tells operators",
     "who carries out bulk changes",
+    "who tells which nodes are up",
     "who watches the disk",
 ];
 /// Of the nodes of clusters.

@@ -57,6 +57,9 @@ fn event_text(event: &Event) -> String {
     if let Some(group) = event.group {
         return format!("{at}  {what:<12}  group {group}, node {}", event.node_id);
     }
+    if let Some(node_id) = event.about_node {
+        return format!("{at}  {what:<12}  node {node_id}");
+    }
     if event.task_id.is_empty() {
         return format!("{at}  {what:<12}  {} more within a second", event.count);
     }
@@ -90,6 +93,7 @@ fn event_object(event: &Event) -> Value {
         "due_ms": event.due_ms,
         "failure": event.failure,
         "group": event.group,
+        "about_node": event.about_node,
     })
 }
 
@@ -124,6 +128,7 @@ mod tests {
                 "e1" => vec![
                     Event { count: 7, ..of(What::Dispatched, Event::default()) },
                     of(What::Leads, Event { group: Some(3), node_id: 2, ..Default::default() }),
+                    of(What::NodeDown, Event { about_node: Some(1), node_id: 2, ..Default::default() }),
                 ],
                 _ => {
                     end.notify_one();
@@ -143,6 +148,7 @@ mod tests {
             format!("{at}  retried       t1  orders  attempt 1 of occurrence 0  refused: no"),
             format!("{at}  dispatched    7 more within a second"),
             format!("{at}  leads         group 3, node 2"),
+            format!("{at}  node-down     node 1"),
         ];
         assert_eq!(printed.text().lines().collect::<Vec<_>>(), expected);
     }

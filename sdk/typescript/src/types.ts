@@ -278,7 +278,7 @@ export interface Replayed {
   task: string | undefined;
 }
 
-/** Something that has happened to a task, or to the part that a node has in a group. */
+/** Something that has happened to a task, to a node, or to the part that a node has in a group. */
 export interface Event {
   /** By which `events` and `listEvents` go on after it. */
   id: string;
@@ -286,7 +286,7 @@ export interface Event {
   at: Date;
   /** The one that tells it. */
   node: number;
-  /** Without a `task` or a `group`: so many more of this kind within a second, of one client, which are not told one by one. */
+  /** Without `task`, `group` or `aboutNode`: so many more of this kind within a second, of one client, which are not told one by one. */
   count: number;
   task: string | undefined;
   client: string | undefined;
@@ -301,6 +301,8 @@ export interface Event {
   failure: string | undefined;
   /** Which one the node leads, or led. */
   group: number | undefined;
+  /** The node that is up or down. */
+  aboutNode: number | undefined;
 }
 
 /** Events that a node remembers. */
@@ -436,5 +438,6 @@ export function event(wire: Wire["Event"]): Event {
     due: maybe(wire.due, instant),
     failure: wire.failure,
     group: wire.group ?? undefined,
+    aboutNode: wire.about_node ?? undefined,
   };
 }

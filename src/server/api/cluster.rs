@@ -33,7 +33,7 @@ use crate::wire::proto::{self, ClusterRequest, ClusterResponse};
 /// Shards never become fewer, and a wrong number is easily typed.
 const GROWS_BY_MAX: u16 = 8;
 /// Who has not said anything for longer does not answer.
-pub(super) const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+pub(in crate::server) const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
 impl Operation for ClusterRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

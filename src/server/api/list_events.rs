@@ -113,7 +113,7 @@ fn answer(part: Part<proto::Event>) -> ListEventsResponse {
 
 struct Filter {
     reach: Reach,
-    /// Whoever steers the cluster hears of its groups.
+    /// Whoever steers the cluster hears of its groups and nodes.
     with_groups: bool,
     task: Option<TaskRef>,
     asker: Owner,
@@ -149,7 +149,7 @@ impl Filter {
             }
             // Nobody knows whether they are of this task, or have these labels.
             About::Many(owner, _) => self.reach.holds(*owner),
-            About::Group(_) => self.with_groups,
+            About::Group(_) | About::Node(_) => self.with_groups,
         };
         is_wanted && (self.what.is_empty() || self.what.contains(&shown_what(event.what)))
     }
@@ -169,6 +169,8 @@ fn shown_what(what: What) -> event::What {
         What::Missed => event::What::Missed,
         What::Leads => event::What::Leads,
         What::LeadsNoMore => event::What::LeadsNoMore,
+        What::NodeUp => event::What::NodeUp,
+        What::NodeDown => event::What::NodeDown,
     }
 }
 
@@ -193,6 +195,7 @@ fn shown(event: &Event, node_id: u64) -> proto::Event {
         }
         About::Many(_, count) => proto::Event { count: *count, ..shown },
         About::Group(group) => proto::Event { group: Some(group.0.into()), ..shown },
+        About::Node(node_id) => proto::Event { about_node: Some(*node_id), ..shown },
     }
 }
 

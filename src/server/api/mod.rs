@@ -20,7 +20,7 @@ mod backfill_task;
 pub(super) mod bulk_changes;
 mod cancel_task;
 mod cancel_tasks;
-mod cluster;
+pub(super) mod cluster;
 mod create_key;
 mod dead_letters;
 mod gathered;

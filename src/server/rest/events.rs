@@ -62,9 +62,13 @@ enum What {
     Leads,
     /// It does not any more
     LeadsNoMore,
+    /// A node answers, again or for the first time
+    NodeUp,
+    /// A node has not answered for three seconds
+    NodeDown,
 }
 
-const NAMES: [(What, event::What); 13] = [
+const NAMES: [(What, event::What); 15] = [
     (What::Unknown, event::What::Unknown),
     (What::Registered, event::What::Registered),
     (What::Changed, event::What::Changed),
@@ -78,6 +82,8 @@ const NAMES: [(What, event::What); 13] = [
     (What::Missed, event::What::Missed),
     (What::Leads, event::What::Leads),
     (What::LeadsNoMore, event::What::LeadsNoMore),
+    (What::NodeUp, event::What::NodeUp),
+    (What::NodeDown, event::What::NodeDown),
 ];
 
 /// Something that has happened
@@ -89,7 +95,7 @@ pub(super) struct Event {
     at: Instant,
     /// The node that tells it
     node: u64,
-    /// Without a `task` or `group`: there were so many more of this kind within a second, of one client, which are not told one by one
+    /// Without a `task`, `group` or `about_node`: there were so many more of this kind within a second, of one client, which are not told one by one
     count: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
     task: String,
@@ -113,6 +119,9 @@ pub(super) struct Event {
     /// Which one the node leads, or led
     #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<u32>,
+    /// The node that is up or down
+    #[serde(skip_serializing_if = "Option::is_none")]
+    about_node: Option<u64>,
 }
 
 impl From<proto::Event> for Event {
@@ -128,6 +137,7 @@ impl From<proto::Event> for Event {
             attempt: is_of_attempt.then_some(event.attempt),
             due: (event.due_ms > 0 && event.due_ms < u64::MAX).then_some(Instant(event.due_ms)),
             group: event.group,
+            about_node: event.about_node,
             labels: event.labels.into_iter().collect(),
             id: event.token,
             task: event.task_id,
@@ -175,7 +185,7 @@ pub(super) struct Page {
 
 /// Show what has happened lately
 ///
-/// To tasks that whoever asks may see, and to an administrator of the cluster, who leads which group. With `Accept: text/event-stream` it is a
+/// To tasks that whoever asks may see, and to an administrator of the cluster, who leads which group and which nodes are up. With `Accept: text/event-stream` it is a
 /// stream of what happens from now on, or behind `Last-Event-ID`; it ends after a minute, and clients of such streams go on by themselves; when one cannot go on, an event `problem` says why. A
 /// node remembers its last 10,000 events; what became of a task for certain is in its history.
 #[utoipa::path(

@@ -10,7 +10,7 @@ use boomerang_task::{ClientRef, TaskRef};
 #[derive(Debug, Args)]
 #[command(
     long_about = "Print what happens, until Ctrl-C.\n\n\
-        To tasks that you may see, and for administrators of the cluster, who leads which group. Of a client that causes much, only \
+        To tasks that you may see, and for administrators of the cluster, who leads which group and which nodes are up. Of a client that causes much, only \
         some events are told one by one within a second, and of the others how many there were. What became of a task for certain: \
         'task get'.",
     after_help = "\
@@ -65,6 +65,10 @@ pub enum WhatArg {
     Leads,
     /// A node does not lead a group any more
     LeadsNoMore,
+    /// A node answers, again or for the first time
+    NodeUp,
+    /// A node has not answered for three seconds
+    NodeDown,
 }
 
 impl WhatArg {
@@ -83,6 +87,8 @@ impl WhatArg {
             Self::Leads => What::Leads,
             Self::LeadsNoMore => What::LeadsNoMore,
             Self::Missed => What::Missed,
+            Self::NodeUp => What::NodeUp,
+            Self::NodeDown => What::NodeDown,
         }
     }
 }

@@ -19,7 +19,7 @@ Outcome = Literal["unknown", "acknowledged", "dead", "cancelled", "skipped", "me
 Change = Literal["made", "replaced", "none"]
 EventKind = Literal[
     "unknown", "registered", "changed", "paused", "resumed", "cancelled",
-    "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more",
+    "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more", "node_up", "node_down",
 ]  # fmt: skip
 
 
@@ -420,7 +420,7 @@ class Replayed:
 
 @dataclass(frozen=True)
 class Event:
-    """Something that has happened to a task, or to the part that a node has in a group."""
+    """Something that has happened to a task, to a node, or to the part that a node has in a group."""
 
     id: str
     """By which `events` and `list_events` go on after it."""
@@ -429,7 +429,7 @@ class Event:
     node: int
     """The one that tells it."""
     count: int
-    """Without a `task` or a `group`: so many more of this kind within a second, of one client, which are not told one by one."""
+    """Without `task`, `group` or `about_node`: so many more of this kind within a second, of one client, which are not told one by one."""
     task: Optional[str]
     client: Optional[str]
     name: Optional[str]
@@ -443,6 +443,8 @@ class Event:
     """Why an attempt failed."""
     group: Optional[int]
     """Which one the node leads, or led."""
+    about_node: Optional[int]
+    """The node that is up or down."""
 
     @classmethod
     def of(cls, wire: _wire.Event) -> Event:
@@ -461,6 +463,7 @@ class Event:
             due=_instant(wire.get("due")),
             failure=wire.get("failure"),
             group=wire.get("group"),
+            about_node=wire.get("about_node"),
         )
 
 
