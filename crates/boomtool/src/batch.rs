@@ -25,6 +25,7 @@ use boomerang_client::{ClientError, Registered, Registration};
 use boomerang_task::when::{parse_duration, parse_instant};
 use boomerang_task::{InstantMs, Invalid, Secret};
 use boomerang_wire::FRAME_BYTES_MAX;
+use boomerang_wire::problems::Code;
 
 /// More tasks in one message bring no more throughput.
 const BATCH_TASKS: usize = 500;
@@ -232,9 +233,13 @@ pub(super) async fn run(path: &Path, defaults: &TaskSpec, context: &Context) -> 
     };
     let mut under_way = futures::stream::iter(batches(tasks)).map(send).buffered(BATCHES_UNDER_WAY);
     let mut failed = 0;
+    let mut first_of_code = BTreeMap::new();
     while let Some(results) = under_way.next().await {
         for (number, result) in results {
-            failed += usize::from(result.is_err());
+            if let Err(error) = &result {
+                failed += 1;
+                first_of_code.entry(error.code().map(Code::name)).or_insert_with(|| ToolError::Client(error.clone()));
+            }
             bar.suspend(|| print(number, result, context))?;
             bar.inc(1);
         }
@@ -243,6 +248,9 @@ pub(super) async fn run(path: &Path, defaults: &TaskSpec, context: &Context) -> 
     bar.finish_and_clear();
     context.hang_up(client).await;
     note(&format!("{} of {total} tasks registered", total - failed));
+    for line in first_of_code.values().flat_map(ToolError::explanation) {
+        note(&line);
+    }
     match failed {
         0 => Ok(()),
         _ => Err(ToolError::Undone(format!("{failed} of {total} tasks were not registered"))),
@@ -261,7 +269,7 @@ fn print(number: usize, result: Result<Registered, ClientError>, context: &Conte
         ),
         Err(error) => context.output.line(
             || format!("line {number}  failed: {error}"),
-            || json!({ "line": number, "error": error.to_string() }),
+            || json!({ "line": number, "error": error.to_string(), "code": error.code().map(Code::name) }),
         ),
     }
 }
@@ -388,7 +396,10 @@ mod tests {
         let (printed, _) = boomtool(&format!("{line} --json")).await;
         let objects: Vec<Value> = printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!((&objects[0]["line"], &objects[2]["duplicate"]), (&json!(1), &json!(true)));
-        assert_eq!(objects[1], json!({ "line": 2, "error": "INVALID_REQUEST: payload: no" }));
+        assert_eq!(
+            objects[1],
+            json!({ "line": 2, "error": "INVALID_REQUEST: payload: no", "code": "invalid_request" })
+        );
 
         writeln!(file, "x").unwrap();
         let before = *sent.lock();

@@ -38,6 +38,7 @@ use args::{Cli, Command, Global};
 use boomerang_client::{Client, ClientError};
 use boomerang_task::Invalid;
 use boomerang_wire::FRAME_BYTES_MAX;
+use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Status;
 use output::{Output, note};
 
@@ -96,6 +97,17 @@ impl ToolError {
             ToolError::Usage(_) | ToolError::Client(ClientError::Invalid(_)) => 2,
             _ => 1,
         }
+    }
+
+    /// The code of a node's refusal, as REST, gRPC and `docs/errors` name it.
+    fn code(&self) -> Option<&'static str> {
+        if let ToolError::Client(error) = self { error.code().map(Code::name) } else { None }
+    }
+
+    /// The lines that follow the error itself: its code and the hint, where it has them.
+    fn explanation(&self) -> Vec<String> {
+        let code = self.code().map(|code| format!("code: {code}"));
+        code.into_iter().chain(self.hint().map(|hint| format!("hint: {hint}"))).collect()
     }
 
     /// What to do next, where that is known.
@@ -234,11 +246,11 @@ async fn run(cli: Cli) -> ExitCode {
     }
 }
 
-/// Prints an error with its causes, and the hint.
+/// Prints an error with its causes, its code and the hint.
 fn report(error: &ToolError) {
     note(&format!("error: {}", chain(error)));
-    if let Some(hint) = error.hint() {
-        note(&format!("hint: {hint}"));
+    for line in error.explanation() {
+        note(&line);
     }
 }
 
@@ -388,5 +400,14 @@ mod tests {
     fn a_missing_file_is_named() {
         let error = prepare("task list").1.read_input(Path::new("/nonexistent/payload")).unwrap_err();
         assert!(chain(&error).starts_with("cannot read /nonexistent/payload: caused by: No such file"));
+    }
+
+    #[test]
+    fn refusals_of_one_status_are_told_apart_by_their_code() {
+        for (code, line) in [(Code::LimitReached, "code: limit_reached"), (Code::Overloaded, "code: overloaded")] {
+            let refusal =
+                ClientError::Server { status: Status::Overloaded, message: "no".into(), retry_after: None, code };
+            assert_eq!(ToolError::from(refusal).explanation(), [line.to_owned(), format!("hint: {}", code.advice())]);
+        }
     }
 }

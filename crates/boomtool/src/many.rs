@@ -47,7 +47,7 @@ impl TaskResult {
     }
 
     fn failed(id: &str, error: &ToolError) -> Self {
-        let object = json!({ "task_id": id, "result": "failed", "error": error.to_string() });
+        let object = json!({ "task_id": id, "result": "failed", "error": error.to_string(), "code": error.code() });
         Self { is_done: false, text: format!("{id}  failed: {error}"), object }
     }
 
