@@ -84,8 +84,12 @@ async fn asked(asker: &Asker, ask: cluster_request::Ask) -> Result<cluster_respo
     responses((status = 200, description = "As the answering node sees them", body = Nodes), Refusals)
 )]
 pub(super) async fn nodes(asker: Asker) -> Result<Response, Failure> {
-    match asked(&asker, cluster_request::Ask::Nodes(ClusterNodesRequest {})).await? {
-        cluster_response::Answer::Nodes(found) => Ok(ok(&Nodes {
+    Ok(ok(&read_nodes(&asker).await?))
+}
+
+async fn read_nodes(asker: &Asker) -> Result<Nodes, Failure> {
+    match asked(asker, cluster_request::Ask::Nodes(ClusterNodesRequest {})).await? {
+        cluster_response::Answer::Nodes(found) => Ok(Nodes {
             placement: match found.placement() {
                 Placement::Alone => "alone",
                 Placement::Static => "static",
@@ -95,7 +99,7 @@ pub(super) async fn nodes(asker: Asker) -> Result<Response, Failure> {
             cluster: found.cluster,
             format: found.format,
             nodes: found.nodes.into_iter().map(Node::from).collect(),
-        })),
+        }),
         other => Err(Problem::new(Code::Failed, format!("asked for nodes, it was told {other:?}")).into()),
     }
 }
@@ -196,10 +200,73 @@ impl From<ClusterGroup> for Group {
     responses((status = 200, description = "As the answering node sees them", body = Groups), Refusals)
 )]
 pub(super) async fn groups(asker: Asker) -> Result<Response, Failure> {
-    match asked(&asker, cluster_request::Ask::Groups(ClusterGroupsRequest {})).await? {
+    Ok(ok(&read_groups(&asker).await?))
+}
+
+async fn read_groups(asker: &Asker) -> Result<Groups, Failure> {
+    match asked(asker, cluster_request::Ask::Groups(ClusterGroupsRequest {})).await? {
         cluster_response::Answer::Groups(found) => {
-            Ok(ok(&Groups { groups: found.groups.into_iter().map(Group::from).collect() }))
+            Ok(Groups { groups: found.groups.into_iter().map(Group::from).collect() })
         }
         other => Err(Problem::new(Code::Failed, format!("asked for groups, it was told {other:?}")).into()),
+    }
+}
+
+/// The cluster at a glance
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct Cluster {
+    name: String,
+    /// `alone`, `static` or `etcd`
+    placement: String,
+    /// The format in which its nodes write; see `boomtool cluster upgrade`
+    format: u32,
+    nodes: usize,
+    /// Nodes that have answered within the last seconds
+    nodes_up: usize,
+    /// One for each shard, and the cluster's own
+    groups: usize,
+    /// Groups whose state is `ok`
+    groups_ok: usize,
+    /// Groups of which nothing is stored or delivered now
+    groups_without_leader: usize,
+}
+
+/// Show a summary of the cluster
+#[utoipa::path(
+    get, path = "/v1/cluster", tag = "cluster", operation_id = "get_cluster", params(Where),
+    responses((status = 200, description = "As the answering node sees it", body = Cluster), Refusals)
+)]
+pub(super) async fn summary(asker: Asker) -> Result<Response, Failure> {
+    Ok(ok(&summed_up(read_nodes(&asker).await?, &read_groups(&asker).await?.groups)))
+}
+
+fn summed_up(Nodes { cluster, placement, format, nodes }: Nodes, groups: &[Group]) -> Cluster {
+    Cluster {
+        name: cluster,
+        placement,
+        format,
+        nodes: nodes.len(),
+        nodes_up: nodes.iter().filter(|node| node.answers).count(),
+        groups: groups.len(),
+        groups_ok: groups.iter().filter(|group| group.state == "ok").count(),
+        groups_without_leader: groups.iter().filter(|group| group.leader.is_none()).count(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_summary_counts_what_is_well_and_what_is_not() {
+        let nodes = [true, true, false].map(|answers| Node::from(ClusterNode { answers, ..Default::default() }));
+        let nodes = Nodes { cluster: "shop".into(), placement: "static".into(), format: 14, nodes: nodes.into() };
+        let groups = [(State::Ok, 1), (State::Ok, 2), (State::UnderReplicated, 1), (State::NoLeader, 0)];
+        let groups = groups.map(|(state, leader_node)| {
+            Group::from(ClusterGroup { state: state.into(), leader_node, ..Default::default() })
+        });
+        let summary = summed_up(nodes, &groups);
+        assert_eq!((summary.nodes, summary.nodes_up), (3, 2), "{summary:?}");
+        assert_eq!((summary.groups, summary.groups_ok, summary.groups_without_leader), (4, 2, 1), "{summary:?}");
     }
 }

@@ -9,7 +9,7 @@
 //! - [`layers`]: what all of it has around it; [`reader`]: the description as a page
 //! - [`json`]: bodies and queries; [`times`]: spans and instants as people write them; [`cursors`]: from page to page
 //! - [`tasks`], [`new_task`], [`task`], [`labels`], [`bulk`], [`occurrences`], [`schedules`], [`publish`], [`policy`], [`dead_letters`],
-//!   [`events`] with [`watchers`], [`administration`], [`quotas`], [`cluster`]: what there is
+//!   [`events`] with [`watchers`], [`administration`], [`roles`], [`quotas`], [`cluster`]: what there is
 //!
 //! Each handler carries its description, from which `docs/openapi.json` is made; a node shows it at `/v1/openapi.json`.
 
@@ -32,6 +32,7 @@ mod policy;
 mod publish;
 mod quotas;
 mod reader;
+mod roles;
 mod schedules;
 mod task;
 mod tasks;
@@ -140,9 +141,11 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(administration::namespaces))
         .routes(routes!(administration::put_namespace))
         .routes(routes!(administration::audit))
+        .routes(routes!(roles::list))
         .routes(routes!(quotas::stats))
         .routes(routes!(quotas::put_of_client))
         .routes(routes!(quotas::put_of_namespace))
+        .routes(routes!(cluster::summary))
         .routes(routes!(cluster::nodes))
         .routes(routes!(cluster::groups))
         .routes(routes!(cluster::settings))

@@ -616,6 +616,25 @@ async fn who_asks_has_to_show_it_and_may_do_what_its_roles_say() {
     assert_eq!(ask().await.problem().0, 401, "the session that it opened ends with it");
 }
 
+#[tokio::test(start_paused = true)]
+async fn any_client_sees_the_roles() {
+    let world = World::start().await;
+    let shown = world.get("/v1/roles").await.body;
+    let producer = json!({"name": "producer", "register": true, "see": "own", "change": "own", "administer": false});
+    let viewer = json!({"name": "viewer", "register": false, "see": "all", "change": "none", "administer": false});
+    let roles = shown["roles"].as_array().unwrap();
+    assert!(roles.contains(&producer) && roles.contains(&viewer), "{shown}");
+    assert_eq!(world.send(Request::get("/v1/roles").body(Body::empty()).unwrap()).await.problem().0, 401);
+}
+
+#[tokio::test(start_paused = true)]
+async fn administrators_see_a_summary_of_the_cluster() {
+    let world = World::start().await;
+    let shown = world.ask("keeper", Method::GET, "/v1/cluster", &[], &Value::Null).await.body;
+    assert_eq!((&shown["nodes"], &shown["nodes_up"]), (&json!(1), &json!(1)), "{shown}");
+    assert_eq!(world.get("/v1/cluster").await.problem().0, 403);
+}
+
 /// As it was seen to ask, and to take the answers.
 #[tokio::test(start_paused = true)]
 async fn the_panel_of_the_original_works_as_it_is() {

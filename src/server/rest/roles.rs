@@ -1,0 +1,66 @@
+//! The roles that a client can be given, and what each may do.
+
+use axum::response::Response;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::asker::{Asker, Where};
+use super::failure::Refusals;
+use super::json::ok;
+use crate::task::{self, Right};
+
+/// All roles
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct Roles {
+    roles: Vec<Role>,
+}
+
+/// What a client with this role may do in a namespace; the roles of one client add up
+#[derive(Debug, Serialize, ToSchema)]
+struct Role {
+    #[schema(example = "producer")]
+    name: String,
+    /// It may register tasks
+    register: bool,
+    see: Extent,
+    change: Extent,
+    /// It may say who else may do what
+    administer: bool,
+}
+
+/// Which tasks and dead letters: none, those of the client itself, or all in the namespace
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum Extent {
+    None,
+    Own,
+    All,
+}
+
+impl From<task::Role> for Role {
+    fn from(role: task::Role) -> Self {
+        let extent = |right| match role.gives(right) {
+            None => Extent::None,
+            Some(task::Extent::Own) => Extent::Own,
+            Some(task::Extent::All) => Extent::All,
+        };
+        Self {
+            name: role.name().to_owned(),
+            register: role.gives(Right::Register).is_some(),
+            see: extent(Right::See),
+            change: extent(Right::Change),
+            administer: role.gives(Right::Administer).is_some(),
+        }
+    }
+}
+
+/// Show the roles
+///
+/// They are fixed, and any client may look. `PUT /v1/clients/{name}` gives them to a client.
+#[utoipa::path(
+    get, path = "/v1/roles", tag = "access", operation_id = "list_roles", params(Where),
+    responses((status = 200, description = "Each with its rights", body = Roles), Refusals)
+)]
+pub(super) async fn list(_asker: Asker) -> Response {
+    ok(&Roles { roles: task::Role::ALL.into_iter().map(Role::from).collect() })
+}
