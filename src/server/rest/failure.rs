@@ -12,6 +12,9 @@ use crate::wire::problems::Code;
 use crate::wire::proto::Detail;
 use crate::wire::proto::detail::UsedUp;
 
+pub(super) const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
+pub(super) const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
+
 /// What is wrong, and what to do about it
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Problem)]
@@ -229,7 +232,7 @@ pub(super) enum Refusals {
     /// The body is no JSON, by its header
     #[response(status = 415, content_type = "application/problem+json")]
     NoJson(ProblemShown),
-    /// A limit is reached; nothing was done
+    /// A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more
     #[response(status = 429, content_type = "application/problem+json")]
     LimitReached(ProblemShown),
     /// There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After`
@@ -255,8 +258,8 @@ fn rate_limit(detail: Option<&Detail>, seconds: Option<u64>) -> Vec<(HeaderName,
     let (name, most) = (Limited::Registrations.name(), detail.quota_max);
     let header = |text: String| HeaderValue::try_from(text).expect("letters and numbers");
     vec![
-        (HeaderName::from_static("ratelimit"), header(format!("\"{name}\";r=0;t={seconds}"))),
-        (HeaderName::from_static("ratelimit-policy"), header(format!("\"{name}\";q={most};w=1"))),
+        (RATE_LIMIT, header(format!("\"{name}\";r=0;t={seconds}"))),
+        (RATE_LIMIT_POLICY, header(format!("\"{name}\";q={most};w=1"))),
     ]
 }
 

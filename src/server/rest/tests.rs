@@ -635,6 +635,23 @@ async fn administrators_see_a_summary_of_the_cluster() {
     assert_eq!(world.get("/v1/cluster").await.problem().0, 403);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_rate_that_is_used_up_is_named_in_headers_that_pages_can_read() {
+    let world = World::start().await;
+    let quota = json!({"registrations_per_second": 1});
+    let put = world.ask("keeper", Method::PUT, "/v1/clients/shop/quota", &[], &quota).await;
+    assert_eq!(put.status, StatusCode::NO_CONTENT, "{}", put.body);
+    assert_eq!(world.post("/v1/tasks", task()).await.status, StatusCode::CREATED);
+    let from_page = [("host", "node-1"), ("origin", "https://panel.example")];
+    let refused = world.ask("shop", Method::POST, "/v1/tasks", &from_page, &task()).await;
+    assert_eq!(refused.problem().0, 429);
+    let seconds = refused.header("retry-after");
+    assert_eq!(refused.header("ratelimit"), format!("\"registrations_per_second\";r=0;t={seconds}"));
+    assert_eq!(refused.header("ratelimit-policy"), "\"registrations_per_second\";q=1;w=1");
+    let exposed: Vec<&str> = refused.header("access-control-expose-headers").split(',').map(str::trim).collect();
+    assert!(exposed.contains(&"ratelimit") && exposed.contains(&"ratelimit-policy"), "{exposed:?}");
+}
+
 /// As it was seen to ask, and to take the answers.
 #[tokio::test(start_paused = true)]
 async fn the_panel_of_the_original_works_as_it_is() {
