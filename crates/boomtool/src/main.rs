@@ -257,6 +257,7 @@ fn report(error: &ToolError) {
 async fn execute(command: Command, context: Context) -> Result<(), ToolError> {
     match command {
         Command::Task(command) => task::run(command, &context).await,
+        Command::Schedule(command) => task::run(command.into(), &context).await,
         Command::Dlq(command) => dlq::run(command, &context).await,
         Command::Client(command) => client::run(command, &context).await,
         Command::Namespace(command) => client::run_namespace(command, &context).await,

@@ -13,6 +13,7 @@ use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
 use rustyline::{Behavior, Config, Editor};
 
+use super::args::schedule::ScheduleCommand;
 use super::args::task::TaskCommand;
 use super::args::{Cli, Command, Global, ShellArgs};
 use super::output::note;
@@ -28,6 +29,7 @@ const HELP: &str = "\
 Every command of boomtool, without the word boomtool:
 
   task      register, get, list, update, pause, resume, cancel
+  schedule  put, list, get, pause, resume, trigger, delete
   dlq       list, get, replay, purge
   client    add, remove, key, revoke-key
   listen    receive callbacks
@@ -241,6 +243,7 @@ fn is_watch(command: &Command) -> bool {
     match command {
         Command::Task(TaskCommand::Get(args)) => args.watch.is_some(),
         Command::Task(TaskCommand::List(args)) => args.watch.is_some(),
+        Command::Schedule(ScheduleCommand::List(args)) => args.watch.is_some(),
         _ => false,
     }
 }

@@ -4,7 +4,7 @@
 //! what can only be judged together, or needs a file, is the business of the command. Defaults are those of
 //! [`Options`].
 //!
-//! - [`task`], [`dlq`], [`client`], [`cluster`], [`listen`]: one file per family of commands; those of `bench` are with the benches
+//! - [`task`], [`schedule`], [`dlq`], [`client`], [`cluster`], [`listen`]: one file per family of commands; those of `bench` are with the benches
 //! - [`delivery`]: where a task goes, for all commands that can say so
 
 pub mod client;
@@ -14,6 +14,7 @@ pub mod dlq;
 pub mod events;
 pub mod listen;
 pub mod profile;
+pub mod schedule;
 pub mod task;
 
 use std::ffi::OsString;
@@ -36,6 +37,7 @@ use dlq::DlqCommand;
 use events::Watch;
 use listen::Listen;
 use profile::ProfileCommand;
+use schedule::ScheduleCommand;
 use task::TaskCommand;
 
 const HEAD: &str = "Connection";
@@ -180,6 +182,9 @@ pub enum Command {
     /// Register, look at, change, pause and cancel tasks
     #[command(subcommand)]
     Task(TaskCommand),
+    /// Schedules: tasks that you know by a name, of which there is one
+    #[command(subcommand)]
+    Schedule(ScheduleCommand),
     /// Dead letters: tasks of which every attempt has failed
     #[command(subcommand)]
     Dlq(DlqCommand),
@@ -479,6 +484,8 @@ mod tests {
             ("task register x --in 1s --callback ftp://h:1", "not a protocol"),
             ("task get nonsense", "is not a UUID"),
             ("task cancel", "required"),
+            ("schedule delete", "required"),
+            ("schedule put nightly x --every 1d --name other", "cannot be used with"),
             ("task list --recurring --once", "cannot be used with"),
             ("task list --all --limit 3", "cannot be used with"),
             ("listen", "--tcp"),
