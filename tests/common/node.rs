@@ -44,7 +44,12 @@ impl NodeProcess {
 
     /// As a developer starts one.
     pub fn start_dev() -> Self {
-        Self::start_one(Home { command: "dev", ..Home::new(Vec::new()) })
+        Self::start_dev_with(&[])
+    }
+
+    /// The same, with `flags`.
+    pub fn start_dev_with(flags: &[&str]) -> Self {
+        Self::start_one(Home { command: "dev", ..Home::new(owned(flags)) })
     }
 
     /// The same, all at once, for nodes that are ready only together.

@@ -8,6 +8,7 @@ mod common;
 
 mod access;
 mod administration;
+mod any_node;
 mod bad_input;
 mod bulk;
 mod clock;
@@ -17,7 +18,6 @@ mod firing;
 mod folder;
 mod forbidden;
 mod full_disk;
-mod grpc;
 mod http;
 mod legacy;
 mod life;

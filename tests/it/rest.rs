@@ -16,13 +16,13 @@ use boomerang_receiver::{Received, Receiver, Reply};
 use boomerang_task::{Protocol, Secret};
 
 /// reqwest wants to know by which library it would encrypt, if it had to.
-fn client() -> Client {
+pub fn client() -> Client {
     let _ = rustls::crypto::ring::default_provider().install_default();
     Client::new()
 }
 
 /// With the password of the administrator, if there is one.
-async fn ask(client: &Client, node: SocketAddr, method: Method, path: &str, body: &Value) -> (StatusCode, Value) {
+pub async fn ask(client: &Client, node: SocketAddr, method: Method, path: &str, body: &Value) -> (StatusCode, Value) {
     let request = client.request(method, format!("http://{node}{path}")).basic_auth("admin", Some(ADMIN_PASSWORD));
     let request = match body {
         Value::Null => request,
@@ -34,7 +34,7 @@ async fn ask(client: &Client, node: SocketAddr, method: Method, path: &str, body
 }
 
 /// A stream of them, as browsers read it.
-struct Events {
+pub struct Events {
     answer: Response,
     text: String,
 }
@@ -42,12 +42,15 @@ struct Events {
 impl Events {
     async fn open(client: &Client, node: SocketAddr, path: &str) -> Self {
         let request = client.get(format!("http://{node}{path}")).basic_auth("admin", Some(ADMIN_PASSWORD));
-        let answer = request.header("accept", "text/event-stream").send().await.unwrap();
+        Self::of(request.header("accept", "text/event-stream").send().await.unwrap())
+    }
+
+    pub fn of(answer: Response) -> Self {
         assert_eq!(answer.status(), StatusCode::OK);
         Self { answer, text: String::new() }
     }
 
-    async fn next(&mut self) -> Value {
+    pub async fn next(&mut self) -> Value {
         loop {
             while let Some((block, rest)) = self.text.split_once("\n\n") {
                 let data = block.lines().find_map(|line| line.strip_prefix("data: "));

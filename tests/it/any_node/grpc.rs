@@ -1,0 +1,156 @@
+//! The same operations over gRPC, at the port for HTTP.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_wire::proto::client_deregistration_request::Tasks;
+use boomerang_wire::proto::event::What;
+use boomerang_wire::proto::v1::boomerang_client::BoomerangClient;
+use boomerang_wire::proto::{
+    CallbackConfig, CancellationRequest, ClientDeregistrationRequest, ClientRegistrationRequest, GetTaskRequest,
+    ListEventsRequest, Status, Task,
+};
+use futures::StreamExt;
+use tonic::transport::Channel;
+use tonic::{Code, Request};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
+use tonic_reflection::pb::v1::ServerReflectionRequest;
+use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
+use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
+use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
+
+use super::{HOUR_MS, Nodes};
+use crate::common::node::ADMIN_PASSWORD;
+use crate::common::{now_ms, until};
+
+/// As the administrator.
+fn known<T>(nodes: &Nodes<'_>, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    let shown = format!("Basic {}", BASE64.encode(format!("admin:{ADMIN_PASSWORD}")));
+    request.metadata_mut().insert("authorization", shown.parse().unwrap());
+    request.metadata_mut().insert("boomerang-namespace", nodes.namespace.parse().unwrap());
+    request
+}
+
+fn in_an_hour(payload: &str) -> Task {
+    let callback = Some(CallbackConfig { endpoint: "127.0.0.1:1".into(), ..Default::default() });
+    Task { payload: payload.to_owned().into(), delay_ms: HOUR_MS, callback, ..Default::default() }
+}
+
+/// To the node whose turn it is.
+async fn connected(nodes: &Nodes<'_>) -> Channel {
+    Channel::from_shared(nodes.url("")).unwrap().connect().await.unwrap()
+}
+
+fn code_of(status: &tonic::Status) -> Option<&str> {
+    status.metadata().get("boomerang-code").map(|code| code.to_str().unwrap())
+}
+
+/// The answer to a method, from the next node that has room for it.
+macro_rules! call {
+    ($nodes:ident, $method:ident, $message:expr) => {
+        until(stringify!($method), || async {
+            let mut client = BoomerangClient::new(connected($nodes).await);
+            match client.$method(known($nodes, $message)).await {
+                Err(status) if matches!(code_of(&status), Some("overloaded" | "not_leader")) => None,
+                answer => Some(answer.map(tonic::Response::into_inner)),
+            }
+        })
+        .await
+    };
+}
+
+pub async fn a_task_lives(nodes: &Nodes<'_>) {
+    let mut client = BoomerangClient::new(connected(nodes).await);
+    let stranger = client.register(Request::new(in_an_hour("x"))).await.unwrap_err();
+    assert_eq!(stranger.code(), Code::Unauthenticated, "{stranger:?}");
+
+    let wanted = ListEventsRequest { what: vec![What::Registered.into()], ..Default::default() };
+    let mut events = call!(nodes, watch_events, wanted.clone()).unwrap();
+    let task_id = call!(nodes, register, in_an_hour("hello")).unwrap().task_id;
+    let event = events.next().await.unwrap().unwrap();
+    assert_eq!((event.what(), &event.task_id), (What::Registered, &task_id), "{event:?}");
+
+    let get = GetTaskRequest { task_id: task_id.clone(), history: false };
+    assert_eq!(call!(nodes, get_task, get.clone()).unwrap().task.unwrap().payload, "hello");
+    call!(nodes, cancel_task, CancellationRequest { task_id: task_id.clone() }).unwrap();
+    for _ in nodes.all {
+        let gone = call!(nodes, get_task, get.clone()).unwrap_err();
+        assert_eq!((gone.code(), code_of(&gone)), (Code::NotFound, Some("not_found")), "{gone:?}");
+    }
+    let nonsense = call!(nodes, get_task, GetTaskRequest::default()).unwrap_err();
+    assert_eq!(nonsense.code(), Code::InvalidArgument, "{nonsense:?}");
+}
+
+pub async fn a_stream_ends_with_its_client(nodes: &Nodes<'_>) {
+    let till = ClientRegistrationRequest {
+        client_id: "till".into(),
+        password: "till's own".into(),
+        roles: vec!["producer".into()],
+        ..Default::default()
+    };
+    call!(nodes, put_client, till.clone()).unwrap();
+    let (sender, tasks) = futures::channel::mpsc::unbounded();
+    let mut request = Request::new(tasks);
+    let shown = format!("Basic {}", BASE64.encode("till:till's own"));
+    request.metadata_mut().insert("authorization", shown.parse().unwrap());
+    let mut client = BoomerangClient::new(connected(nodes).await);
+    let mut answers = client.register_stream(request).await.unwrap().into_inner();
+    sender.unbounded_send(in_an_hour("first")).unwrap();
+    let first = answers.next().await.unwrap().unwrap();
+    assert!(matches!(first.status(), Status::Ok | Status::Overloaded), "{first:?}");
+    let removal = ClientDeregistrationRequest { client_id: "till".into(), tasks: Tasks::Keep.into() };
+    call!(nodes, remove_client, removal.clone()).unwrap();
+    let ended = loop {
+        sender.unbounded_send(in_an_hour("another")).unwrap();
+        match answers.next().await.unwrap() {
+            Ok(answer) => assert!(nodes.all.len() > 1, "only another node may hear of a removal late: {answer:?}"),
+            Err(ended) => break ended,
+        }
+    };
+    assert_eq!(ended.code(), Code::Unauthenticated, "{ended:?}");
+}
+
+pub async fn each_task_of_a_stream_is_answered_in_its_turn(nodes: &Nodes<'_>) {
+    const TASKS: u64 = 1_000;
+    const WRONG: u64 = 500;
+    let first_ms = now_ms() + HOUR_MS;
+    // Their keys spread them over all shards. One of them is refused, and the others go on.
+    let task = move |n: u64| match n {
+        WRONG => Task { delay_ms: u64::MAX, ..in_an_hour("x") },
+        _ => Task { delay_ms: 0, due_ms: first_ms + n, dedup_key: n.to_string(), ..in_an_hour("x") },
+    };
+    let mut client = BoomerangClient::new(connected(nodes).await);
+    let answers = client.register_stream(known(nodes, futures::stream::iter((0..TASKS).map(task)))).await.unwrap();
+    let answers: Vec<_> = answers.into_inner().map(Result::unwrap).collect().await;
+    assert_eq!(answers.len() as u64, TASKS, "one answer for each task");
+    for (n, answer) in (0..TASKS).zip(&answers) {
+        match answer.status() {
+            Status::Overloaded => {}
+            status if n == WRONG => assert_eq!(status, Status::InvalidRequest, "{answer:?}"),
+            status => assert_eq!((status, answer.scheduled_time_ms), (Status::Ok, first_ms + n), "{n}: {answer:?}"),
+        }
+    }
+    let stored = answers.iter().filter(|answer| answer.status() == Status::Ok).count();
+    assert!(stored > 0, "all were refused: {:?}", answers[0]);
+    nodes.get_when("/v1/stats", |stats| stats["namespace"]["tasks"] == stored).await;
+}
+
+pub async fn tools_find_out_what_there_is(nodes: &Nodes<'_>) {
+    let channel = connected(nodes).await;
+    let health = HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await.unwrap();
+    assert_eq!(health.into_inner().status, 1, "it serves");
+    let service = "boomerang.v1.Boomerang".to_owned();
+    let watched = HealthClient::new(channel.clone()).watch(HealthCheckRequest { service }).await.unwrap();
+    assert_eq!(watched.into_inner().next().await.unwrap().unwrap().status, 1);
+    let ask = ServerReflectionRequest {
+        host: String::new(),
+        message_request: Some(MessageRequest::ListServices(String::new())),
+    };
+    let mut answers =
+        ServerReflectionClient::new(channel).server_reflection_info(futures::stream::iter([ask])).await.unwrap();
+    let answer = answers.get_mut().next().await.unwrap().unwrap().message_response;
+    let Some(MessageResponse::ListServicesResponse(found)) = answer else { panic!("{answer:?}") };
+    let names: Vec<String> = found.service.into_iter().map(|service| service.name).collect();
+    assert!(names.iter().any(|name| name == "boomerang.v1.Boomerang"), "{names:?}");
+}

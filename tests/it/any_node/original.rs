@@ -1,0 +1,102 @@
+//! The panel and the clients of the original Boomerang.
+
+use std::time::{Duration, Instant};
+
+use boomerang_testkit::Signal;
+use reqwest::Method;
+use serde_json::json;
+
+use super::{HOUR_MS, Nodes, answer, list, text, with_json};
+use crate::common::legacy::{ERROR, OK, Payload, SessionRefreshRequest};
+use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
+use crate::common::{eventually, one_of_three};
+use crate::rest::client;
+
+/// Linux delays an acknowledgement by at least this.
+const DELAYED_ACK: Duration = Duration::from_millis(40);
+/// The timeout of the original's sockets.
+const GIVES_UP_AFTER: Duration = Duration::from_secs(5);
+
+pub async fn its_panel_works(nodes: &Nodes<'_>) {
+    // A session is known to one node only.
+    let mut sessions = Vec::new();
+    for _ in nodes.all {
+        let (api, login) = (nodes.url("/api"), json!({"clientId": "admin", "password": ADMIN_PASSWORD}));
+        answer(nodes.client.get(format!("{api}/tasks")), 401).await;
+        let session = answer(with_json(nodes.client.post(format!("{api}/login")), &login), 200).await;
+        sessions.push((api, session));
+    }
+    let at = |node: usize, method: Method, path: &str| {
+        let (api, session) = &sessions[node % sessions.len()];
+        nodes
+            .client
+            .request(method, format!("{api}{path}"))
+            .header("x-boomerang-session-id", text(&session["sessionId"]))
+    };
+    let task = json!({"payload": "aGVsbG8=", "delayMs": HOUR_MS});
+    let made = answer(with_json(at(0, Method::POST, "/tasks"), &task), 200).await;
+    let path = format!("/tasks/{}", text(&made["taskId"]));
+    assert_eq!(answer(at(1, Method::GET, &path), 200).await["task"]["payload"], task["payload"]);
+    let page = answer(at(2, Method::GET, "/tasks"), 200).await;
+    assert!(list(&page["tasks"]).iter().any(|one| one["taskId"] == made["taskId"]), "{made} is not in {page}");
+    assert_eq!(answer(at(1, Method::DELETE, &path), 200).await, json!(true));
+    answer(at(2, Method::GET, &path), 404).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dev_answers_the_panel_only_from_this_machine() {
+    let node = NodeProcess::start_dev_with(&["--compat-original-web"]);
+    let (client, url) = (client(), format!("http://{}/api/tasks", node.started.http));
+    for (name, value, is_foreign) in [
+        ("host", "localhost", false),
+        ("origin", "http://localhost:5173", false),
+        ("host", "evil.example", true),
+        ("origin", "https://evil.example", true),
+    ] {
+        // 401 is what the panel hears before its login.
+        for (method, status) in [(Method::OPTIONS, 200), (Method::GET, 401), (Method::POST, 401)] {
+            answer(client.request(method, &url).header(name, value), if is_foreign { 403 } else { status }).await;
+        }
+    }
+}
+
+pub async fn a_length_sent_alone_is_acknowledged_at_once(nodes: &Nodes<'_>) {
+    for node in nodes.all {
+        let mut client = node.admin();
+        client.raw.stream().set_nodelay(false).unwrap();
+        let frame = client.frame(Payload::SessionRefresh(SessionRefreshRequest {}));
+        let (length, body) = frame.split_at(4);
+        one_of_three(|| {
+            // Enough of them that those at the start of a connection, which are always quick, do not decide.
+            let mut took = [Duration::ZERO; 60];
+            for one in &mut took {
+                let begun = Instant::now();
+                client.raw.send_bytes(length);
+                client.raw.send_bytes(body);
+                client.answer();
+                *one = begun.elapsed();
+            }
+            took.sort_unstable();
+            let median = took[took.len() / 2];
+            if median < DELAYED_ACK * 3 / 4 { Ok(()) } else { Err(format!("half of them took {median:?} or more")) }
+        });
+    }
+}
+
+/// For the two nodes that are left of three. Other sessions wait five seconds for a leader.
+pub async fn a_session_is_answered_without_a_majority(nodes: &Nodes<'_>) {
+    let (id, _) = nodes.all[1].admin().throw(b"x", HOUR_MS);
+    let mut client = nodes.all[0].admin();
+    nodes.all[1].signal(Signal::KILL);
+    one_of_three(|| {
+        let (found, took) = eventually("the task has no leader", || {
+            let begun = Instant::now();
+            let found = client.get(&id);
+            (found.status != OK).then(|| (found, begun.elapsed()))
+        });
+        assert_eq!(found.status, ERROR, "{found:?}");
+        let is_in_time = took < GIVES_UP_AFTER && found.error_message.contains("within four seconds");
+        if is_in_time { Ok(()) } else { Err(format!("after {took:?}: {found:?}")) }
+    });
+    assert_eq!(client.refresh().status, OK, "the next request has its own answer");
+}
