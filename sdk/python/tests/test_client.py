@@ -45,6 +45,10 @@ class Node:
     def client(self, *urls: str, **options: Any) -> Boomerang:
         return Boomerang(urls or "http://one", http=httpx.Client(transport=httpx.MockTransport(self)), **options)
 
+    def route(self) -> list[tuple[str, bool]]:
+        """The host of each request, and whether it asked for a redirect."""
+        return [(request.url.host, request.headers.get("Prefer") == "redirect") for request in self.asked]
+
     def bodies(self) -> list[Any]:
         return [json.loads(request.content) for request in self.asked]
 
@@ -53,6 +57,12 @@ def problem(status: int, code: str, detail: str = "it is so", **more: Any) -> ht
     headers = {"Content-Type": "application/problem+json", "Retry-After": "9"}
     body = {"type": "", "title": "", "status": status, "detail": detail, "code": code, "advice": "do better", **more}
     return httpx.Response(status, headers=headers, json=body)
+
+
+def redirect(to: str) -> httpx.Response:
+    answer = problem(307, "not_leader")
+    answer.headers["Location"] = f"{to}/v1/tasks"
+    return answer
 
 
 @pytest.fixture
@@ -80,6 +90,49 @@ def test_the_next_node_is_asked_at_once_and_stays_the_first_choice(pauses: list[
     client.cancel_task("b")
     assert [str(request.url) for request in node.asked] == ["http://one/v1/tasks/a", "http://two/v1/tasks/a", "http://two/v1/tasks/b"]
     assert pauses == [0]
+
+
+def test_a_redirect_is_followed_at_once_with_the_same_request(pauses: list[float]) -> None:
+    node = Node(redirect("http://three"), httpx.Response(201, json=SCHEDULED))
+    node.client("http://one", "http://two", "http://three", redirects=True, key="k", namespace="shop").schedule("x")
+    first, second = node.bodies()
+    assert first == second and first["idempotency_key"], "the leader gets the same task, with the same key"
+    assert node.asked[1].url == "http://three/v1/tasks?namespace=shop"
+    assert node.asked[1].headers["Authorization"] == "Bearer k"
+    assert pauses == []
+
+
+@pytest.mark.parametrize("to", ["https://other", "http://two", "https://two:1", "https://two.other", "https://two@other", ""])
+def test_a_redirect_to_an_unknown_address_is_not_followed(to: str) -> None:
+    node = Node(redirect(to), httpx.Response(204))
+    eager = httpx.Client(transport=httpx.MockTransport(node), follow_redirects=True)
+    Boomerang(["https://one", "https://two"], redirects=True, key="k", http=eager).cancel_task("a")
+    assert node.route() == [("one", True), ("one", False)]
+
+
+def test_after_three_redirects_the_request_is_forwarded() -> None:
+    node = Node(redirect("http://two"), redirect("http://one"), redirect("http://two"), httpx.Response(204))
+    node.client("http://one", "http://two", redirects=True).cancel_task("a")
+    assert node.route() == [("one", True), ("two", True), ("one", True), ("two", False)]
+
+
+def test_a_request_is_forwarded_to_a_leader_that_is_out_of_reach() -> None:
+    node = Node(redirect("http://two"), httpx.ConnectError("nobody there"), httpx.Response(204))
+    node.client("http://one", "http://two", redirects=True).cancel_task("a")
+    assert node.route() == [("one", True), ("two", True), ("one", False)]
+
+
+def test_a_batch_is_always_forwarded() -> None:
+    node = Node(httpx.Response(200, json={"results": [SCHEDULED], "refused": 0}))
+    node.client(redirects=True).schedule_many([{"payload": "x"}])
+    assert node.route() == [("one", False)]
+
+
+def test_redirects_are_neither_asked_for_nor_followed_by_default() -> None:
+    node = Node(httpx.Response(307, headers={"Location": "http://two/v1/tasks/a"}))
+    with pytest.raises(BoomerangError):
+        node.client("http://one", "http://two").cancel_task("a")
+    assert node.route() == [("one", False)]
 
 
 def test_what_may_be_done_is_not_done_again(pauses: list[float]) -> None:

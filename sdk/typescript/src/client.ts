@@ -51,6 +51,9 @@ import { pause, within } from "./waiting.js";
 
 type Wire = components["schemas"];
 
+/** Its tasks have different leaders, so there is no single node to be redirected to. */
+const BATCH = "/v1/tasks/batch";
+
 export interface BoomerangOptions extends Credentials {
   /** HTTP address of a node, or of several; any of them will do. `http://127.0.0.1:9974` unless it is said. */
   url?: string | readonly string[];
@@ -65,6 +68,8 @@ export interface BoomerangOptions extends Credentials {
   timeout?: Duration;
   /** For one attempt; 10 s unless it is said. */
   attemptTimeout?: Duration;
+  /** Follows a redirect to the leader, if it is among `url`, instead of having the request forwarded. Of no use in a browser. */
+  redirects?: boolean;
   /** Is told of a failure after which the node is asked again in so many milliseconds; by itself `console.warn` is. */
   onRetry?: (error: BoomerangError, pause: number) => void;
   /** Takes the place of the global `fetch`, for certificates or a proxy. */
@@ -110,6 +115,7 @@ export class Boomerang {
   readonly #headers: Record<string, string>;
   readonly #namespace: string | undefined;
   readonly #times: { timeout: number; attemptTimeout: number };
+  readonly #redirects: boolean;
   readonly #onRetry: (error: BoomerangError, pause: number) => void;
   readonly #fetch: typeof fetch;
 
@@ -119,6 +125,7 @@ export class Boomerang {
     this.#headers = { "Content-Type": "application/json", ...authorization(options) };
     this.#namespace = namespace;
     this.#times = { timeout: millisecondsOf(timeout), attemptTimeout: millisecondsOf(attemptTimeout) };
+    this.#redirects = options.redirects ?? false;
     this.#onRetry = options.onRetry ?? (({ detail }, pause) => console.warn(`${detail}; asking again in ${Math.round(pause)} ms`));
     // Browsers want it called as a function of the window.
     this.#fetch = options.fetch ?? ((...request) => fetch(...request));
@@ -355,7 +362,7 @@ export class Boomerang {
   async #scheduleBatch(batch: string[], call: CallOptions): Promise<(Scheduled | BoomerangError)[]> {
     const send = async (tasks: string[]) => {
       const body = `{"tasks":[${tasks.join(",")}]}`;
-      const { results } = await this.#ask<Wire["BatchResult"]>("POST", "/v1/tasks/batch", { ...call, body, repeatable: true });
+      const { results } = await this.#ask<Wire["BatchResult"]>("POST", BATCH, { ...call, body, repeatable: true });
       return results.map((result) => ("problem" in result ? errorOf(result.problem) : scheduled(result)));
     };
     const results = await send(batch);
@@ -403,18 +410,24 @@ export class Boomerang {
 
   /** What the node answers. */
   async #ask<Answer>(method: string, path: string, asked: Asked): Promise<Answer> {
-    const { body, headers, signal } = asked;
-    const attempts = new Attempts(this.#nodes, { repeatable: asked.repeatable ?? method === "GET", ...this.#times });
+    const { body, signal, repeatable = method === "GET" } = asked;
+    const attempts = new Attempts(this.#nodes, { repeatable, redirects: this.#redirects && path !== BATCH, ...this.#times });
     const target = path + query({ ...asked.query, namespace: this.#namespace });
-    const request: RequestInit = { method, headers: { ...this.#headers, ...headers }, redirect: "manual" };
+    const request: RequestInit = { method, redirect: "manual" };
     if (body !== undefined) request.body = typeof body === "string" ? body : JSON.stringify(body);
     for (;;) {
       let error: BoomerangError;
+      const headers = { ...this.#headers, ...asked.headers, ...(attempts.prefersRedirect && { Prefer: "redirect" }) };
       const attempt = within(attempts.timeout, signal);
       try {
-        const response = await this.#fetch(attempts.url + target, { ...request, signal: attempt.signal });
+        const response = await this.#fetch(attempts.url + target, { ...request, headers, signal: attempt.signal });
         const text = await response.text();
         if (response.ok) return (text ? JSON.parse(text) : undefined) as Answer;
+        // A browser hides both the status and the location of a redirect.
+        if (attempts.prefersRedirect && (response.status === 307 || response.type === "opaqueredirect")) {
+          attempts.follow(response.headers.get("Location") ?? "");
+          continue;
+        }
         error = errorIn(response, text);
       } catch (failed) {
         signal?.throwIfAborted();

@@ -4,6 +4,7 @@ import { test } from "node:test";
 
 import {
   Boomerang,
+  BoomerangError,
   type BoomerangOptions,
   Conflict,
   InvalidRequest,
@@ -23,6 +24,12 @@ const json = (body: unknown, status = 200) => new Response(JSON.stringify(body),
 function problem(status: number, code: string, more: object = {}): Response {
   const body = { type: "", title: "", status, detail: "it is so", code, advice: "do better", ...more };
   return new Response(JSON.stringify(body), { status, headers: { "Content-Type": "application/problem+json", "Retry-After": "9" } });
+}
+
+function redirect(to: string): Response {
+  const answer = problem(307, "not_leader");
+  answer.headers.set("Location", `${to}/v1/tasks`);
+  return answer;
 }
 
 function failed(code: string): Error {
@@ -66,6 +73,58 @@ test("the next node is asked at once, and stays the first choice", async () => {
   await client.cancelTask("b");
   const urls = ["http://one/v1/tasks/a", "http://two/v1/tasks/a", "http://two/v1/tasks/b"];
   assert.deepEqual(asked.map(({ url }) => url), urls);
+});
+
+test("a redirect is followed at once with the same request", async () => {
+  const { client, asked } = before([redirect("http://three"), json(SCHEDULED, 201)], {
+    url: ["http://one", "http://two", "http://three"],
+    redirects: true,
+    key: "k",
+    namespace: "shop",
+    onRetry: () => assert.fail("a redirect is not a failure"),
+  });
+  await client.schedule("x");
+  assert(asked[0]!.body.idempotency_key);
+  assert.deepEqual(asked[1], { ...asked[0], url: "http://three/v1/tasks?namespace=shop" });
+  assert.equal(asked[1]!.headers["Authorization"], "Bearer k");
+});
+
+/** The host and the preference of each request of a call that succeeds after these steps. */
+async function route(...steps: Step[]): Promise<string[]> {
+  const options = { url: ["https://one", "https://two"], redirects: true, key: "k" };
+  const { client, asked } = before([...steps, new Response(null, { status: 204 })], options);
+  await client.cancelTask("a");
+  return asked.map(({ url, headers }) => `${new URL(url).host} ${headers["Prefer"] ?? "forward"}`);
+}
+
+test("a redirect to an unknown or hidden address is not followed", async () => {
+  for (const to of ["https://other", "http://two", "https://two:1", "https://two.other", "https://two@other", ""]) {
+    assert.deepEqual(await route(redirect(to)), ["one redirect", "one forward"], `redirected to "${to}"`);
+  }
+  const inBrowser = Object.defineProperty(Response.error(), "type", { value: "opaqueredirect" });
+  assert.deepEqual(await route(inBrowser), ["one redirect", "one forward"]);
+});
+
+test("after three redirects the request is forwarded", async () => {
+  const taken = await route(redirect("https://two"), redirect("https://one"), redirect("https://two"));
+  assert.deepEqual(taken, ["one redirect", "two redirect", "one redirect", "two forward"]);
+});
+
+test("a request is forwarded to a leader that is out of reach", async () => {
+  assert.deepEqual(await route(redirect("https://two"), failed("ECONNREFUSED")), ["one redirect", "two redirect", "one forward"]);
+});
+
+test("a batch is always forwarded", async () => {
+  const { client, asked } = before([json({ results: [SCHEDULED], refused: 0 })], { redirects: true });
+  await client.scheduleMany([{ payload: "x" }]);
+  assert.equal(asked[0]!.headers["Prefer"], undefined);
+});
+
+test("redirects are neither asked for nor followed by default", async () => {
+  const moved = new Response(null, { status: 307, headers: { Location: "http://two/v1/tasks/a" } });
+  const { client, asked } = before([moved], { url: ["http://one", "http://two"] });
+  await assert.rejects(client.cancelTask("a"), BoomerangError);
+  assert.deepEqual(asked.map(({ headers }) => headers["Prefer"]), [undefined]);
 });
 
 test("what may be done is not done again", async () => {

@@ -40,6 +40,9 @@ if TYPE_CHECKING:
 
     from . import _wire
 
+# Its tasks have different leaders, so there is no single node to be redirected to.
+_BATCH = "/v1/tasks/batch"
+
 
 class Boomerang:
     """A client of Boomerang. One is enough for a whole program; it keeps its connections until it is closed.
@@ -58,6 +61,7 @@ class Boomerang:
         namespace: Optional[str] = None,
         timeout: Duration = 30.0,
         attempt_timeout: Duration = 10.0,
+        redirects: bool = False,
         http: Optional[httpx.Client] = None,
     ) -> None:
         """
@@ -66,6 +70,7 @@ class Boomerang:
         namespace: where to work; by itself, where the client has a role.
         timeout: for a whole call, with all its attempts.
         attempt_timeout: for each wait of one attempt: to connect, and for the answer.
+        redirects: follows a redirect to the leader, if it is among `url`, instead of having the request forwarded.
         http: an `httpx` client of your own, for certificates or a proxy. Closing it is left to you.
         """
         self._nodes = Nodes([url] if isinstance(url, str) else url)
@@ -73,6 +78,7 @@ class Boomerang:
         self._namespace = namespace
         self._timeout = seconds_of(timeout)
         self._attempt_timeout = seconds_of(attempt_timeout)
+        self._redirects = redirects
         self._own_http = http is None
         self._http = httpx.Client() if http is None else http
 
@@ -264,7 +270,7 @@ class Boomerang:
         return done
 
     def _schedule_batch(self, batch: list[_wire.NewTask]) -> list[Union[Scheduled, BoomerangError]]:
-        answer = self._ask("POST", "/v1/tasks/batch", {"tasks": batch}, repeatable=True)
+        answer = self._ask("POST", _BATCH, {"tasks": batch}, repeatable=True)
         results = [_requests.result(one) for one in answer["results"]]
         attempts = self._attempts(repeatable=True)
         while True:
@@ -273,7 +279,7 @@ class Boomerang:
                 return results
             try:
                 time.sleep(attempts.pause_after(again[0][1]))
-                answer = self._ask("POST", "/v1/tasks/batch", {"tasks": [batch[place] for place, _ in again]}, repeatable=True)
+                answer = self._ask("POST", _BATCH, {"tasks": [batch[place] for place, _ in again]}, repeatable=True)
             except BoomerangError:
                 # No time is left: what was said last stands.
                 return results
@@ -320,19 +326,25 @@ class Boomerang:
         repeatable: to do it twice is the same as to do it once, as it is with all that only reads.
         """
         content = None if body is None else _requests.encode(body)
-        attempts = self._attempts(repeatable=repeatable or method == "GET")
+        attempts = self._attempts(repeatable=repeatable or method == "GET", redirects=self._redirects and path != _BATCH)
         while True:
+            prefer = {"Prefer": "redirect"} if attempts.prefers_redirect else {}
             try:
                 answer = self._http.request(
                     method,
                     attempts.url + path,
                     content=content,
                     params=_requests.query(self._namespace, query),
-                    headers={**self._headers, **headers},
+                    headers={**self._headers, **headers, **prefer},
                     timeout=attempts.timeout,
+                    # An `httpx` client of the caller's may be set to follow them anywhere.
+                    follow_redirects=False,
                 )
                 if answer.is_success:
                     return answer.json() if answer.content else None
+                if answer.status_code == 307 and attempts.prefers_redirect:
+                    attempts.follow(answer.headers.get("Location", ""))
+                    continue
                 error = _requests.error_in(answer)
             except httpx.TransportError as lost:
                 error = _requests.error_of_transport(lost, attempts.url)
@@ -348,5 +360,7 @@ class Boomerang:
             timeout=httpx.Timeout(attempts.timeout, read=_stream.SILENT_MAX),
         )
 
-    def _attempts(self, *, repeatable: bool) -> Attempts:
-        return Attempts(self._nodes, repeatable=repeatable, timeout=self._timeout, attempt_timeout=self._attempt_timeout)
+    def _attempts(self, *, repeatable: bool, redirects: bool = False) -> Attempts:
+        return Attempts(
+            self._nodes, repeatable=repeatable, timeout=self._timeout, attempt_timeout=self._attempt_timeout, redirects=redirects
+        )

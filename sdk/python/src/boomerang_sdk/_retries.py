@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 import random
 import time
-from typing import Sequence
+from typing import Optional, Sequence
 
 from .errors import NOTHING_DONE, BoomerangError, MaybeDone, Unreachable
 
 _PAUSE_FIRST = 0.1
 _PAUSE_MAX = 5.0
+_REDIRECTS_MAX = 3
 
 log = logging.getLogger("boomerang_sdk")
 
@@ -34,6 +35,10 @@ class Nodes:
     def url(self) -> str:
         return self._urls[self._current]
 
+    def find(self, location: str) -> Optional[str]:
+        """The address of the node that a redirect points to, if it is one of these."""
+        return next((url for url in self._urls if location.startswith(f"{url}/v1/")), None)
+
     def leave(self, url: str) -> None:
         """Goes on to the next one, unless another call has done so already."""
         if url == self.url:
@@ -46,19 +51,34 @@ class Attempts:
     `repeatable`: to do it twice is the same as to do it once.
     """
 
-    def __init__(self, nodes: Nodes, *, repeatable: bool, timeout: float, attempt_timeout: float) -> None:
+    def __init__(self, nodes: Nodes, *, repeatable: bool, timeout: float, attempt_timeout: float, redirects: bool = False) -> None:
         self._nodes = nodes
         self._repeatable = repeatable
         self._attempt_timeout = attempt_timeout
         self._end = time.monotonic() + timeout
         self._failed = 0
         self._maybe_done = False
+        self._redirects_left = _REDIRECTS_MAX if redirects else 0
         self.url = nodes.url
 
     @property
     def timeout(self) -> float:
         """Seconds that the attempt may take."""
         return max(0.001, min(self._attempt_timeout, self._end - time.monotonic()))
+
+    @property
+    def prefers_redirect(self) -> bool:
+        """Whether the attempt asks for a redirect; otherwise the node forwards the request."""
+        return self._redirects_left > 0
+
+    def follow(self, location: str) -> None:
+        """Goes to the leader if it is a configured node: no other gets the credentials. Otherwise the same node is to forward."""
+        leader = self._nodes.find(location)
+        if leader is None:
+            self._redirects_left = 0
+        else:
+            self._redirects_left -= 1
+            self.url = leader
 
     def pause_after(self, error: BoomerangError) -> float:
         """Seconds until the next attempt; raises the error if there is none."""
@@ -67,6 +87,8 @@ class Attempts:
             raise error
         self._nodes.leave(self.url)
         self._failed += 1
+        # Another node may reach a leader that this client cannot.
+        self._redirects_left = 0
         if isinstance(error, Unreachable) and self._failed < len(self._nodes):
             # Somebody else may be there.
             pause = 0.0
