@@ -1,12 +1,15 @@
 #!/bin/sh
 # Asks a node of its own, over HTTP, whatever docs/openapi.json allows and much that it does not, and looks whether each answer is one that
 # is described there. What it tries follows from the seed, which is the same each time unless SEED says otherwise. With 'install' it only
-# installs the tool.
+# installs the tool. It also fails if the run takes more than ten minutes, if an operation was not reached, or if promtool, where it
+# is installed, finds fault with /metrics.
 set -eu
 cd "$(dirname "$0")/.."
 BIN=${CARGO_TARGET_DIR:-$HOME/.cache/boomerang/target}/debug
 TOOLS=${CARGO_TARGET_DIR:-$HOME/.cache/boomerang/target}/schemathesis
 EXAMPLES=${EXAMPLES:-25}
+SECONDS_MAX=${SECONDS_MAX:-600}
+ROOT=$PWD
 
 if [ ! -x "$TOOLS/bin/schemathesis" ]; then
     python3 -m venv "$TOOLS"
@@ -41,6 +44,22 @@ parameters = { name = "till" }
 END
 # What it remembers of a run goes with the rest.
 cd "$data"
-"$TOOLS/bin/schemathesis" --config-file "$data/schemathesis.toml" run "http://$address/v1/openapi.json" \
-    --header "Authorization: Bearer $key" --max-examples "$EXAMPLES" --seed "${SEED:-1}" --workers 1
+status=0
+# Not its own --max-time, which repeats the tests until the time is spent.
+timeout --foreground --kill-after 10 "$SECONDS_MAX" \
+    "$TOOLS/bin/schemathesis" --config-file "$data/schemathesis.toml" run "http://$address/v1/openapi.json" \
+    --header "Authorization: Bearer $key" --max-examples "$EXAMPLES" --seed "${SEED:-1}" --workers 1 \
+    --report json --report-json-path report.json || status=$?
 kill -0 $node || { cat "$data/log" >&2; exit 1; }
+[ $status != 124 ] || echo "FAILED: schemathesis took more than $SECONDS_MAX s" >&2
+[ $status = 0 ] || exit $status
+"$TOOLS/bin/python" "$ROOT/scripts/rest-reached.py" "$ROOT/docs/openapi.json" report.json
+
+# After the run, when the series that only appear with use are there too.
+if command -v promtool >/dev/null; then
+    curl -sSf --max-time 60 --header 'Accept: text/plain' "http://$address/metrics" >metrics
+    promtool check metrics <metrics
+    echo "promtool finds no fault with /metrics"
+else
+    echo "SKIPPED: promtool check metrics, because promtool is not installed (Debian's package prometheus has it)" >&2
+fi
