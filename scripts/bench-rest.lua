@@ -1,0 +1,53 @@
+-- The load of bench-rest.sh, for wrk. Its argument is the number of tasks in a request. Prints the tasks stored per second, and fails
+-- if any was refused.
+
+-- Made beforehand, and enough that no payload repeats within a block that the node compresses.
+local TASKS = 20000
+local PAYLOAD_BYTES = 100
+local LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+
+local requests, sent, worker = {}, 0, nil
+
+local function task()
+    local bytes = {}
+    for place = 1, PAYLOAD_BYTES do bytes[place] = LETTERS:byte(math.random(#LETTERS)) end
+    return '{"payload":"' .. string.char(unpack(bytes)) .. '","delay":"1h","callback":{"url":"tcp://127.0.0.1:9"}}'
+end
+
+function setup(thread) worker = thread end
+
+function init(args)
+    -- Global, so that done() can read them.
+    batch, incomplete = tonumber(args[1]), 0
+    wrk.headers["Content-Type"] = "application/json"
+    for number = 1, TASKS / batch do
+        local tasks = {}
+        for place = 1, batch do tasks[place] = task() end
+        if batch == 1 then
+            requests[number] = wrk.format("POST", "/v1/tasks", nil, tasks[1])
+        else
+            requests[number] = wrk.format("POST", "/v1/tasks/batch", nil, '{"tasks":[' .. table.concat(tasks, ",") .. "]}")
+        end
+    end
+    -- A batch is answered with 200 even if tasks were refused. For single tasks the status tells, and wrk is faster without this.
+    if batch > 1 then
+        function response(status, _, body)
+            if status == 200 and not body:find('"refused":0', 1, true) then incomplete = incomplete + 1 end
+        end
+    end
+end
+
+function request()
+    sent = sent + 1
+    return requests[sent % #requests + 1]
+end
+
+function done(summary)
+    local failed = worker:get("incomplete")
+    for _, count in pairs(summary.errors) do failed = failed + count end
+    if failed > 0 or summary.requests == 0 then
+        io.stderr:write(string.format("%d requests failed; %d were answered\n", failed, summary.requests))
+        os.exit(1)
+    end
+    print(string.format('{"per_second":%.0f}', summary.requests * worker:get("batch") * 1e6 / summary.duration))
+end

@@ -1,0 +1,65 @@
+#!/bin/bash
+# Registrations per second over HTTP (wrk) against those over TCP (`boomtool bench register`): one at a time on 64 connections,
+# and in batches of 1,000 on two. Runs come in pairs whose order alternates, each on a fresh node. Prints one JSON object for each
+# load, with the median of each rate and of the pairs' ratios. Takes about two minutes; needs wrk, the release build (`make release`)
+# and nothing else to do on the machine. BIN names the folder of the binaries; RUNS is the number of pairs.
+set -euo pipefail
+export LC_ALL=C
+
+BIN=${BIN:?the folder with boomerang and boomtool}
+RUNS=${RUNS:-3}
+command -v wrk >/dev/null || { echo "wrk is not installed: apt-get install wrk" >&2; exit 1; }
+WORK=$(mktemp -d)
+node=
+trap 'stop_node; rm -rf "$WORK"' EXIT
+mkfifo "$WORK/started"
+
+# The value of a JSON member, text or number; fails if there is none.
+member() { sed -n "s/.*\"$1\":\"\?\([^\",}]*\).*/\1/p" | grep .; }
+median() { sort -g | awk '{ all[NR] = $1 } END { print (all[int((NR + 1) / 2)] + all[int(NR / 2) + 1]) / 2 }'; }
+tool() { BOOMERANG_ADDR=$(member tcp <<<"$started") BOOMERANG_PASSWORD=$WORK "$BIN/boomtool" --json "$@"; }
+
+start_node() {
+    "$BIN/boomerang" serve --data-dir "$WORK/node" --admin-password "$WORK" --tcp-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 \
+        --callback-allow 127.0.0.0/8 >"$WORK/started" 2>"$WORK/log" &
+    node=$!
+    exec 3<"$WORK/started"
+    read -r started <&3 || { cat "$WORK/log" >&2; exit 1; }
+}
+
+stop_node() {
+    [ -z "$node" ] || { kill "$node" && wait "$node"; } 2>/dev/null || true
+    node=
+    exec 3<&-
+    rm -rf "$WORK/node"
+}
+
+over_tcp() { tool bench register --tasks "$tasks" --connections "$connections" --inflight 1 --batch "$batch" --keep --quiet; }
+
+over_http() {
+    key=$(tool client key admin | member key)
+    wrk --threads 1 --connections "$connections" --duration 7s --timeout 7s --header "Authorization: Bearer $key" \
+        --script "$(dirname "$0")/bench-rest.lua" "http://$(member http <<<"$started")" -- "$batch"
+}
+
+# wrk stops by time and boomtool by count: `tasks` is about seven seconds' worth on two cores.
+compare() {
+    local connections=$1 batch=$2 tasks=$3 order=(tcp http)
+    echo "== $connections connections, $batch in each request" >&2
+    rm -f "$WORK/tcp" "$WORK/http"
+    for _ in $(seq "$RUNS"); do
+        for protocol in "${order[@]}"; do
+            start_node
+            "over_$protocol" | member per_second >>"$WORK/$protocol"
+            stop_node
+            echo "$protocol: $(tail -n 1 "$WORK/$protocol")/s" >&2
+        done
+        order=("${order[1]}" "${order[0]}")
+    done
+    printf '{"bench":"rest","connections":%d,"batch":%d,"pairs":%d,"tcp_per_second":%.0f,"http_per_second":%.0f,"ratio":%.2f}\n' \
+        "$connections" "$batch" "$RUNS" "$(median <"$WORK/tcp")" "$(median <"$WORK/http")" \
+        "$(paste "$WORK/http" "$WORK/tcp" | awk '{ print $1 / $2 }' | median)"
+}
+
+compare 64 1 300000
+compare 2 1000 2000000
