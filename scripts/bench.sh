@@ -1,7 +1,8 @@
 #!/bin/bash
 # The figures of README and release notes, one JSON object a line: what idling, memory and starting cost, lateness under load
-# and by protocol, registration one by one, by TLS, in batches and with keys, drain, the wheel; and on three nodes registration,
-# lateness, drain, failover and the cost of idling. Each measurement has nodes of its own. Where tasks came twice the report
+# and by protocol, registration one by one, by TLS, in batches and with keys, drain, lists, fairness, the wheel; and on three
+# nodes registration, lateness, drain, failover and the cost of idling. HTTP against TCP is in bench-rest.sh.
+# Each measurement has nodes of its own. Where tasks came twice the report
 # says so. Needs the release build (`make bench` makes it) and nothing else to do on the machine. BIN names the folder of the
 # binaries; RUNS repeats what varies.
 set -euo pipefail
@@ -13,7 +14,7 @@ trap 'rm -rf "$WORK"' EXIT
 
 bench() { "$BIN/boomtool" --json bench "$@" --quiet; }
 one() { bench "$@" --nodes 1; }
-# What breaks a promise on three nodes is told at the end, so that the other figures are there.
+# What breaks a promise is told at the end, so that the other figures are there.
 FAILED=0
 three() { bench "$@" --nodes 3; }
 
@@ -65,6 +66,12 @@ echo "== drain: all due at one instant" >&2
 for _ in $(seq "$RUNS"); do
     one drain --tasks 100000
 done
+
+echo "== pages of lists beside 1,000 tasks and beside 1,000,000" >&2
+one list || FAILED=1
+
+echo "== one client's lateness while 1,000,000 tasks of another are due at one instant" >&2
+one fair || FAILED=1
 
 echo "== the wheel alone" >&2
 cargo bench --quiet -p boomerang --bench wheel -- --timers 1000000
