@@ -15,7 +15,7 @@ use crate::server::access::auth::random_hex;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::server::quotas::Room;
-use crate::server::routing::leader::{in_the_background, seek};
+use crate::server::routing::leader::{in_the_background, seek, spawn_holding};
 use crate::shard::{NewSchedule, Numbered, Reply};
 use crate::store::format::Format;
 use crate::store::rows::Schedule;
@@ -48,7 +48,8 @@ impl Operation for Task {
             register_one(&other, &session, self, room, respond).await;
             answer.await
         };
-        in_the_background(service, respond, Box::pin(work)).await;
+        let work = Box::pin(work);
+        spawn_holding(service.quotas.permit().await, respond, work);
     }
 
     /// One that may go to any shard goes to one that is led here, if there is one.

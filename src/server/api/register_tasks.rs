@@ -12,7 +12,7 @@ use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::server::quotas::Room;
 use crate::server::routing::batches::{Batch, ask_each, is_not_leader, name_leaders};
-use crate::server::routing::leader::in_the_background;
+use crate::server::routing::leader::{in_the_background, spawn_holding};
 use crate::task::{GroupId, Invalid};
 use crate::wire::answers::Answer;
 use crate::wire::operations::Request;
@@ -44,7 +44,8 @@ impl Operation for RegistrationBatch {
             register_all(&other, &session, self, first, room, respond).await;
             answer.await
         };
-        in_the_background(service, respond, Box::pin(work)).await;
+        let work = Box::pin(work);
+        spawn_holding(service.quotas.permit().await, respond, work);
     }
 
     async fn among_nodes(mut self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

@@ -24,6 +24,8 @@
 mod keeper;
 pub(in crate::server) mod load;
 pub(in crate::server) mod messages;
+#[cfg(test)]
+mod tests;
 mod window;
 
 use std::collections::HashMap;
@@ -31,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::Service;
@@ -54,6 +56,8 @@ use messages::{Amount, Given, Lack, Want};
 /// So long a keeper is looked for; an election takes less.
 const KEEPER_WITHIN: Duration = Duration::from_secs(1);
 const KEEPER_AGAIN_AFTER: Duration = Duration::from_millis(20);
+/// Requests to register under a quota that this node works on at a time.
+const REGISTERING_MAX: usize = 4_096;
 
 /// Whoever looks at metrics keeps each name for long.
 const NAMESPACES_SHOWN_MAX: usize = 100;
@@ -98,6 +102,7 @@ pub struct Quotas {
     wanted: Mutex<Vec<(Want, oneshot::Sender<Room>)>>,
     /// The number of the last request to the keeper. There is one at a time.
     asking: tokio::sync::Mutex<u64>,
+    registering: Arc<Semaphore>,
     keeper: Keeper,
     /// What [`of_namespaces`] has found, and when.
     shown: Mutex<Option<(Instant, Vec<InNamespace>)>>,
@@ -197,6 +202,7 @@ impl Quotas {
             on_their_way: Mutex::default(),
             wanted: Mutex::default(),
             asking: tokio::sync::Mutex::default(),
+            registering: Arc::new(Semaphore::new(REGISTERING_MAX)),
             keeper: Keeper::default(),
             shown: Mutex::default(),
         };
@@ -245,6 +251,11 @@ impl Quotas {
         }
         let set = self.set.read();
         both(of).iter().any(|of| set.contains_key(of))
+    }
+
+    /// One of [`REGISTERING_MAX`]. These are separate from the router's permits, one of which the caller may hold.
+    pub(in crate::server) async fn permit(&self) -> OwnedSemaphorePermit {
+        self.registering.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// Room for what a client is about to register, as much as there is: so many tasks, with so many bytes of payload together.

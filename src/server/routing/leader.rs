@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::forward::{self, Forwarded};
 use super::router::{Patience, Route};
@@ -19,17 +20,26 @@ fn is_redirected(session: &Session, group: GroupId) -> bool {
     session.redirects && group != GroupId::CLUSTER
 }
 
-/// Gets the answer from others, as soon as there is room for one more.
+/// Gets the answer from others, as soon as there is room for one more. Not for [`Operation::here`], whose caller may hold
+/// such room already: once all of it is held that way, everybody waits for ever.
 pub(in crate::server) async fn in_the_background<A: 'static>(
     service: &Arc<Service>,
     respond: Box<dyn FnOnce(A) + Send>,
     work: impl Future<Output = A> + Send + 'static,
 ) {
-    let room = service.router.room().await;
+    spawn_holding(service.router.room().await, respond, work);
+}
+
+/// Answers from a task of its own, which holds `permit` until it has.
+pub(in crate::server) fn spawn_holding<A: 'static>(
+    permit: OwnedSemaphorePermit,
+    respond: Box<dyn FnOnce(A) + Send>,
+    work: impl Future<Output = A> + Send + 'static,
+) {
     // Boxed, as below, because tokio's part of a task is compiled for each type of future, and there are all operations.
     let work = async move {
         respond(work.await);
-        drop(room);
+        drop(permit);
     };
     tokio::spawn(work.boxed());
 }

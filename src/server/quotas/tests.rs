@@ -1,0 +1,37 @@
+//! How room is asked for and given. What each kind of quota limits is tested in `api/put_quota.rs`.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use tokio::task::coop::unconstrained;
+use tokio::time::timeout;
+
+use crate::server::api::rig::{Rig, anywhere, in_an_hour};
+use crate::wire::proto::{Quota, QuotaRequest, RegistrationBatch};
+
+/// Longer than anything takes that ends, in the time of the runtime.
+const LONG: Duration = Duration::from_secs(60);
+
+/// Sets the quota of the default namespace.
+async fn limit(rig: &Rig, quota: Quota) {
+    rig.ask(&rig.admin(), QuotaRequest { quota: Some(quota), ..Default::default() }).await.unwrap();
+}
+
+fn tasks(tasks: u64) -> Quota {
+    Quota { tasks, ..Default::default() }
+}
+
+/// A batch whose tasks are numbered by the origin of the batch alone.
+fn batch(tasks: usize) -> RegistrationBatch {
+    RegistrationBatch { tasks: vec![anywhere(); tasks], origin: in_an_hour().origin }
+}
+
+#[tokio::test(start_paused = true)]
+async fn registering_under_a_quota_takes_no_permit_from_the_router() {
+    let rig = Rig::start().await;
+    limit(&rig, tasks(9)).await;
+    // As when all of them are held by requests that looked for a leader, and found it here.
+    let _held: Vec<_> = std::iter::from_fn(|| unconstrained(rig.service.router.room()).now_or_never()).collect();
+    timeout(LONG, rig.ask(&rig.client(), in_an_hour())).await.expect("a task is answered").unwrap();
+    timeout(LONG, rig.ask(&rig.client(), batch(2))).await.expect("a batch is answered").unwrap();
+}
