@@ -271,19 +271,26 @@ impl Quotas {
         }
         let want = Want { of, amount: Amount { tasks: tasks as u64, bytes: bytes as u64 } };
         loop {
-            let (tell, told) = oneshot::channel();
+            let (tell, mut told) = oneshot::channel();
             self.wanted.lock().push((want, tell));
-            // Whoever asks, asks for all who have come meanwhile.
-            self.ask_for_all(service).await;
-            // Whoever did may have gone in the middle of it.
-            if let Ok(room) = told.await {
+            // Whoever asks, asks for all who have come meanwhile. Only the wait for the lock is given up when the answer comes:
+            // others depend on a request that has begun.
+            let answer = tokio::select! {
+                biased;
+                answer = &mut told => answer,
+                number = self.asking.lock() => {
+                    self.ask_for_all(service, number).await;
+                    told.await
+                }
+            };
+            // Whoever asked may have gone in the middle of it.
+            if let Ok(room) = answer {
                 return room;
             }
         }
     }
 
-    async fn ask_for_all(self: &Arc<Self>, service: &Service) {
-        let mut number = self.asking.lock().await;
+    async fn ask_for_all(self: &Arc<Self>, service: &Service, mut number: tokio::sync::MutexGuard<'_, u64>) {
         let wanted = std::mem::take(&mut *self.wanted.lock());
         if wanted.is_empty() {
             return;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::FutureExt;
+use futures::{FutureExt, poll};
 use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
@@ -34,4 +34,23 @@ async fn registering_under_a_quota_takes_no_permit_from_the_router() {
     let _held: Vec<_> = std::iter::from_fn(|| unconstrained(rig.service.router.room()).now_or_never()).collect();
     timeout(LONG, rig.ask(&rig.client(), in_an_hour())).await.expect("a task is answered").unwrap();
     timeout(LONG, rig.ask(&rig.client(), batch(2))).await.expect("a batch is answered").unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_that_has_its_answer_does_not_wait_for_the_next_request() {
+    let rig = Rig::start().await;
+    limit(&rig, tasks(9)).await;
+    let (quotas, owner) = (&rig.service.quotas, rig.client().caller.owner);
+    let earlier_request = quotas.asking.lock().await;
+    let mut first = Box::pin(quotas.room(&rig.service, owner, 1, 0));
+    let mut next_request = Box::pin(quotas.asking.lock());
+    let mut second = Box::pin(quotas.room(&rig.service, owner, 1, 0));
+    // They queue for the lock in this order.
+    assert!(poll!(&mut first).is_pending());
+    assert!(poll!(&mut next_request).is_pending());
+    assert!(poll!(&mut second).is_pending());
+    drop(earlier_request);
+    first.await.whole().unwrap();
+    let _under_way = next_request.await;
+    timeout(LONG, second).await.expect("the first caller has asked for both").whole().unwrap();
 }
