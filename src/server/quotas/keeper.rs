@@ -2,9 +2,11 @@
 //!
 //! Of each client and namespace with a quota it knows what was left when it looked last, less what it has given since. When that
 //! is not enough it looks again, so that nobody is refused for what has ended meanwhile. All who wait then are looked at
-//! together, and one after the other: between a look and what is given by it nothing else is given.
+//! together, and one after the other: between a look and what is given by it nothing else is given. It also looks again
+//! when quotas have changed, and after [`KNOWN_FOR`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::atomic::Ordering;
 
 use tokio::time::{Duration, Instant};
 
@@ -16,8 +18,8 @@ use crate::task::{GroupId, Limited, Owner, Quota};
 
 /// The others may wait as long for somebody who asks again and again and has no room.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
-/// Dead letters come without asking.
-const LETTERS_KNOWN_FOR: Duration = Duration::from_secs(1);
+/// How long a count is trusted: dead letters come without asking, and so do tasks at a node that cannot reach the keeper.
+const KNOWN_FOR: Duration = Duration::from_secs(1);
 /// What was given and never heard of, because whoever had asked has gone, counts no longer than this.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
 
@@ -36,6 +38,8 @@ struct Accounts {
 
 struct Account {
     quota: Quota,
+    /// That of all quotas at the last look. Since an older one, this quota may have been removed and set again.
+    version: u64,
     /// Without a limit, more than anybody wants.
     left: Amount,
     dead_letters: u64,
@@ -50,10 +54,12 @@ struct LastGiven {
 }
 
 impl Account {
-    fn covers(&self, quota: Quota, wanted: Amount, now: Instant) -> bool {
-        let letters_fit =
-            quota.dead_letters.is_none_or(|most| self.dead_letters < most && now < self.looked + LETTERS_KNOWN_FOR);
-        self.quota == quota && wanted.tasks <= self.left.tasks && wanted.bytes <= self.left.bytes && letters_fit
+    fn covers(&self, quota: Quota, version: u64, wanted: Amount, now: Instant) -> bool {
+        let is_rate_only = Quota { registrations_per_second: None, ..quota }.is_none();
+        let is_fresh = is_rate_only || (self.version == version && now < self.looked + KNOWN_FOR);
+        let letters_fit = quota.dead_letters.is_none_or(|most| self.dead_letters < most);
+        let fits = wanted.tasks <= self.left.tasks && wanted.bytes <= self.left.bytes && letters_fit;
+        self.quota == quota && is_fresh && fits
     }
 
     /// How much of `wanted` there is room for, and of what there is not enough.
@@ -111,11 +117,12 @@ impl Accounts {
             both(want.of).into_iter().for_each(|of| wanted.entry(of).or_default().add(want.amount));
         }
         let now = Instant::now();
+        let version = service.quotas.version.load(Ordering::Acquire);
         let short: BTreeSet<Owner> = wanted
             .into_iter()
             .filter(|(of, wanted)| {
                 let quota = service.quotas.of(*of);
-                !quota.is_none() && !self.of.get(of).is_some_and(|account| account.covers(quota, *wanted, now))
+                !quota.is_none() && !self.of.get(of).is_some_and(|account| account.covers(quota, version, *wanted, now))
             })
             .map(|(of, _)| of)
             .collect();
@@ -145,12 +152,13 @@ impl Accounts {
             left.take(used.amount);
             let account = self.of.entry(of).or_insert_with(|| Account {
                 quota,
+                version,
                 left,
                 dead_letters: 0,
                 looked: now,
                 registered: Window::starting_at(now),
             });
-            (account.quota, account.left, account.looked) = (quota, left, now);
+            (account.quota, account.version, account.left, account.looked) = (quota, version, left, now);
             account.dead_letters = used.dead_letters;
         }
     }

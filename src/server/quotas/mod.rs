@@ -30,7 +30,7 @@ mod window;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -98,6 +98,8 @@ pub struct Quotas {
     set: RwLock<HashMap<Owner, Quota>>,
     /// There are none: nobody need look.
     is_empty: AtomicBool,
+    /// Goes up whenever `set` is replaced.
+    version: AtomicU64,
     on_their_way: Mutex<OnTheirWay>,
     wanted: Mutex<Vec<(Want, oneshot::Sender<Room>)>>,
     /// The number of the last request to the keeper. There is one at a time.
@@ -199,6 +201,7 @@ impl Quotas {
             store,
             set: RwLock::default(),
             is_empty: AtomicBool::new(true),
+            version: AtomicU64::new(0),
             on_their_way: Mutex::default(),
             wanted: Mutex::default(),
             asking: tokio::sync::Mutex::default(),
@@ -222,6 +225,7 @@ impl Quotas {
         }
         let mut set = self.set.write();
         self.is_empty.store(found.is_empty(), Ordering::Release);
+        self.version.fetch_add(1, Ordering::Release);
         *set = found;
         Ok(())
     }

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use futures::{FutureExt, poll};
 use tokio::task::coop::unconstrained;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use crate::server::api::rig::{Rig, anywhere, in_an_hour};
+use super::messages::Amount;
+use crate::server::api::rig::{Rig, anywhere, check, in_an_hour};
+use crate::wire::problems::Code;
 use crate::wire::proto::{Quota, QuotaRequest, RegistrationBatch};
 
 /// Longer than anything takes that ends, in the time of the runtime.
@@ -53,4 +55,25 @@ async fn a_caller_that_has_its_answer_does_not_wait_for_the_next_request() {
     first.await.whole().unwrap();
     let _under_way = next_request.await;
     timeout(LONG, second).await.expect("the first caller has asked for both").whole().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_was_registered_while_a_quota_was_lifted_counts_when_it_is_back() {
+    let rig = Rig::start().await;
+    limit(&rig, tasks(2)).await;
+    rig.register().await;
+    limit(&rig, Quota::default()).await;
+    rig.register().await;
+    limit(&rig, tasks(2)).await;
+    check("a third", &rig.refusal(&rig.client(), in_an_hour()).await, Code::LimitReached, "2 tasks");
+}
+
+#[tokio::test(start_paused = true)]
+async fn room_that_was_taken_without_the_keeper_counts_a_second_later() {
+    let rig = Rig::start().await;
+    limit(&rig, tasks(2)).await;
+    rig.register().await;
+    rig.service.quotas.on_their_way.lock().add(rig.client().caller.owner, Amount { tasks: 1, bytes: 0 });
+    sleep(Duration::from_secs(1)).await;
+    check("a third", &rig.refusal(&rig.client(), in_an_hour()).await, Code::LimitReached, "2 tasks");
 }
