@@ -155,10 +155,12 @@ pub(super) async fn register(
     admission: &mut Admission<'_>,
     respond: impl FnOnce(Result<RegistrationResponse, Problem>) + Send + 'static,
 ) {
+    // Its number may come from its batch.
+    let may_be_stored = is_known_again(&task) || place.as_ref().is_ok_and(|place| place.numbered.is_some());
     let (has_room, lack) = match room.place(task.payload.len()) {
         Ok(has_room) => (Some(has_room), None),
         // If it was stored before, it is answered: whoever sends it again wants to know that.
-        Err(lack) if is_known_again(&task) && lack.retry_after.is_zero() => (None, Some(lack)),
+        Err(lack) if may_be_stored && lack.retry_after.is_zero() => (None, Some(lack)),
         Err(lack) => return respond(Err(lack.into())),
     };
     let (group, ask) = match place.and_then(|place| registration(service, session, task, place, lack.is_some())) {

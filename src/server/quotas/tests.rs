@@ -77,3 +77,16 @@ async fn room_that_was_taken_without_the_keeper_counts_a_second_later() {
     sleep(Duration::from_secs(1)).await;
     check("a third", &rig.refusal(&rig.client(), in_an_hour()).await, Code::LimitReached, "2 tasks");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_numbered_batch_that_is_sent_again_is_answered_as_before() {
+    let rig = Rig::start().await;
+    limit(&rig, tasks(2)).await;
+    let batch = batch(3);
+    let first = rig.ask(&rig.client(), batch.clone()).await.unwrap().responses;
+    let again = rig.ask(&rig.client(), batch).await.unwrap().responses;
+    for (first, again) in first.iter().zip(&again).take(2) {
+        assert!(again.duplicate && again.task_id == first.task_id, "stored as {first:?}, and now {again:?}");
+    }
+    assert!(again[2].error_message.contains("2 tasks"), "there is still no room for the third: {again:?}");
+}
