@@ -19,7 +19,7 @@ use crate::server::routing::leader::{in_the_background, seek, spawn_holding};
 use crate::shard::{NewSchedule, Numbered, Reply};
 use crate::store::format::Format;
 use crate::store::rows::Schedule;
-use crate::task::{DedupHash, Due, GroupId, Invalid, PolicyId, SLOTS, Tags};
+use crate::task::{DedupHash, Due, GroupId, Invalid, Limited, PolicyId, SLOTS, Tags};
 use crate::wire::convert::{headers_from, recurrence_from};
 use crate::wire::problems::Code;
 use crate::wire::proto::{Headers, Origin, RegistrationResponse, Task};
@@ -160,7 +160,7 @@ pub(super) async fn register(
     let (has_room, lack) = match room.place(task.payload.len()) {
         Ok(has_room) => (Some(has_room), None),
         // If it was stored before, it is answered: whoever sends it again wants to know that.
-        Err(lack) if may_be_stored && lack.retry_after.is_zero() => (None, Some(lack)),
+        Err(lack) if may_be_stored && lack.limited != Limited::Registrations => (None, Some(lack)),
         Err(lack) => return respond(Err(lack.into())),
     };
     let (group, ask) = match place.and_then(|place| registration(service, session, task, place, lack.is_some())) {

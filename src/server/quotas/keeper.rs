@@ -22,6 +22,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(2);
 const KNOWN_FOR: Duration = Duration::from_secs(1);
 /// What was given and never heard of, because whoever had asked has gone, counts no longer than this.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
+/// Told to a client that is refused while slots move, when some of what it has may be counted twice.
+const MOVING_RETRY: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 pub(super) struct Keeper(tokio::sync::Mutex<Accounts>);
@@ -44,6 +46,8 @@ struct Account {
     left: Amount,
     dead_letters: u64,
     looked: Instant,
+    /// [`MOVING_RETRY`] if slots were moving at the last look, else zero.
+    retry_after: Duration,
     registered: Window,
 }
 
@@ -66,17 +70,17 @@ impl Account {
     fn room(&mut self, wanted: Amount, now: Instant) -> (Amount, Option<(Limited, u64, Duration)>) {
         let Quota { tasks, payload_bytes, dead_letters, registrations_per_second } = self.quota;
         if let Some(most) = dead_letters.filter(|most| self.dead_letters >= *most) {
-            return (Amount::default(), Some((Limited::DeadLetters, most, Duration::ZERO)));
+            return (Amount::default(), Some((Limited::DeadLetters, most, self.retry_after)));
         }
         let mut room = Amount { tasks: wanted.tasks.min(self.left.tasks), bytes: wanted.bytes.min(self.left.bytes) };
         let mut lack = None;
         if room.bytes < wanted.bytes {
             // Of a single one, there is all or nothing.
             room.tasks = if wanted.tasks == 1 { 0 } else { room.tasks };
-            lack = payload_bytes.map(|most| (Limited::PayloadBytes, most, Duration::ZERO));
+            lack = payload_bytes.map(|most| (Limited::PayloadBytes, most, self.retry_after));
         }
         if self.left.tasks < wanted.tasks {
-            lack = tasks.map(|most| (Limited::Tasks, most, Duration::ZERO));
+            lack = tasks.map(|most| (Limited::Tasks, most, self.retry_after));
         }
         if let Some(most) = registrations_per_second {
             let (registrations, again) = self.registered.room(now, most);
@@ -133,7 +137,9 @@ impl Accounts {
             tokio::time::sleep_until(looked + LOOK_EVERY).await;
         }
         let short: Vec<Owner> = short.into_iter().collect();
+        let were_moving = load::are_slots_moving(service);
         let found = load::of_cluster(service, &short).await;
+        let retry_after = if were_moving || load::are_slots_moving(service) { MOVING_RETRY } else { Duration::ZERO };
         let now = Instant::now();
         self.looked = Some(now);
         self.of.retain(|of, _| !service.quotas.of(*of).is_none());
@@ -156,10 +162,11 @@ impl Accounts {
                 left,
                 dead_letters: 0,
                 looked: now,
+                retry_after,
                 registered: Window::starting_at(now),
             });
             (account.quota, account.version, account.left, account.looked) = (quota, version, left, now);
-            account.dead_letters = used.dead_letters;
+            (account.dead_letters, account.retry_after) = (used.dead_letters, retry_after);
         }
     }
 

@@ -13,8 +13,8 @@ use crate::server::routing::forward;
 use crate::store::StoreError;
 use crate::store::codec;
 use crate::store::keys::Key;
-use crate::store::overlay::Rows;
-use crate::store::rows::UsageRow;
+use crate::store::overlay::{Rows, get_row};
+use crate::store::rows::{SlotsRow, UsageRow};
 use crate::task::{GroupId, Owner};
 
 /// Who has not been heard for so long is not asked: others lead by then what it has led.
@@ -53,6 +53,13 @@ pub(in crate::server) fn here(service: &Service, of: &[Owner]) -> Result<LoadHer
         Ok(LoadOfShard { group, leads, of })
     });
     Ok(LoadHere { heard, on_their_way, shards: shards.collect::<Result<_, StoreError>>()? })
+}
+
+/// Whether slots are on their way to another shard. What lies in them may then be counted by both shards.
+pub(super) fn are_slots_moving(service: &Service) -> bool {
+    let row = blocking::in_place(|| get_row::<SlotsRow>(&service.store, &Key::slots()));
+    // A store that cannot be read ends the node elsewhere.
+    row.ok().flatten().is_some_and(|row| row.moving.is_some())
 }
 
 /// Asks all nodes that are there. Of a shard that none of them leads now, one of its replicas says what it has.

@@ -7,9 +7,12 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{sleep, timeout};
 
 use super::messages::Amount;
-use crate::server::api::rig::{Rig, anywhere, check, in_an_hour};
+use crate::propose::Ask;
+use crate::server::api::rig::{ELSEWHERE, HERE, Rig, anywhere, check, in_an_hour};
+use crate::shard::{Map, MapStep, Request};
+use crate::task::{GroupId, SlotMove};
 use crate::wire::problems::Code;
-use crate::wire::proto::{Quota, QuotaRequest, RegistrationBatch};
+use crate::wire::proto::{Quota, QuotaRequest, RegistrationBatch, Task};
 
 /// Longer than anything takes that ends, in the time of the runtime.
 const LONG: Duration = Duration::from_secs(60);
@@ -89,4 +92,23 @@ async fn a_numbered_batch_that_is_sent_again_is_answered_as_before() {
         assert!(again.duplicate && again.task_id == first.task_id, "stored as {first:?}, and now {again:?}");
     }
     assert!(again[2].error_message.contains("2 tasks"), "there is still no room for the third: {again:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_while_slots_move_says_when_to_try_again() {
+    let rig = Rig::start().await.with_all_shards().await;
+    limit(&rig, tasks(1)).await;
+    let stored = Task { dedup_key: "a".into(), ..anywhere() };
+    rig.ask(&rig.client(), stored.clone()).await.unwrap();
+    let refusal = rig.refusal(&rig.client(), in_an_hour()).await;
+    assert_eq!(refusal.detail.unwrap().retry_after_ms, 0, "nothing moves, so waiting does not help");
+
+    let proposer = &rig.service.proposer;
+    let step = MapStep::Begin(SlotMove { slots: rig.service.slots().of(ELSEWHERE), from: ELSEWHERE, to: HERE });
+    let begin = Request::Map(Box::new(Map { began_with: proposer.slots().began_with(), step }));
+    proposer.ask(GroupId::CLUSTER, Ask::Plain(begin)).await.unwrap();
+    let refusal = rig.refusal(&rig.client(), in_an_hour()).await;
+    check("during a move", &refusal, Code::LimitReached, "1 tasks");
+    assert_ne!(refusal.detail.unwrap().retry_after_ms, 0, "the count may be too high during a move");
+    assert!(rig.ask(&rig.client(), stored).await.unwrap().duplicate, "what was stored is still answered");
 }
