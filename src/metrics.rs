@@ -26,6 +26,8 @@ pub struct Metrics {
     pub registration_latency: Histogram,
     pub registrations: Counter,
     pub refusals: Counter,
+    /// Times that room was decided on without a full count, so that a quota may have been exceeded.
+    pub quota_guesses: Counter,
     pub cancellations: Counter,
     /// Sent on to the node that leads.
     pub forwarded: Counter,
@@ -94,6 +96,11 @@ impl Metrics {
             registration_latency: histogram(r, "registration_latency", "From a registration's arrival to its answer"),
             registrations: counter(r, "registrations", "Tasks accepted"),
             refusals: counter(r, "refusals", "Registrations refused, without those sent to another node"),
+            quota_guesses: counter(
+                r,
+                "quota_guesses",
+                "Times that quotas were applied without a full count, or not at all",
+            ),
             cancellations: counter(r, "cancellations", "Tasks cancelled before any dispatch"),
             forwarded: counter(r, "forwarded", "Requests sent on to the node that leads"),
             redirected: counter(r, "redirected", "Requests answered with the node that leads"),

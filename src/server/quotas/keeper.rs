@@ -100,6 +100,10 @@ impl Keeper {
         let term = service.router.leads(GroupId::CLUSTER)?;
         if accounts.term != term {
             *accounts = Accounts { term, ..Accounts::default() };
+            // What the keeper before this one gave last is not known.
+            if !service.router.is_alone() {
+                service.metrics.quota_guesses.inc();
+            }
         }
         accounts.look_at_short(service, wants).await;
         let now = Instant::now();
@@ -143,12 +147,17 @@ impl Accounts {
         let now = Instant::now();
         self.looked = Some(now);
         self.of.retain(|of, _| !service.quotas.of(*of).is_none());
+        // Whoever has not heard of an answer does not say yet what it has by it.
+        let is_unheard =
+            |node_id: &u64, told: &LastGiven| found.heard.get(node_id).is_none_or(|heard| *heard < told.number);
+        let is_recent = |told: &LastGiven| now < told.at + HEARD_WITHIN;
+        if !found.is_complete || self.told.iter().any(|(node_id, told)| is_unheard(node_id, told) && !is_recent(told)) {
+            service.metrics.quota_guesses.inc();
+        }
+        self.told.retain(|_, told| is_recent(told));
         for (place, of) in short.into_iter().enumerate() {
             let mut used = found.stored[place];
-            // Whoever has not heard of an answer does not say yet what it has by it.
-            let not_heard = self.told.iter().filter(|(node_id, told)| {
-                found.heard.get(node_id).is_none_or(|heard| *heard < told.number) && now < told.at + HEARD_WITHIN
-            });
+            let not_heard = self.told.iter().filter(|(node_id, told)| is_unheard(node_id, told));
             not_heard.filter_map(|(_, told)| told.amounts.get(&of)).for_each(|amount| used.amount.add(*amount));
             used.amount.add(found.on_their_way[place]);
             let quota = service.quotas.of(of);

@@ -33,6 +33,8 @@ pub(in crate::server) struct LoadOfCluster {
     pub heard: HashMap<u64, u64>,
     pub on_their_way: Vec<Amount>,
     pub stored: Vec<Load>,
+    /// Every node has answered, and for every shard its leader. Otherwise there may be more.
+    pub is_complete: bool,
 }
 
 /// What this node knows.
@@ -78,6 +80,7 @@ pub(in crate::server) async fn of_cluster(service: &Service, of: &[Owner]) -> Lo
         heard: HashMap::new(),
         on_their_way: vec![Amount::default(); of.len()],
         stored: vec![Load::default(); of.len()],
+        is_complete: false,
     };
     let mut shards: HashMap<GroupId, LoadOfShard> = HashMap::new();
     for (node_id, load) in asked.into_iter().flatten().chain([(here_id, own)]) {
@@ -90,6 +93,8 @@ pub(in crate::server) async fn of_cluster(service: &Service, of: &[Owner]) -> Lo
             }
         }
     }
+    found.is_complete = service.cluster.nodes().iter().all(|node| found.heard.contains_key(&node.node_id))
+        && service.router.owners().iter().all(|group| shards.get(group).is_some_and(|shard| shard.leads));
     for shard in shards.into_values() {
         found.stored.iter_mut().zip(shard.of).for_each(|(sum, more)| sum.add(more));
     }

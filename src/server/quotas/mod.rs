@@ -338,6 +338,7 @@ impl Quotas {
                 return given;
             }
             if Instant::now() >= until {
+                service.metrics.quota_guesses.inc();
                 tracing::warn!(
                     wants = wants.len(),
                     "nobody says whether there is room for these: their quotas do not count now"

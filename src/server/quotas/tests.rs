@@ -112,3 +112,18 @@ async fn a_refusal_while_slots_move_says_when_to_try_again() {
     assert_ne!(refusal.detail.unwrap().retry_after_ms, 0, "the count may be too high during a move");
     assert!(rig.ask(&rig.client(), stored).await.unwrap().duplicate, "what was stored is still answered");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_count_without_some_node_and_room_without_a_keeper_are_guesses() {
+    let rig = Rig::start().await.with_all_shards().await;
+    limit(&rig, tasks(1)).await;
+    rig.register().await;
+    let (service, owner) = (rig.service.clone(), rig.client().caller.owner);
+    let has_room = async || service.quotas.room(&service, owner, 1, 0).await.whole().is_ok();
+    let guesses = &service.metrics.quota_guesses;
+    assert_eq!((has_room().await, guesses.get()), (false, 0), "everything was counted");
+    let _rig = rig.with_another_node();
+    assert_eq!((has_room().await, guesses.get()), (false, 1), "the other node is silent");
+    service.cluster.groups().set_clock_wrong(true);
+    assert_eq!((has_room().await, guesses.get()), (true, 2), "nobody leads group 0");
+}
