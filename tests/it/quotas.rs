@@ -5,15 +5,17 @@ use std::time::{Duration, Instant};
 use crate::common::cluster::Cluster;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::trio::Trio;
-use crate::common::until;
+use crate::common::{eventually, until};
 use boomerang_client::{Client, ClientError, ClientSettings, Credentials, Due, Options, Registration};
 use boomerang_task::{Callback, Protocol, Quota};
 use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{self, UsageRequest, boomerang_envelope::Payload};
 use futures::future::join_all;
 
 const TASKS_MAX: u64 = 1_000;
 const REGISTRATIONS_MAX: u64 = 200;
 const BATCH: usize = 20;
+const ROUNDS_MAX: usize = 5;
 
 async fn login(node: &NodeProcess, name: &str, password: &str) -> Client {
     let credentials = Credentials::Password { client_id: name.parse().unwrap(), password: password.to_owned() };
@@ -40,13 +42,35 @@ fn is_stored<T>(answer: Result<T, ClientError>) -> bool {
     }
 }
 
-/// An administrator, and a client at each node that may have so much.
-async fn clients(trio: &Trio, quota: Quota) -> (Client, Vec<Client>) {
+/// A new client that may have so much, connected to each node.
+async fn clients(trio: &Trio, name: &str, quota: Quota) -> Vec<Client> {
     let admin = login(&trio.nodes[0], "admin", ADMIN_PASSWORD).await;
-    let shop = "shop".parse().unwrap();
-    admin.register_client(ClientSettings::new("shop".parse().unwrap(), "secret")).await.unwrap();
-    admin.put_quota(Some(&shop), quota).await.unwrap();
-    (admin, join_all(trio.nodes.iter().map(|node| login(node, "shop", "secret"))).await)
+    admin.register_client(ClientSettings::new(name.parse().unwrap(), "secret")).await.unwrap();
+    admin.put_quota(Some(&name.parse().unwrap()), quota).await.unwrap();
+    for node in 0..trio.nodes.len() {
+        let mut admin = trio.extended(node, false);
+        eventually("each node knows of the quota", || {
+            let request = UsageRequest { client_id: name.to_owned(), ..UsageRequest::default() };
+            let Payload::UsageResponse(usage) = admin.ask(Payload::UsageRequest(request)) else { return None };
+            usage.client?.quota.filter(|quota| *quota != proto::Quota::default())
+        });
+    }
+    join_all(trio.nodes.iter().map(|node| login(node, name, "secret"))).await
+}
+
+/// Quotas give way when a node stalls, and the nodes count when they do. Only then is a round that fails repeated, with a new
+/// client.
+async fn holds(trio: &Trio, name: &str, quota: Quota, round: impl AsyncFn(&[Client]) -> Result<(), String>) {
+    let guesses = || trio.nodes.iter().map(|node| node.metric("boomerang_quota_guesses_total")).sum::<f64>();
+    let mut failures = Vec::new();
+    for number in 0..ROUNDS_MAX {
+        let clients = clients(trio, &format!("{name}-{number}"), quota).await;
+        let before = guesses();
+        let Err(why) = round(&clients).await else { return };
+        assert!(guesses() > before, "{why}, though no node had to guess");
+        failures.push(why);
+    }
+    panic!("the quota did not hold in any round: {failures:?}");
 }
 
 /// How many are stored of many times as many as may be, offered at all nodes at once, one by one and in batches.
@@ -66,21 +90,20 @@ async fn stored(clients: &[Client]) -> u64 {
     join_all(offering).await.into_iter().sum()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_has_no_more_than_it_may_whichever_nodes_it_asks() {
-    let trio = Trio::start();
-    let (admin, clients) = clients(&trio, Quota { tasks: Some(TASKS_MAX), ..Quota::default() }).await;
-    let stored = stored(&clients).await;
-    assert!((TASKS_MAX..=TASKS_MAX * 101 / 100).contains(&stored), "{stored} were stored, and {TASKS_MAX} may be");
+async fn fill_the_quota(clients: &[Client]) -> Result<(), String> {
+    let stored = stored(clients).await;
     // A node that is too busy to answer is spoken for by others, who may be behind.
     until("what there is, is what was acknowledged", || async {
-        let usage = admin.usage(Some(&"shop".parse().unwrap()), false).await.unwrap();
+        let usage = clients[0].usage(None, false).await.unwrap();
         (usage.client.unwrap().tasks == stored).then_some(())
     })
     .await;
+    let is_within = (TASKS_MAX..=TASKS_MAX * 101 / 100).contains(&stored);
+    is_within.then_some(()).ok_or_else(|| format!("{stored} were stored, and {TASKS_MAX} may be"))
+}
 
-    let rate = Quota { registrations_per_second: Some(REGISTRATIONS_MAX), ..Quota::default() };
-    admin.put_quota(Some(&"shop".parse().unwrap()), rate).await.unwrap();
+/// That a client gets no less than its rate depends on the machine here; `server::quotas` tests it in paused time.
+async fn register_at_full_speed(clients: &[Client]) -> Result<(), String> {
     let (began, time) = (Instant::now(), Duration::from_secs(5));
     let registering = clients.iter().flat_map(|client| [client; 8]).map(async |client| {
         let mut stored = 0;
@@ -91,16 +114,27 @@ async fn a_client_has_no_more_than_it_may_whichever_nodes_it_asks() {
     });
     let stored: u64 = join_all(registering).await.into_iter().sum();
     let seconds = began.elapsed().as_secs_f64();
-    // Those of a second that has begun may all have come; of the last one, none.
-    let [least, most] = [seconds - 1.0, seconds.ceil()].map(|seconds| REGISTRATIONS_MAX as f64 * seconds);
-    assert!(stored as f64 <= most * 1.1, "{stored} in {seconds} seconds");
-    assert!(stored as f64 >= least * 0.8, "only {stored} in {seconds} seconds");
+    // Those of a second that has begun may all have come.
+    let most = REGISTRATIONS_MAX as f64 * seconds.ceil();
+    (stored as f64 <= most * 1.1).then_some(()).ok_or_else(|| format!("{stored} were stored in {seconds} seconds"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_has_no_more_than_it_may_whichever_nodes_it_asks() {
+    let trio = Trio::start();
+    let tasks = Quota { tasks: Some(TASKS_MAX), ..Quota::default() };
+    // A keeper's first answer counts as a guess, which is not to excuse the first round.
+    let early = clients(&trio, "early", tasks).await;
+    until("the keeper has begun", || async { early[0].register(in_an_hour()).await.ok() }).await;
+    holds(&trio, "tasks", tasks, fill_the_quota).await;
+    let rate = Quota { registrations_per_second: Some(REGISTRATIONS_MAX), ..Quota::default() };
+    holds(&trio, "rate", rate, register_at_full_speed).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_is_found_when_each_node_counts_for_itself() {
     let trio = Trio::of(Cluster::broken(3, "count-here-only").nodes);
-    let (_, clients) = clients(&trio, Quota { tasks: Some(TASKS_MAX), ..Quota::default() }).await;
+    let clients = clients(&trio, "shop", Quota { tasks: Some(TASKS_MAX), ..Quota::default() }).await;
     let stored = stored(&clients).await;
     assert!(stored > TASKS_MAX * 101 / 100, "only {stored} were stored: the test above would not see it");
 }

@@ -243,17 +243,28 @@ async fn each_node_knows_how_much_there_is_and_may_be() {
     assert_eq!(own.len(), 3, "each node shows its own settings");
 
     let unled = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
-    for (turn, id) in tasks.iter().enumerate() {
+    for id in &tasks {
         let pause = |url: String| {
             let request = unled.post(url).basic_auth("admin", Some(ADMIN_PASSWORD));
             request.header("prefer", "respond-async, redirect").send()
         };
-        // A node keeps what it is given, if it leads a shard.
-        let answer = pause(format!("http://{}/v1/tasks/{id}/pause", nodes[(turn + 1) % 3])).await.unwrap();
-        assert_eq!(answer.status(), StatusCode::TEMPORARY_REDIRECT);
-        let there = answer.headers()["location"].to_str().unwrap().to_owned();
-        assert!(there.contains(&nodes[turn % 3].to_string()), "{there}");
-        assert_eq!(pause(there).await.unwrap().status(), StatusCode::OK, "its leader answers itself");
+        // Any node may lead its shard by now, and that may change between two requests.
+        until("one node answers itself, and the other two redirect to it", || async {
+            let (mut answered, mut locations) = (Vec::new(), Vec::new());
+            for node in &nodes {
+                let url = format!("http://{node}/v1/tasks/{id}/pause");
+                let answer = pause(url.clone()).await.unwrap();
+                match answer.status() {
+                    StatusCode::OK => answered.push(url),
+                    StatusCode::TEMPORARY_REDIRECT => {
+                        locations.push(answer.headers()["location"].to_str().unwrap().to_owned())
+                    }
+                    status => eprintln!("{url}: {status}"),
+                }
+            }
+            (locations.len() == 2 && locations.iter().all(|there| answered.contains(there))).then_some(())
+        })
+        .await;
     }
     let bulk = json!({"filter": {"state": "paused"}, "dry_run": false});
     let resume = unled.post(format!("http://{}/v1/tasks/resume", nodes[0])).basic_auth("admin", Some(ADMIN_PASSWORD));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, poll};
 use tokio::task::coop::unconstrained;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::Amount;
 use crate::propose::Ask;
@@ -126,4 +126,17 @@ async fn a_count_without_some_node_and_room_without_a_keeper_are_guesses() {
     assert_eq!((has_room().await, guesses.get()), (false, 1), "the other node is silent");
     service.cluster.groups().set_clock_wrong(true);
     assert_eq!((has_room().await, guesses.get()), (true, 2), "nobody leads group 0");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_keeps_asking_gets_its_rate() {
+    let rig = Rig::start().await;
+    limit(&rig, Quota { registrations_per_second: 20, ..Default::default() }).await;
+    let (client, until) = (rig.client(), Instant::now() + Duration::from_secs(5));
+    let mut stored = 0;
+    while Instant::now() < until {
+        stored += u64::from(rig.ask(&client, in_an_hour()).await.is_ok());
+        sleep(Duration::from_millis(10)).await;
+    }
+    assert!((90..=100).contains(&stored), "{stored} were stored in five seconds, at 20 a second");
 }
