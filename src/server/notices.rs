@@ -24,6 +24,7 @@ use crate::shard::{Effect, Trouble};
 use crate::store::rows::ShardMetaRow;
 use crate::task::locks::Mutex;
 use crate::task::{ClientId, ClientLimits, GroupId, InstantMs, NamespaceId, Owner, Role, Roles};
+use crate::wire::problems::Code;
 use crate::wire::proto::{Headers, Task};
 
 /// So often the operators of a namespace are told something.
@@ -87,9 +88,11 @@ impl Observer for Notices {
 pub async fn run(service: Arc<Service>) {
     // What was applied again when the node started has been told before.
     service.notices.since.lock().clear();
+    let mut of_namespaces: HashMap<NamespaceId, Since> = HashMap::new();
     loop {
-        service.notices.any.notified().await;
-        let mut of_namespaces: HashMap<NamespaceId, Since> = HashMap::new();
+        if of_namespaces.is_empty() {
+            service.notices.any.notified().await;
+        }
         for ((group, namespace), since) in std::mem::take(&mut *service.notices.since.lock()) {
             // Each replica applies it; one tells of it.
             if service.router.leads(group).is_none() {
@@ -107,7 +110,7 @@ pub async fn run(service: Arc<Service>) {
             }
         }
         if !of_namespaces.is_empty() {
-            tell_operators(&service, of_namespaces).await;
+            tell_operators(&service, &mut of_namespaces).await;
         }
         tokio::time::sleep(TOLD_EVERY).await;
     }
@@ -126,14 +129,16 @@ fn tell_watchers(events: &Events, now_ms: InstantMs, since: &Since) {
     }
 }
 
-async fn tell_operators(service: &Arc<Service>, of_namespaces: HashMap<NamespaceId, Since>) {
+/// Leaves in `untold` what the node had no room for: a busy node is when operators want to hear most.
+async fn tell_operators(service: &Arc<Service>, untold: &mut HashMap<NamespaceId, Since>) {
+    let mut of_namespaces = std::mem::take(untold);
     let namespaces = match blocking::in_place(|| service.auth.namespaces()) {
         Ok(namespaces) => namespaces,
         // It ends the node elsewhere.
         Err(error) => return tracing::error!(%error, "cannot read whom to tell of dead letters"),
     };
     for (name, row) in namespaces {
-        let (Some(policy), Some(since)) = (row.notices, of_namespaces.get(&row.id)) else { continue };
+        let (Some(policy), Some(since)) = (row.notices, of_namespaces.remove(&row.id)) else { continue };
         let client: ClientId = CLIENT.parse().expect("a valid name");
         let caller = Caller {
             client,
@@ -151,7 +156,10 @@ async fn tell_operators(service: &Arc<Service>, of_namespaces: HashMap<Namespace
         });
         let headers = Headers { content_type: "application/json".into(), ..Headers::default() };
         let task = Task { payload: said.to_string().into(), headers: Some(headers), ..Task::default() };
-        if let Err(problem) = api::asked(service, Arc::new(session), task).await {
+        let Err(problem) = api::asked(service, Arc::new(session), task).await else { continue };
+        if matches!(problem.code, Code::Overloaded | Code::NotLeader) {
+            untold.insert(row.id, since);
+        } else {
             let (dead, missed) = (since.dead, since.missed);
             tracing::warn!(namespace = name.as_str(), dead, missed, why = problem.text, "its operators are not told");
         }
@@ -210,6 +218,14 @@ mod tests {
         assert_eq!((&said["namespace"], &said["dead"], &said["missed"]), (&json!("default"), &json!(1), &json!(0)));
         let first = said["first"].as_array().unwrap();
         assert_eq!((first.len(), &first[0]["dead_letter"]), (1, &json!(letter)), "{said}");
+
+        let mut untold = HashMap::from([(NamespaceId::DEFAULT, Since { dead: 1, ..Since::default() })]);
+        rig.let_disk_run_low();
+        tell_operators(&rig.service, &mut untold).await;
+        assert_eq!(untold.len(), 1, "a notice that was refused is kept");
+        rig.let_disk_be();
+        tell_operators(&rig.service, &mut untold).await;
+        assert_eq!(untold.len(), 0, "it is told when there is room");
     }
 
     #[test]

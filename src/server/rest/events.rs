@@ -218,6 +218,9 @@ pub(super) async fn list(asker: Asker, headers: HeaderMap, Query(filter): Query<
     Ok(ok(&Page { events: page.events.into_iter().map(Event::from).collect(), next: page.next_token }))
 }
 
+/// Events that are only counted become one at the end of their second, which nobody announces.
+const COUNTS_EVERY: Duration = Duration::from_secs(1);
+
 /// Whoever watches, and up to where it has heard.
 pub(super) struct Watching {
     asker: Asker,
@@ -264,8 +267,8 @@ impl Watching {
                 Err(failure) if matches!(failure.code(), Code::Overloaded | Code::NotLeader) => {}
                 Err(failure) => return Err(failure),
             }
-            // A node that is alone knows when there is something new.
-            let again_after = if self.asker.is_alone() { SILENT_MAX } else { ASK_AGAIN_AFTER };
+            // A node that is alone knows when there is something new, but for counts.
+            let again_after = if self.asker.is_alone() { COUNTS_EVERY } else { ASK_AGAIN_AFTER };
             let _ = timeout(again_after, self.news.changed()).await;
         }
     }
