@@ -266,9 +266,16 @@ async fn each_node_knows_how_much_there_is_and_may_be() {
         })
         .await;
     }
-    let bulk = json!({"filter": {"state": "paused"}, "dry_run": false});
-    let resume = unled.post(format!("http://{}/v1/tasks/resume", nodes[0])).basic_auth("admin", Some(ADMIN_PASSWORD));
-    let resume = resume.header("prefer", "redirect").header("content-type", "application/json").body(bulk.to_string());
-    let done: Value = serde_json::from_str(&resume.send().await.unwrap().text().await.unwrap()).unwrap();
-    assert_eq!(done["done"], 9, "what all nodes do together none of them is asked for alone: {done}");
+    ask(&client, nodes[0], Method::PUT, quota, &json!({})).await;
+    let keyed = |key: u8| json!({"payload": "x", "delay": "1h", "callback": blue["callback"], "idempotency_key": key.to_string()});
+    let batch = json!({"tasks": (0..30).map(keyed).collect::<Vec<_>>()});
+    until("a batch for the shards of all nodes is forwarded, whatever is preferred", || async {
+        let request =
+            unled.post(format!("http://{}/v1/tasks/batch", nodes[0])).basic_auth("admin", Some(ADMIN_PASSWORD));
+        let request =
+            request.header("prefer", "redirect").header("content-type", "application/json").body(batch.to_string());
+        let done: Value = serde_json::from_str(&request.send().await.unwrap().text().await.unwrap()).unwrap();
+        (done["refused"] == 0).then_some(())
+    })
+    .await;
 }

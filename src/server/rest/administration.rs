@@ -441,7 +441,11 @@ pub(super) async fn put_namespace(
         .ask(NamespaceRequest {
             name,
             note: namespace.note,
-            notices: namespace.notices.map(Notices::into_message).transpose()?,
+            notices: namespace
+                .notices
+                .map(Notices::into_message)
+                .transpose()
+                .map_err(|failure| failure.within("notices"))?,
         })
         .await?;
     Ok(StatusCode::NO_CONTENT)

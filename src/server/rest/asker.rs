@@ -304,7 +304,7 @@ fn namespace(parts: &Parts) -> Result<String, Failure> {
         None if parts.uri.path().starts_with(BEFORE_URL) => None,
         None => {
             let Query(Where { namespace }) =
-                Query::try_from_uri(&parts.uri).map_err(|error| Failure::invalid(error.body_text()))?;
+                Query::try_from_uri(&parts.uri).map_err(|_| Failure::invalid("namespace: is given more than once"))?;
             namespace
         }
     };

@@ -230,7 +230,11 @@ impl Choice {
     fn taken(self) -> Result<(Vec<String>, Filter), Failure> {
         match (self.ids, self.filter) {
             (Some(ids), None) if !ids.is_empty() => Ok((ids, Filter::default())),
-            (None, Some(filter)) => Ok((Vec::new(), filter.into())),
+            (None, Some(filter)) => {
+                let filter = Filter::from(filter);
+                filter.message().and(page_limit(filter.limit)).map_err(|failure| failure.within("filter"))?;
+                Ok((Vec::new(), filter))
+            }
             _ => Err(Failure::invalid("ids, filter: give one of them; a filter of {} is all there are")),
         }
     }

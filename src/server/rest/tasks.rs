@@ -132,6 +132,7 @@ pub(super) async fn create_batch(
     };
     let tasks = tasks.into_iter().enumerate().map(message).collect::<Result<Vec<proto::Task>, Failure>>()?;
     let count = tasks.len();
+    let asker = asker.of_many();
     let answer_of_node = asker.ask(RegistrationBatch { tasks, origin: None }).await;
     let answers = answer_of_node.inspect_err(|_| asker.count_refused(count))?.responses;
     let results = answers.into_iter().map(|answer| match Problem::unless_done(answer) {
