@@ -210,10 +210,12 @@ fn bulk_changes() -> BulkRow {
             steps: 4,
             state,
             cursor: "t00".into(),
-            found: 18,
+            found: 26,
             done: 5,
             not_found: 6,
             too_late: 7,
+            refused: 8,
+            is_second_pass: true,
             problem: "busy".into(),
         },
     };

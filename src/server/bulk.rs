@@ -84,11 +84,21 @@ async fn step(service: &Arc<Service>, term: u64, owner: Owner, change: &BulkChan
         Step { service, term, session, change }.page(&mut progress).await
     };
     match page.await {
+        Ok(next) if next.is_empty() && needs_second_pass(change) => {
+            BulkProgress { cursor: next, is_second_pass: true, ..progress }
+        }
         Ok(next) if next.is_empty() => BulkProgress { state: BulkState::Done, ..progress },
         Ok(cursor) => BulkProgress { cursor, ..progress },
         Err(problem) if is_transient(&problem) => BulkProgress { problem: problem.text, ..progress },
         Err(problem) => BulkProgress { state: BulkState::Failed, problem: problem.text, ..progress },
     }
+}
+
+/// Whether a task may have been overlooked that goes on firing: after a retry, a recurring task can go back to an occurrence that it
+/// has missed, and so to a page that was read already.
+fn needs_second_pass(BulkChange { order, progress, .. }: &BulkChange) -> bool {
+    let ends_firing = matches!(order.action, BulkAction::Cancel | BulkAction::Pause) && !order.dry_run;
+    ends_firing && !progress.cursor.is_empty() && !progress.is_second_pass
 }
 
 fn is_transient(problem: &Problem) -> bool {
@@ -99,7 +109,7 @@ fn is_transient(problem: &Problem) -> bool {
 /// The client that started the change, with the roles that it has now.
 fn session(service: &Service, owner: Owner, change: &BulkChange) -> Result<Arc<Session>, Problem> {
     let mut roles = change.roles;
-    if owner.client.is_registered() {
+    if owner.client.is_registered() && !service.auth.is_open() {
         let row = blocking::in_place(|| service.auth.client(&change.client))?.filter(|row| row.number == owner.client);
         roles = row.map(|row| row.grants.roles_in(owner.namespace)).unwrap_or_default();
     }
@@ -137,8 +147,15 @@ impl Step<'_> {
         let filter = ListTasksRequest::decode(order.filter.clone());
         let filter =
             filter.map_err(|error| Problem::new(Code::Failed, format!("its filter cannot be read: {error}")))?;
-        let page =
-            self.ask(ListTasksRequest { limit: TASKS_PER_STEP, next_token: progress.cursor.clone(), ..filter }).await?;
+        let is_recurring = filter.is_recurring.or(progress.is_second_pass.then_some(true));
+        let page = self
+            .ask(ListTasksRequest {
+                limit: TASKS_PER_STEP,
+                next_token: progress.cursor.clone(),
+                is_recurring,
+                ..filter
+            })
+            .await?;
         let now_ms = self.service.clock.now_ms();
         let ids: Vec<String> =
             page.tasks.into_iter().filter(|task| self.is_needed(task, now_ms)).map(|task| task.task_id).collect();
@@ -146,17 +163,20 @@ impl Step<'_> {
             progress.found += ids.len() as u64;
             return Ok(page.next_token);
         }
-        let mut refusal = None;
+        let (mut refusal, mut beyond_quota) = (None, 0);
         for result in self.change_all(ids).await? {
             match result {
                 Ok(true) => progress.done += 1,
                 Ok(false) => {}
                 Err(Problem { code: Code::NotFound, .. }) => progress.not_found += 1,
                 Err(Problem { code: Code::TooLate, .. }) => progress.too_late += 1,
+                Err(problem) if problem.code == Code::LimitReached && !is_transient(&problem) => beyond_quota += 1,
                 Err(problem) => refusal = refusal.or(Some(problem)),
             }
         }
-        progress.found = progress.done + progress.not_found + progress.too_late;
+        // Not of a page that is done again, which meets them again.
+        progress.refused += if refusal.is_none() { beyond_quota } else { 0 };
+        progress.found = progress.done + progress.not_found + progress.too_late + progress.refused;
         refusal.map_or(Ok(page.next_token), Err)
     }
 
@@ -246,6 +266,29 @@ mod tests {
         rig.ask(&shop, stop).await.unwrap();
         after_a_round(&rig).await;
         assert_eq!(progress(&after_a_round(&rig).await), [(State::Stopped, 1_000), (State::Done, 1_000)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_recurring_task_that_moves_to_an_earlier_page_is_cancelled_too() {
+        let (rig, shop) = with_tasks(1_100).await;
+        rig.ask(&shop, of_all(Action::Cancel)).await.unwrap();
+        after_a_round(&rig).await;
+        let task_id = rig.ask(&shop, ListTasksRequest::default()).await.unwrap().tasks.remove(0).task_id;
+        rig.ask(&shop, proto::UpdateTaskRequest { task_id, delay_ms: Some(60_000), ..Default::default() })
+            .await
+            .unwrap();
+        assert_eq!(progress(&after_a_round(&rig).await), [(State::Running, 1_099)]);
+        assert_eq!(progress(&after_a_round(&rig).await), [(State::Done, 1_100)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_a_quota_has_no_room_for_is_counted_and_left_out() {
+        let (rig, shop) = with_tasks(5).await;
+        let quota = Some(proto::Quota { tasks: 5, ..Default::default() });
+        rig.ask(&rig.admin(), proto::QuotaRequest { quota, ..Default::default() }).await.unwrap();
+        rig.ask(&shop, of_all(Action::Trigger)).await.unwrap();
+        let change = after_a_round(&rig).await.remove(0);
+        assert_eq!((change.state(), change.done, change.refused), (State::Done, 0, 5));
     }
 
     /// Copies that are made of ten tasks, when a leader dies between triggering them and storing that it has.

@@ -54,7 +54,10 @@ impl Shard<'_, '_> {
             return Ok(Reply::TriggeredBefore { id, due_ms });
         }
         let reply = self.trigger(trigger)?;
-        if let Reply::Triggered { id, due_ms } = reply {
+        // Only with a copy, which quotas count: nothing would bound the keys for a task that is due once.
+        if let Reply::Triggered { id, due_ms } = reply
+            && id == trigger.copy
+        {
             self.remember_key(dedup, id, due_ms);
         }
         Ok(reply)

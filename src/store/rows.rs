@@ -470,10 +470,13 @@ pub struct BulkProgress {
     pub state: BulkState,
     /// Cursor of the next page of tasks; empty for the first.
     pub cursor: String,
+    /// All tasks were gone through, and the recurring ones are gone through once more.
+    pub is_second_pass: bool,
     pub found: u64,
     pub done: u64,
     pub not_found: u64,
     pub too_late: u64,
+    pub refused: u64,
     /// Why it has failed, or what holds it up; empty when nothing does.
     pub problem: String,
 }

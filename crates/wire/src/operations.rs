@@ -57,9 +57,9 @@ macro_rules! for_each_operation {
             CancellationBatch: CancellationBatch => CancellationBatchResponse, changes, Change, |batch, _| Target::of_cancellations(batch);
             UpdateTaskRequest: UpdateTaskRequest => UpdateTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
             PauseTaskRequest: PauseTaskRequest => PauseTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
-            TriggerTaskRequest: TriggerTaskRequest => TriggerTaskResponse, |ask| keyed(&ask.dedup_key), Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
+            TriggerTaskRequest: TriggerTaskRequest => TriggerTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
             BackfillTaskRequest: BackfillTaskRequest => BackfillTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
-            StartBulkRequest: StartBulkRequest => StartBulkResponse, |ask| keyed(&ask.dedup_key), Change, |_, _| Target::KNOWN;
+            StartBulkRequest: StartBulkRequest => StartBulkResponse, |ask| keyed(&ask.dedup_key), Change, |_, _| Target::CLUSTER;
             ListBulkRequest: ListBulkRequest => ListBulkResponse, reads, See, |_, _| Target::KNOWN;
             StopBulkRequest: StopBulkRequest => StopBulkResponse, settles, Change, |_, _| Target::KNOWN;
             GetTaskRequest: GetTaskRequest => GetTaskResponse, reads, See, |ask, asker| asker.task(&ask.task_id, Access::Read);

@@ -266,6 +266,11 @@ impl Auth {
         }
     }
 
+    /// Whether everybody is let in as an administrator, whatever is stored.
+    pub fn is_open(&self) -> bool {
+        self.open
+    }
+
     /// What is stored about a client now.
     pub fn client(&self, client: &ClientId) -> Result<Option<ClientRow>, StoreError> {
         get_row(&self.store, &Key::client(client.as_str()))

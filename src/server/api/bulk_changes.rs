@@ -52,9 +52,12 @@ pub(in crate::server) async fn store(
     Ok(reply)
 }
 
+pub(super) fn of_owner(service: &Service, owner: Owner) -> Result<BulkRow, StoreError> {
+    Ok(blocking::in_place(|| get_row(&service.store, &Key::bulk(owner)))?.unwrap_or_default())
+}
+
 pub(in crate::server) fn read(service: &Service, owner: Owner, number: u64) -> Result<BulkChange, Problem> {
-    let row: Option<BulkRow> = blocking::in_place(|| get_row(&service.store, &Key::bulk(owner)))?;
-    let found = row.unwrap_or_default().0.into_iter().find(|change| change.number == number);
+    let found = of_owner(service, owner)?.0.into_iter().find(|change| change.number == number);
     found.ok_or_else(|| not_found(owner, number))
 }
 
@@ -86,7 +89,7 @@ pub(super) fn named(
 
 pub(super) fn shown(owner: Owner, change: BulkChange) -> proto::BulkChange {
     let BulkChange { number, order, client, started_ms, updated_ms, progress, .. } = change;
-    let BulkProgress { state, found, done, not_found, too_late, problem, .. } = progress;
+    let BulkProgress { state, found, done, not_found, too_late, refused, problem, .. } = progress;
     let action = match order.action {
         BulkAction::Cancel => Action::Cancel,
         BulkAction::Pause => Action::Pause,
@@ -109,6 +112,7 @@ pub(super) fn shown(owner: Owner, change: BulkChange) -> proto::BulkChange {
         done,
         not_found,
         too_late,
+        refused,
         started_ms,
         updated_ms,
         problem,

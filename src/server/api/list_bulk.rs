@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
 
-use super::bulk_changes::{named, owners_page, shown};
+use super::bulk_changes::{named, of_owner, owners_page, shown};
 use super::operation::{Operation, Respond};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
-use crate::task::Right;
+use crate::task::{Reach, Right};
 use crate::wire::proto::{ListBulkRequest, ListBulkResponse};
 
 impl Operation for ListBulkRequest {
@@ -29,8 +29,10 @@ fn list(service: &Service, session: &Session, request: &ListBulkRequest) -> Resu
     }
     let behind = HEXLOWER.decode(request.next_token.as_bytes());
     let behind = behind.map_err(|_| Problem::invalid("next_token: is not one that an earlier page answered with"))?;
-    let reach = session.caller.reach(Right::See);
-    let (rows, more) = owners_page(service, Some(behind), |owner| reach.holds(owner))?;
+    let (rows, more) = match session.caller.reach(Right::See) {
+        Reach::Own(owner) => (vec![(owner, of_owner(service, owner)?)], None),
+        reach => owners_page(service, Some(behind), |owner| reach.holds(owner))?,
+    };
     let changes = rows.into_iter().flat_map(|(owner, row)| row.0.into_iter().map(move |change| shown(owner, change)));
     let next_token = HEXLOWER.encode(&more.unwrap_or_default());
     Ok(ListBulkResponse { changes: changes.collect(), next_token, ..Default::default() })

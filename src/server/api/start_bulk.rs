@@ -1,7 +1,6 @@
 //! Stores a bulk change, which [`bulk`](crate::server::bulk) then carries out.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use prost::Message;
 
@@ -19,10 +18,8 @@ use crate::store::rows::{BulkAction, BulkOrder};
 use crate::task::{DedupHash, Reach, Right};
 use crate::wire::problems::Code;
 use crate::wire::proto::bulk_change::Action;
-use crate::wire::proto::{ListTasksRequest, StartBulkRequest, StartBulkResponse};
+use crate::wire::proto::{ListTasksRequest, StartBulkRequest, StartBulkResponse, TaskState};
 
-/// Time that the answer waits for the change to end, so that a small one takes a single request.
-const WAIT_FOR_END: Duration = Duration::from_secs(1);
 /// Size of an encoded filter; it is written again with each page of tasks.
 const FILTER_BYTES_MAX: usize = 4_096;
 
@@ -44,14 +41,9 @@ async fn start(service: &Service, session: &Session, request: StartBulkRequest) 
         let text = format!("this client has {BULK_KEPT_MAX} bulk changes running: wait for one to end, or stop it");
         return Err(Problem::new(Code::LimitReached, text));
     }
-    let (mut news, deadline) = (service.bulk_news.subscribe(), tokio::time::Instant::now() + WAIT_FOR_END);
-    let mut change = read(service, caller.owner, number)?;
+    let change = read(service, caller.owner, number)?;
     if change.order != order {
         return Err(Problem::new(Code::Conflict, "the key was used for another bulk change; nothing was started"));
-    }
-    while change.is_running() && tokio::time::timeout_at(deadline, news.changed()).await.is_ok() {
-        // It was started, whatever has replaced it since.
-        change = read(service, caller.owner, number).unwrap_or(change);
     }
     Ok(StartBulkResponse { change: Some(shown(caller.owner, change)), ..Default::default() })
 }
@@ -77,6 +69,10 @@ fn order(service: &Service, session: &Session, request: &StartBulkRequest) -> Re
         Code::InvalidRequest => Problem::invalid(format!("filter.{}", problem.text)),
         _ => problem,
     })?;
+    if action == BulkAction::Resume && filter.state() == TaskState::Unspecified {
+        // Paused tasks lie behind all others, which need not be read.
+        filter.set_state(TaskState::Paused);
+    }
     // A caller may see more than it may change, and a name may go to another client while this runs.
     filter.client_id = match whose(service, session, &filter.client_id, Right::Change)? {
         Reach::Own(owner) if owner == session.caller.owner => session.caller.client.to_string(),

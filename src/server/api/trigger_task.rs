@@ -20,11 +20,15 @@ use crate::wire::proto::{TriggerTaskRequest, TriggerTaskResponse};
 /// Time for which the key of a trigger is remembered.
 pub(super) const TRIGGER_KEY_TTL_MS: u64 = 24 * 3_600_000;
 
-/// Whether a trigger with this key is stored, so that another one adds nothing and needs no room in a quota.
-fn is_known(service: &Service, group: GroupId, key: Option<DedupHash>) -> Result<bool, Problem> {
-    let Some(hash) = key.filter(|_| !service.quotas.are_none()) else { return Ok(false) };
+fn due(id: TaskId, scheduled_time_ms: u64, duplicate: bool) -> Result<TriggerTaskResponse, Problem> {
+    Ok(TriggerTaskResponse { task_id: id.to_string(), scheduled_time_ms, duplicate, ..Default::default() })
+}
+
+/// What is stored under the key already, where there are quotas: a repeated trigger must use up none. Otherwise `apply` finds it.
+fn known(service: &Service, group: GroupId, key: Option<DedupHash>) -> Result<Option<DedupRow>, Problem> {
+    let Some(hash) = key.filter(|_| !service.quotas.are_none()) else { return Ok(None) };
     let row: Option<DedupRow> = blocking::in_place(|| get_row(&service.store, &Key::dedup(group, hash)))?;
-    Ok(row.is_some_and(|row| row.expires_ms > service.clock.now_ms()))
+    Ok(row.filter(|row| row.expires_ms > service.clock.now_ms()))
 }
 
 impl Operation for TriggerTaskRequest {
@@ -35,21 +39,22 @@ impl Operation for TriggerTaskRequest {
             let wanted = Wanted::of(service, &session, &self.task_id).await?;
             let key =
                 has_key.then(|| DedupHash::of_trigger(session.caller.owner, &self.dedup_key, wanted.id)).transpose()?;
-            // Of one that comes back again and again, another one is made.
-            let copy = |task: &TaskRow| task.recurrence.map_or((0, 0), |_| (1, task.payload.size()));
-            let room =
-                if is_known(service, wanted.group, key)? { None } else { room_for(service, &wanted, copy).await? };
-            Ok((wanted, key, room))
+            Ok((known(service, wanted.group, key)?, wanted, key))
         };
-        let (Wanted { id, group, reach }, key, room) = match found.await {
-            Ok(found) => found,
+        let (wanted, key) = match found.await {
+            Ok((None, wanted, key)) => (wanted, key),
+            Ok((Some(first), ..)) => return respond(due(first.id, first.due_ms, true)),
             Err(problem) => return respond(Err(problem)),
         };
+        // Of one that comes back again and again, another one is made.
+        let copy = |task: &TaskRow| task.recurrence.map_or((0, 0), |_| (1, task.payload.size()));
+        let room = match room_for(service, &wanted, copy).await {
+            Ok(room) => room,
+            Err(problem) => return respond(Err(problem)),
+        };
+        let Wanted { id, group, reach } = wanted;
         let reply = move |result: Result<Reply, Refused>| {
             drop(room);
-            let due = |id: TaskId, scheduled_time_ms, duplicate| {
-                Ok(TriggerTaskResponse { task_id: id.to_string(), scheduled_time_ms, duplicate, ..Default::default() })
-            };
             respond(match result {
                 Ok(Reply::Triggered { id, due_ms }) => due(id, due_ms, false),
                 Ok(Reply::TriggeredBefore { id, due_ms }) => due(id, due_ms, true),

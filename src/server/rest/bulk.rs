@@ -1,5 +1,7 @@
 //! Bulk changes: one action on all tasks that a filter names. They are started, watched and stopped here.
 
+use std::time::Duration;
+
 use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -14,6 +16,10 @@ use super::tasks::{IDEMPOTENCY_KEY, due_before, header, next_of};
 use super::times::Instant;
 use crate::wire::proto::bulk_change::{self, Action};
 use crate::wire::proto::{self, ListBulkRequest, ListTasksRequest, StartBulkRequest, StopBulkRequest};
+
+/// Pauses between looks at a change that was just started, a second in all, so that a small one takes a single request. Another node
+/// may carry it out, so there is no event to wait for.
+const LOOKS_AFTER_MS: [u64; 6] = [10, 30, 60, 150, 250, 500];
 
 /// Which tasks; at least one thing must be said
 #[derive(Debug, Default, Deserialize, ToSchema)]
@@ -61,7 +67,7 @@ pub(super) struct BulkChange {
     dry_run: bool,
     /// `running`, then one of `done`, `stopped` and `failed`
     state: String,
-    /// Tasks so far that the filter names and that needed the action. Except in a dry run, the sum of the next three
+    /// Tasks so far that the filter names and that needed the action. Except in a dry run, the sum of the next four
     found: u64,
     /// Tasks that were changed
     done: u64,
@@ -69,6 +75,8 @@ pub(super) struct BulkChange {
     not_found: u64,
     /// Tasks of which an attempt may be out
     too_late: u64,
+    /// Tasks whose client has no room in its quota for the copy that a trigger makes
+    refused: u64,
     started: Instant,
     updated: Instant,
     /// Why it has failed, or what holds it up
@@ -88,6 +96,7 @@ impl From<proto::BulkChange> for BulkChange {
             done: change.done,
             not_found: change.not_found,
             too_late: change.too_late,
+            refused: change.refused,
             started: Instant(change.started_ms),
             updated: Instant(change.updated_ms),
             problem: Some(change.problem).filter(|text| !text.is_empty()),
@@ -134,8 +143,18 @@ async fn start(
     });
     let dedup_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
     let request = StartBulkRequest { action: action.into(), filter, all, dry_run, dedup_key };
-    let change = asker.ask(request).await?.change.unwrap_or_default();
-    let status = if change.state() == bulk_change::State::Running { StatusCode::ACCEPTED } else { StatusCode::OK };
+    let mut change = asker.ask(request).await?.change.unwrap_or_default();
+    let is_running = |change: &proto::BulkChange| change.state() == bulk_change::State::Running;
+    let mut pauses = LOOKS_AFTER_MS.into_iter();
+    while is_running(&change)
+        && let Some(pause_ms) = pauses.next()
+    {
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        // It is stored, whatever goes wrong now.
+        let Ok(now) = look_at(&asker, change.id.clone()).await else { break };
+        change = now;
+    }
+    let status = if is_running(&change) { StatusCode::ACCEPTED } else { StatusCode::OK };
     let place = format!("/v1/bulk/{}", change.id);
     Ok(([(LOCATION, place)], answer(status, &BulkChange::from(change))).into_response())
 }
@@ -226,8 +245,11 @@ pub(super) async fn list(asker: Asker, Query(page): Query<Page>) -> Result<Respo
     responses((status = 200, description = "As it stands now", body = BulkChange), Refusals)
 )]
 pub(super) async fn show(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
-    let mut found = asker.ask(ListBulkRequest { id, next_token: String::new() }).await?;
-    Ok(ok(&BulkChange::from(found.changes.pop().unwrap_or_default())))
+    Ok(ok(&BulkChange::from(look_at(&asker, id).await?)))
+}
+
+async fn look_at(asker: &Asker, id: String) -> Result<proto::BulkChange, Failure> {
+    Ok(asker.ask(ListBulkRequest { id, next_token: String::new() }).await?.changes.pop().unwrap_or_default())
 }
 
 /// Stop a bulk change

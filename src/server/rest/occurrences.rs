@@ -107,7 +107,7 @@ pub(super) async fn trigger_now(asker: &Asker, headers: &HeaderMap, id: String) 
 #[utoipa::path(
     post, path = "/v1/tasks/{id}/trigger", tag = "tasks", operation_id = "trigger_task",
     params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), Where,
-        ("Idempotency-Key" = Option<String>, Header, description = "For a day, the same key triggers this task once")),
+        ("Idempotency-Key" = Option<String>, Header, description = "For a day, the same key gives the same copy of a recurring task")),
     responses((status = 200, description = "What is due now", body = Triggered), Refusals)
 )]
 pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Path(id): Path<String>) -> Result<Response, Failure> {

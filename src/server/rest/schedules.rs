@@ -155,7 +155,7 @@ pub(super) async fn resume(asker: Asker, Path(name): Path<String>) -> Result<Res
 #[utoipa::path(
     post, path = "/v1/schedules/{name}/trigger", tag = "schedules", operation_id = "trigger_schedule",
     params(("name" = String, Path, min_length = 1, max_length = 128), Where,
-        ("Idempotency-Key" = Option<String>, Header, description = "For a day, the same key triggers this task once")),
+        ("Idempotency-Key" = Option<String>, Header, description = "For a day, the same key gives the same copy of a recurring task")),
     responses((status = 200, description = "What is due now", body = Triggered), Refusals)
 )]
 pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Path(name): Path<String>) -> Result<Response, Failure> {

@@ -712,8 +712,8 @@ async fn dead_letters_are_played_again_and_thrown_away() {
     let both = as_keeper(Method::POST, "/v1/dead-letters/replay", json!({"ids": [first], "filter": {}})).await;
     assert_eq!(both.problem().0, 400);
     for (filter, path) in [
-        (json!({"client": ""}), "client: "),
-        (json!({"class": "unknown_failure"}), "class: "),
+        (json!({"client": ""}), "filter.client: "),
+        (json!({"class": "unknown_failure"}), "filter.class: "),
         (json!({"namespace": "shop"}), "filter"),
     ] {
         let refused = as_keeper(Method::POST, "/v1/dead-letters/purge", json!({"filter": filter})).await;
