@@ -390,6 +390,13 @@ impl Ledger {
         }
     }
 
+    /// The burst that this timer was part of leaves at full speed from now on.
+    pub(super) fn hurry(&self, group: GroupId, term: u64, timer: Timer) {
+        if let Some(leading) = self.shard(group).led(term) {
+            leading.lines.hurry(timer);
+        }
+    }
+
     fn take_room(&self, many: usize) {
         self.in_flight.fetch_add(many, Ordering::SeqCst);
     }
@@ -674,7 +681,7 @@ impl Ledger {
                 let _ = leading.due.send(Handed::Due(due));
                 leading.news.room.notify_one();
             }
-            if !leading.lines.is_empty() && self.room(leading) > 0 {
+            if leading.is_paced || (!leading.lines.is_empty() && self.room(leading) > 0) {
                 sleep_until_ms = sleep_until_ms.min(now_ms + u64::from(leading.is_paced));
             }
             let Some(wake_ms) = leading.wheel.next_wake_ms() else { continue };

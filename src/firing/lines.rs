@@ -75,6 +75,10 @@ impl Pace {
     }
 
     fn note_steady(&mut self, line: u32) {
+        // Timers that were taken back no longer say whose they are.
+        if line == 0 {
+            return;
+        }
         if self.steady[0].is_some_and(|(latest, _)| latest != line) {
             self.steady[1] = self.steady[0];
         }
@@ -136,6 +140,13 @@ impl Lines {
         std::iter::from_fn(|| self.pop(pace)).take(room).collect()
     }
 
+    /// Lifts the pace from the line of this timer's client, until it is empty.
+    pub fn hurry(&mut self, timer: Timer) {
+        if let Some(line) = self.of.get_mut(&timer.line) {
+            line.unpaced = usize::MAX;
+        }
+    }
+
     /// Behind all of the same client.
     fn push(&mut self, due_ms: InstantMs, timer: Timer) {
         let line = self.of.entry(timer.line).or_insert_with(|| {
@@ -144,7 +155,9 @@ impl Lines {
         });
         line.tasks.push_back((due_ms, timer.id));
         line.is_burst |= line.tasks.len() >= BURST_TASKS_MIN;
-        line.unpaced += usize::from(line.is_burst && due_ms > line.began_ms + BURST_SPAN_MS);
+        if line.is_burst && due_ms > line.began_ms + BURST_SPAN_MS {
+            line.unpaced = line.unpaced.saturating_add(1);
+        }
         self.len += 1;
     }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::ledger::{DueIds, Handed, Ledger};
+use super::lines::Timer;
 use crate::blocking;
 use crate::callback::{Callbacks, DestinationName, Permit, Ticket};
 use crate::clock::Clock;
@@ -38,6 +39,8 @@ use crate::task::{
 /// The wait of so many tasks ends in one step, under one lock.
 const WAITS_AT_ONCE: usize = 1_024;
 const READ_WITHOUT_A_WORD_MAX: usize = 16;
+/// A burst is paced until one of its recurring tasks is late by a quarter of its interval: longer, and the last ones would miss occurrences.
+const PACED_PART_OF_INTERVAL: u64 = 4;
 /// Policies remembered per shard while it is led.
 const POLICIES_MAX: usize = 1_024;
 /// Why a task fails whose client has no callback.
@@ -305,7 +308,14 @@ impl Dispatcher {
             Work::Judge(ready) => {
                 let Ready { id, due_ms, ref task, ref at, .. } = *ready;
                 let occurrence = at.occurrence;
-                if shard::must_catch_up(task, at, self.with.clock.now_ms()) {
+                let now_ms = self.with.clock.now_ms();
+                if task
+                    .recurrence
+                    .is_some_and(|every| now_ms.saturating_sub(due_ms) > every.interval_ms / PACED_PART_OF_INTERVAL)
+                {
+                    ledger.hurry(group, term, Timer::new(id, task.owner.client));
+                }
+                if shard::must_catch_up(task, at, now_ms) {
                     return Ok(Some(Done::Moves(id, Move::CatchUp(CatchUp { id, occurrence }))));
                 }
                 if task.recurrence.is_some_and(|recurrence| recurrence.overlap) && at.attempt == 1 {

@@ -323,6 +323,20 @@ fn tokio_test_poll(future: impl Future<Output = ()>) -> impl FnMut() -> bool {
 }
 
 #[test]
+fn a_burst_gives_way_to_another_client_until_it_must_hurry() {
+    let mut bench = Bench::new(FiringSettings { burst_rate: 10_000, ..FiringSettings::default() }, 0);
+    bench.arm(10_000);
+    let scheduled = |n, due_ms, client| Effect::Scheduled { id: id(n), due_ms, client: ClientNumber(client) };
+    bench.applied(&(0..1_000).map(|n| scheduled(n, 2_000, 1)).collect::<Vec<_>>());
+    bench.applied(&[scheduled(5_000, 1_900, 2), scheduled(5_001, 2_001, 2)]);
+    assert_eq!(bench.at(1_900), [5_000]);
+    assert_eq!(bench.at(2_000), (0..40).collect::<Vec<_>>(), "what was saved up in four milliseconds");
+    assert_eq!(bench.at(2_001), [40, 5_001, 41, 42, 43, 44, 45, 46, 47, 48, 49]);
+    bench.ledger.hurry(GROUP, TERM, super::lines::Timer::new(id(49), ClientNumber(1)));
+    assert_eq!(bench.at(2_002), (50..1_000).collect::<Vec<_>>());
+}
+
+#[test]
 fn no_more_are_out_than_allowed() {
     let mut bench = Bench::new(FiringSettings { in_flight_max: 10, ..FiringSettings::default() }, 0);
     bench.arm(10_000);
