@@ -682,7 +682,7 @@ mod tests {
         let text = lines.join("\n");
         assert!(!text.contains('?'), "{text}");
         // Membership is the one kind of `state` that is not here; see the tests of `raft`, which dump real groups.
-        assert_eq!(lines.len(), 30 + 1 + 6, "{text}");
+        assert_eq!(lines.len(), 31 + 1 + 6, "{text}");
         for wanted in [
             "state g1 task ",
             "payload=100 bytes \"xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx\"...",

@@ -158,6 +158,7 @@ fn value_names(row: &StateRow, id: TaskId) -> bool {
         | StateRow::Usage(_)
         | StateRow::HistoryUse(_)
         | StateRow::Quota(_)
+        | StateRow::Bulk(_)
         | StateRow::LabelUse(_)
         | StateRow::NodeOpened => false,
     }

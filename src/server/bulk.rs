@@ -217,7 +217,7 @@ impl Step<'_> {
 mod tests {
     use super::*;
     use crate::sabotage::{self, Fault};
-    use crate::server::api::rig::{DISK, HOUR_MS, Receivers, Rig, check, in_an_hour};
+    use crate::server::api::rig::{DISK, HOUR_MS, Receivers, Rig, anywhere, check};
     use crate::wire::proto::bulk_change::{Action, State};
     use crate::wire::proto::{self, ListBulkRequest, StartBulkRequest, StopBulkRequest};
 
@@ -227,7 +227,7 @@ mod tests {
         rig.set_receivers(Receivers::Hang);
         set_role(&rig, "producer").await;
         let shop = rig.session_of("shop");
-        for tasks in vec![proto::Task { repeat_interval_ms: HOUR_MS, ..in_an_hour() }; count].chunks(500) {
+        for tasks in vec![proto::Task { repeat_interval_ms: HOUR_MS, ..anywhere() }; count].chunks(500) {
             rig.ask(&shop, proto::RegistrationBatch { tasks: tasks.to_vec(), origin: None }).await.unwrap();
         }
         (rig, shop)
@@ -245,7 +245,7 @@ mod tests {
 
     /// Takes a round after the pause between two, and returns all changes.
     async fn after_a_round(rig: &Rig) -> Vec<proto::BulkChange> {
-        tokio::time::advance(Duration::from_millis(LOOK_EVERY_MS)).await;
+        tokio::time::sleep(Duration::from_millis(LOOK_EVERY_MS)).await;
         Box::pin(round(&rig.service)).await.unwrap();
         rig.ask(&rig.admin(), ListBulkRequest::default()).await.unwrap().changes
     }

@@ -124,10 +124,7 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /**
-         * Cancel tasks by a filter
-         * @description A thousand at a time: ask again with `next` until there is none. `dry_run` counts them first.
-         */
+        /** Cancel tasks by a filter */
         post: operations["cancel_tasks"];
         delete?: never;
         options?: never;
@@ -180,9 +177,66 @@ export interface paths {
         put?: never;
         /**
          * Deliver tasks now, by a filter
-         * @description Each as `trigger` does it. Whoever asks again for a page whose answer was lost has it delivered again.
+         * @description Each of them once, as `trigger` does it.
          */
         post: operations["trigger_tasks"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/bulk": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List bulk changes
+         * @description The latest sixteen of each client, until a day after their end.
+         */
+        get: operations["list_bulk_changes"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/bulk/{id}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show the progress of a bulk change */
+        get: operations["get_bulk_change"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/bulk/{id}/stop": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Stop a bulk change
+         * @description Nothing is undone, and the page of up to 1,000 tasks that is under way is finished.
+         */
+        post: operations["stop_bulk_change"];
         delete?: never;
         options?: never;
         head?: never;
@@ -489,7 +543,7 @@ export interface paths {
         };
         /**
          * Show what has happened lately
-         * @description To tasks that whoever asks may see, and to an administrator of the cluster, who leads which group. With `Accept: text/event-stream` it is a
+         * @description To tasks that whoever asks may see, and to an administrator of the cluster, who leads which group and which nodes are up. With `Accept: text/event-stream` it is a
          *     stream of what happens from now on, or behind `Last-Event-ID`; it ends after a minute, and clients of such streams go on by themselves; when one cannot go on, an event `problem` says why. A
          *     node remembers its last 10,000 events; what became of a task for certain is in its history.
          */
@@ -635,6 +689,26 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/roles": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Show the roles
+         * @description They are fixed, and any client may look. `PUT /v1/clients/{name}` gives them to a client.
+         */
+        get: operations["list_roles"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/stats": {
         parameters: {
             query?: never;
@@ -688,6 +762,23 @@ export interface paths {
          * @description For administrators of all namespaces. `{}` is no limit.
          */
         put: operations["put_namespace_quota"];
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/cluster": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show a summary of the cluster */
+        get: operations["get_cluster"];
+        put?: never;
         post?: never;
         delete?: never;
         options?: never;
@@ -783,25 +874,56 @@ export interface components {
             /** @description How many of them were refused */
             refused: number;
         };
-        /** @description What is to be done to which */
+        /** @description The tasks that are to be changed */
         Bulk: {
             filter: components["schemas"]["TaskFilter"];
-            /** @description Only say how many there are on this page, and change nothing */
+            /** @description Only count them, as `found`, and change nothing */
             dry_run?: boolean;
-            /** @description `next` of the answer before, with the same filter */
-            cursor?: string | null;
         };
-        /** @description What became of a page of them */
-        BulkDone: {
-            /** @description Tasks that the filter names, on this page, and that are not yet as they should be */
+        /** @description One action on all tasks that a filter names, and how far it has come */
+        BulkChange: {
+            id: string;
+            /** @description The client that started it */
+            client: string;
+            /** @description `cancel`, `pause`, `resume` or `trigger` */
+            action: string;
+            dry_run: boolean;
+            /** @description `running`, then one of `done`, `stopped` and `failed` */
+            state: string;
+            /**
+             * Format: int64
+             * @description Tasks so far that the filter names and that needed the action. Except in a dry run, the sum of the next four
+             */
             found: number;
-            /** @description Those that are as they should be */
+            /**
+             * Format: int64
+             * @description Tasks that were changed
+             */
             done: number;
-            /** @description Those that have ended since, or that whoever asks may see and not change */
+            /**
+             * Format: int64
+             * @description Tasks that ended between being found and being changed
+             */
             not_found: number;
-            /** @description Those of which an attempt may be out; nothing follows it */
+            /**
+             * Format: int64
+             * @description Tasks of which an attempt may be out
+             */
             too_late: number;
-            /** @description There may be more: ask again with this `cursor` */
+            /**
+             * Format: int64
+             * @description Tasks whose client has no room in its quota for the copy that a trigger makes
+             */
+            refused: number;
+            started: components["schemas"]["Instant"];
+            updated: components["schemas"]["Instant"];
+            /** @description Why it has failed, or what holds it up */
+            problem?: string | null;
+        };
+        /** @description A page of bulk changes */
+        BulkChanges: {
+            changes: components["schemas"]["BulkChange"][];
+            /** @description The `cursor` of the next page; absent on the last one */
             next?: string | null;
         };
         /** @description Where a task goes when it is due */
@@ -868,6 +990,26 @@ export interface components {
         Clients: {
             clients: components["schemas"]["Client"][];
             next?: string | null;
+        };
+        /** @description The cluster at a glance */
+        Cluster: {
+            name: string;
+            /** @description `alone`, `static` or `etcd` */
+            placement: string;
+            /**
+             * Format: int32
+             * @description The format in which its nodes write; see `boomtool cluster upgrade`
+             */
+            format: number;
+            nodes: number;
+            /** @description Nodes that have answered within the last seconds */
+            nodes_up: number;
+            /** @description One for each shard, and the cluster's own */
+            groups: number;
+            /** @description Groups whose state is `ok` */
+            groups_ok: number;
+            /** @description Groups of which nothing is stored or delivered now */
+            groups_without_leader: number;
         };
         /** @description An occurrence whose every attempt has failed */
         DeadLetter: components["schemas"]["Payload"] & {
@@ -939,7 +1081,7 @@ export interface components {
             node: number;
             /**
              * Format: int64
-             * @description Without a `task` or `group`: there were so many more of this kind within a second, of one client, which are not told one by one
+             * @description Without a `task`, `group` or `about_node`: there were so many more of this kind within a second, of one client, which are not told one by one
              */
             count: number;
             task?: string;
@@ -966,12 +1108,22 @@ export interface components {
              * @description Which one the node leads, or led
              */
             group?: number | null;
+            /**
+             * Format: int64
+             * @description The node that is up or down
+             */
+            about_node?: number | null;
         };
         /**
          * @description What has happened
          * @enum {string}
          */
-        EventKind: "unknown" | "registered" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "acknowledged" | "retried" | "dead" | "missed" | "leads" | "leads_no_more";
+        EventKind: "unknown" | "registered" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "acknowledged" | "retried" | "dead" | "missed" | "leads" | "leads_no_more" | "node_up" | "node_down";
+        /**
+         * @description Which tasks and dead letters: none, those of the client itself, or all in the namespace
+         * @enum {string}
+         */
+        Extent: "none" | "own" | "all";
         /** @description As the parameters of a list; the namespace is that of the request */
         Filtered: {
             /** @description Those of one client, by its name, or by its number, like `#17` */
@@ -1441,6 +1593,21 @@ export interface components {
              */
             jitter_percent?: number;
         };
+        /** @description What a client with this role may do in a namespace; the roles of one client add up */
+        Role: {
+            /** @example producer */
+            name: string;
+            /** @description It may register tasks */
+            register: boolean;
+            see: components["schemas"]["Extent"];
+            change: components["schemas"]["Extent"];
+            /** @description It may say who else may do what */
+            administer: boolean;
+        };
+        /** @description All roles */
+        Roles: {
+            roles: components["schemas"]["Role"][];
+        };
         /** @description One of its settings */
         Setting: {
             /**
@@ -1557,6 +1724,11 @@ export interface components {
              */
             name: string | null;
             /**
+             * @description Whose names have this in them
+             * @default null
+             */
+            name_part: string | null;
+            /**
              * @description Like `key=value`, or `key=begin*` for how the value begins: tasks that have all of them
              * @default []
              */
@@ -1570,7 +1742,7 @@ export interface components {
         /** @description A page of tasks */
         Tasks: {
             tasks: components["schemas"]["Task"][];
-            /** @description The `cursor` of the next page; absent on the last one */
+            /** @description The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last */
             next?: string | null;
         };
         /** @description What is due now */
@@ -1734,7 +1906,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -1875,7 +2047,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2017,7 +2189,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2143,7 +2315,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2270,7 +2442,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2393,7 +2565,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2534,7 +2706,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2664,7 +2836,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2699,7 +2871,10 @@ export interface operations {
                 /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
                 namespace?: string;
             };
-            header?: never;
+            header?: {
+                /** @description The same key gives the same bulk change */
+                "Idempotency-Key"?: string | null;
+            };
             path?: never;
             cookie?: never;
         };
@@ -2709,13 +2884,22 @@ export interface operations {
             };
         };
         responses: {
-            /** @description What became of a page of them */
+            /** @description It has ended within a second; `state` says how */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["BulkDone"];
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description It is stored and goes on; `Location` shows its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
                 };
             };
             /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
@@ -2790,7 +2974,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2825,7 +3009,10 @@ export interface operations {
                 /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
                 namespace?: string;
             };
-            header?: never;
+            header?: {
+                /** @description The same key gives the same bulk change */
+                "Idempotency-Key"?: string | null;
+            };
             path?: never;
             cookie?: never;
         };
@@ -2835,13 +3022,22 @@ export interface operations {
             };
         };
         responses: {
-            /** @description What became of a page of them */
+            /** @description It has ended within a second; `state` says how */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["BulkDone"];
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description It is stored and goes on; `Location` shows its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
                 };
             };
             /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
@@ -2916,7 +3112,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -2951,7 +3147,10 @@ export interface operations {
                 /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
                 namespace?: string;
             };
-            header?: never;
+            header?: {
+                /** @description The same key gives the same bulk change */
+                "Idempotency-Key"?: string | null;
+            };
             path?: never;
             cookie?: never;
         };
@@ -2961,13 +3160,22 @@ export interface operations {
             };
         };
         responses: {
-            /** @description What became of a page of them */
+            /** @description It has ended within a second; `state` says how */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["BulkDone"];
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description It is stored and goes on; `Location` shows its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
                 };
             };
             /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
@@ -3042,7 +3250,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -3077,7 +3285,10 @@ export interface operations {
                 /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
                 namespace?: string;
             };
-            header?: never;
+            header?: {
+                /** @description The same key gives the same bulk change */
+                "Idempotency-Key"?: string | null;
+            };
             path?: never;
             cookie?: never;
         };
@@ -3087,13 +3298,22 @@ export interface operations {
             };
         };
         responses: {
-            /** @description What became of a page of them */
+            /** @description It has ended within a second; `state` says how */
             200: {
                 headers: {
                     [name: string]: unknown;
                 };
                 content: {
-                    "application/json": components["schemas"]["BulkDone"];
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description It is stored and goes on; `Location` shows its progress */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
                 };
             };
             /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
@@ -3168,7 +3388,381 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    list_bulk_changes: {
+        parameters: {
+            query?: {
+                /** @description Where to look; by itself, where the client has a role */
+                namespace?: string;
+                /** @description `next` of the page before */
+                cursor?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of them */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChanges"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, or it was changed since */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_bulk_change: {
+        parameters: {
+            query?: {
+                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @description As it was answered */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description As it stands now */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, or it was changed since */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    stop_bulk_change: {
+        parameters: {
+            query?: {
+                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @description As it was answered */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description As it stands now */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BulkChange"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, or it was changed since */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -3293,7 +3887,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -3420,7 +4014,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -3455,7 +4049,10 @@ export interface operations {
                 /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
                 namespace?: string;
             };
-            header?: never;
+            header?: {
+                /** @description For a day, the same key gives the same copy of a recurring task */
+                "Idempotency-Key"?: string | null;
+            };
             path: {
                 /** @description As it was answered */
                 id: string;
@@ -3545,7 +4142,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -3674,7 +4271,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -3799,7 +4396,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -3924,7 +4521,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -4065,7 +4662,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -4191,7 +4788,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -4338,7 +4935,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -4460,7 +5057,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -4584,7 +5181,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -4708,7 +5305,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -4743,7 +5340,10 @@ export interface operations {
                 /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
                 namespace?: string;
             };
-            header?: never;
+            header?: {
+                /** @description For a day, the same key gives the same copy of a recurring task */
+                "Idempotency-Key"?: string | null;
+            };
             path: {
                 name: string;
             };
@@ -4832,7 +5432,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -4968,7 +5568,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -5093,7 +5693,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -5216,7 +5816,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -5342,7 +5942,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -5468,7 +6068,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -5606,7 +6206,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -5732,7 +6332,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -5859,7 +6459,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -5986,7 +6586,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -6113,7 +6713,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -6239,7 +6839,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -6362,7 +6962,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -6484,7 +7084,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -6611,7 +7211,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -6737,7 +7337,129 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    list_roles: {
+        parameters: {
+            query?: {
+                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Each with its rights */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Roles"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, or it was changed since */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -6863,7 +7585,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -6990,7 +7712,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -7117,7 +7839,129 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_cluster: {
+        parameters: {
+            query?: {
+                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description As the answering node sees it */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Cluster"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, or it was changed since */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -7239,7 +8083,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -7361,7 +8205,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;
@@ -7483,7 +8327,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description A limit is reached; nothing was done */
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
             429: {
                 headers: {
                     [name: string]: unknown;

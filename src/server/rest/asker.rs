@@ -32,7 +32,7 @@ use crate::server::api;
 use crate::server::api::operation::Operation;
 use crate::server::problem::Problem;
 use crate::task::locks::Mutex;
-use crate::task::{ClientId, ClientNumber, InstantMs, NamespaceId};
+use crate::task::{ClientId, ClientNumber, NamespaceId};
 use crate::wire::PROTOCOL;
 use crate::wire::proto::AuthHandshake;
 
@@ -277,10 +277,6 @@ impl Asker {
             problem.detail.as_ref().map(|detail| &detail.leader_address).filter(|address| !address.is_empty())?;
         let node = self.service.cluster.nodes().into_iter().find(|node| node.tcp == *leader)?;
         (!node.http.is_empty()).then(|| format!("{scheme}://{}{path}", node.http))
-    }
-
-    pub fn now_ms(&self) -> InstantMs {
-        self.service.clock.now_ms()
     }
 }
 

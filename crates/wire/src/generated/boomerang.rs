@@ -492,7 +492,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72, 73, 74, 75"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -636,6 +636,18 @@ pub mod boomerang_envelope {
         ListLabelsRequest(super::ListLabelsRequest),
         #[prost(message, tag = "69")]
         ListLabelsResponse(super::ListLabelsResponse),
+        #[prost(message, tag = "70")]
+        StartBulkRequest(super::StartBulkRequest),
+        #[prost(message, tag = "71")]
+        StartBulkResponse(super::StartBulkResponse),
+        #[prost(message, tag = "72")]
+        ListBulkRequest(super::ListBulkRequest),
+        #[prost(message, tag = "73")]
+        ListBulkResponse(super::ListBulkResponse),
+        #[prost(message, tag = "74")]
+        StopBulkRequest(super::StopBulkRequest),
+        #[prost(message, tag = "75")]
+        StopBulkResponse(super::StopBulkResponse),
     }
 }
 /// What goes beyond a status and a text, where it is known. Part of every answer.
@@ -1043,6 +1055,10 @@ pub struct PauseTaskResponse {
 pub struct TriggerTaskRequest {
     #[prost(string, tag = "1")]
     pub task_id: ::prost::alloc::string::String,
+    /// At most 256 bytes. For a day, the same key for the same recurring task gets the first answer, and no other copy is made.
+    /// A task that is due once needs none. Releases before format 14 ignore it.
+    #[prost(string, tag = "2")]
+    pub dedup_key: ::prost::alloc::string::String,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1057,6 +1073,217 @@ pub struct TriggerTaskResponse {
     pub task_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
     pub scheduled_time_ms: u64,
+    /// The key was known, and this is the first answer.
+    #[prost(bool, tag = "5")]
+    pub duplicate: bool,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// One action on all tasks that a filter names, carried out by the cluster: it goes on when the client or a node dies.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BulkChange {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The client that started it.
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(enumeration = "bulk_change::Action", tag = "3")]
+    pub action: i32,
+    #[prost(bool, tag = "4")]
+    pub dry_run: bool,
+    #[prost(enumeration = "bulk_change::State", tag = "5")]
+    pub state: i32,
+    /// Tasks so far that the filter names and that needed the action. Except in a dry run, the sum of the next four.
+    #[prost(uint64, tag = "6")]
+    pub found: u64,
+    #[prost(uint64, tag = "7")]
+    pub done: u64,
+    /// Tasks that ended between being found and being changed.
+    #[prost(uint64, tag = "8")]
+    pub not_found: u64,
+    /// Tasks of which an attempt may be out.
+    #[prost(uint64, tag = "9")]
+    pub too_late: u64,
+    /// Tasks whose client has no room in its quota for the copy that a trigger makes.
+    #[prost(uint64, tag = "13")]
+    pub refused: u64,
+    /// Unix milliseconds.
+    #[prost(uint64, tag = "10")]
+    pub started_ms: u64,
+    #[prost(uint64, tag = "11")]
+    pub updated_ms: u64,
+    /// Why it has failed, or what holds it up; empty when nothing does.
+    #[prost(string, tag = "12")]
+    pub problem: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `BulkChange`.
+pub mod bulk_change {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Action {
+        Unspecified = 0,
+        Cancel = 1,
+        Pause = 2,
+        Resume = 3,
+        Trigger = 4,
+    }
+    impl Action {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "ACTION_UNSPECIFIED",
+                Self::Cancel => "CANCEL",
+                Self::Pause => "PAUSE",
+                Self::Resume => "RESUME",
+                Self::Trigger => "TRIGGER",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+                "CANCEL" => Some(Self::Cancel),
+                "PAUSE" => Some(Self::Pause),
+                "RESUME" => Some(Self::Resume),
+                "TRIGGER" => Some(Self::Trigger),
+                _ => None,
+            }
+        }
+    }
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        Unspecified = 0,
+        /// Also while it waits for an earlier one of the same client.
+        Running = 1,
+        Done = 2,
+        Stopped = 3,
+        Failed = 4,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "STATE_UNSPECIFIED",
+                Self::Running => "RUNNING",
+                Self::Done => "DONE",
+                Self::Stopped => "STOPPED",
+                Self::Failed => "FAILED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "STATE_UNSPECIFIED" => Some(Self::Unspecified),
+                "RUNNING" => Some(Self::Running),
+                "DONE" => Some(Self::Done),
+                "STOPPED" => Some(Self::Stopped),
+                "FAILED" => Some(Self::Failed),
+                _ => None,
+            }
+        }
+    }
+}
+/// Answered when the change is stored.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartBulkRequest {
+    #[prost(enumeration = "bulk_change::Action", tag = "1")]
+    pub action: i32,
+    /// Its limit and next_token are ignored.
+    #[prost(message, optional, tag = "2")]
+    pub filter: ::core::option::Option<ListTasksRequest>,
+    /// Allows an empty filter, which names every task that the client may change.
+    #[prost(bool, tag = "3")]
+    pub all: bool,
+    /// Only counts the tasks.
+    #[prost(bool, tag = "4")]
+    pub dry_run: bool,
+    /// At most 256 bytes. The same key gets the same change, for as long as that is kept.
+    #[prost(string, tag = "5")]
+    pub dedup_key: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartBulkResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub change: ::core::option::Option<BulkChange>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// The bulk changes that are kept: the client's own, or all of the namespace if it sees everybody's tasks.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListBulkRequest {
+    /// Only this one; NOT_FOUND if it is not kept.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListBulkResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub changes: ::prost::alloc::vec::Vec<BulkChange>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// Nothing is undone, and the page of up to 1,000 tasks that is under way is finished.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StopBulkRequest {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StopBulkResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub change: ::core::option::Option<BulkChange>,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
@@ -1961,6 +2188,9 @@ pub struct Event {
     /// Which group is led.
     #[prost(uint32, optional, tag = "14")]
     pub group: ::core::option::Option<u32>,
+    /// Which node is up or down.
+    #[prost(uint64, optional, tag = "15")]
+    pub about_node: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `Event`.
 pub mod event {
@@ -1997,6 +2227,10 @@ pub mod event {
         LeadsNoMore = 11,
         /// Due instants at which a task could not start were left out, or merged into another.
         Missed = 12,
+        /// A node answers, again or for the first time.
+        NodeUp = 13,
+        /// A node has not answered for three seconds.
+        NodeDown = 14,
     }
     impl What {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -2018,6 +2252,8 @@ pub mod event {
                 Self::Leads => "LEADS",
                 Self::LeadsNoMore => "LEADS_NO_MORE",
                 Self::Missed => "MISSED",
+                Self::NodeUp => "NODE_UP",
+                Self::NodeDown => "NODE_DOWN",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2036,6 +2272,8 @@ pub mod event {
                 "LEADS" => Some(Self::Leads),
                 "LEADS_NO_MORE" => Some(Self::LeadsNoMore),
                 "MISSED" => Some(Self::Missed),
+                "NODE_UP" => Some(Self::NodeUp),
+                "NODE_DOWN" => Some(Self::NodeDown),
                 _ => None,
             }
         }

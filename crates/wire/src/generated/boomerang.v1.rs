@@ -381,6 +381,78 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "CancelTasks"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn start_bulk(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::StartBulkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::StartBulkResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/StartBulk",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "StartBulk"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_bulk(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::ListBulkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ListBulkResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/ListBulk",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListBulk"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn stop_bulk(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::StopBulkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::StopBulkResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/StopBulk",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "StopBulk"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn list_events(
             &mut self,
             request: impl tonic::IntoRequest<super::super::ListEventsRequest>,
@@ -925,6 +997,27 @@ pub mod boomerang_server {
             request: tonic::Request<super::super::CancellationBatch>,
         ) -> std::result::Result<
             tonic::Response<super::super::CancellationBatchResponse>,
+            tonic::Status,
+        >;
+        async fn start_bulk(
+            &self,
+            request: tonic::Request<super::super::StartBulkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::StartBulkResponse>,
+            tonic::Status,
+        >;
+        async fn list_bulk(
+            &self,
+            request: tonic::Request<super::super::ListBulkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ListBulkResponse>,
+            tonic::Status,
+        >;
+        async fn stop_bulk(
+            &self,
+            request: tonic::Request<super::super::StopBulkRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::StopBulkResponse>,
             tonic::Status,
         >;
         async fn list_events(
@@ -1663,6 +1756,141 @@ pub mod boomerang_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CancelTasksSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/StartBulk" => {
+                    #[allow(non_camel_case_types)]
+                    struct StartBulkSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::StartBulkRequest>
+                    for StartBulkSvc<T> {
+                        type Response = super::super::StartBulkResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::StartBulkRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::start_bulk(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StartBulkSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/ListBulk" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListBulkSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::ListBulkRequest>
+                    for ListBulkSvc<T> {
+                        type Response = super::super::ListBulkResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::ListBulkRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::list_bulk(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListBulkSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/StopBulk" => {
+                    #[allow(non_camel_case_types)]
+                    struct StopBulkSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::StopBulkRequest>
+                    for StopBulkSvc<T> {
+                        type Response = super::super::StopBulkResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::StopBulkRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::stop_bulk(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StopBulkSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -79,8 +79,9 @@ class Event(TypedDict):
     due: NotRequired[Instant | None]
     failure: NotRequired[str]
     group: NotRequired[int | None]
+    about_node: NotRequired[int | None]
 
-EventKind = Literal["unknown", "registered", "changed", "paused", "resumed", "cancelled", "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more"]
+EventKind = Literal["unknown", "registered", "changed", "paused", "resumed", "cancelled", "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more", "node_up", "node_down"]
 
 Filtered = TypedDict(
     "Filtered",
