@@ -9,6 +9,8 @@ use std::hash::{Hash, Hasher};
 
 use crate::task::{ClientNumber, InstantMs, TaskId};
 
+/// The line of what had its turn and was taken back, whoever's it is. It goes before all others.
+const TAKEN_BACK: u32 = u32::MAX;
 /// Length from which a line is a burst, until it is empty.
 const BURST_TASKS_MIN: usize = 256;
 /// Time within which the tasks of a burst are due. Later ones are steady load, or a backlog after an outage, which no pace may hold up.
@@ -28,14 +30,14 @@ pub(super) struct Timer {
 impl Timer {
     pub fn new(id: TaskId, of: ClientNumber) -> Self {
         // The numbers of clients that are not registered are hashes.
-        Self { id, line: u32::try_from((of.0 ^ of.0 >> 32) & u64::from(u32::MAX)).expect("32 bits") }
+        Self { id, line: u32::try_from(of.0 % u64::from(TAKEN_BACK)).expect("32 bits") }
     }
 }
 
-/// One that is looked for, or whose client does not matter.
+/// One that is looked for, or taken back.
 impl From<TaskId> for Timer {
     fn from(id: TaskId) -> Self {
-        Self::new(id, ClientNumber::default())
+        Self { id, line: TAKEN_BACK }
     }
 }
 
@@ -75,8 +77,7 @@ impl Pace {
     }
 
     fn note_steady(&mut self, line: u32) {
-        // Timers that were taken back no longer say whose they are.
-        if line == 0 {
+        if line == TAKEN_BACK {
             return;
         }
         if self.steady[0].is_some_and(|(latest, _)| latest != line) {
@@ -115,6 +116,7 @@ struct Line {
 /// anyway.
 #[derive(Default)]
 pub(super) struct Lines {
+    taken_back: VecDeque<(InstantMs, TaskId)>,
     of: HashMap<u32, Line>,
     /// The next at the front; no line is there twice, and none that is empty.
     turns: VecDeque<u32>,
@@ -149,6 +151,10 @@ impl Lines {
 
     /// Behind all of the same client.
     fn push(&mut self, due_ms: InstantMs, timer: Timer) {
+        self.len += 1;
+        if timer.line == TAKEN_BACK {
+            return self.taken_back.push_back((due_ms, timer.id));
+        }
         let line = self.of.entry(timer.line).or_insert_with(|| {
             self.turns.push_back(timer.line);
             Line { began_ms: due_ms, ..Line::default() }
@@ -158,11 +164,14 @@ impl Lines {
         if line.is_burst && due_ms > line.began_ms + BURST_SPAN_MS {
             line.unpaced = line.unpaced.saturating_add(1);
         }
-        self.len += 1;
     }
 
     /// A line that the pace holds back keeps its turn.
     fn pop(&mut self, pace: &mut Pace) -> Option<(InstantMs, TaskId)> {
+        if let Some(next) = self.taken_back.pop_front() {
+            self.len -= 1;
+            return Some(next);
+        }
         let may_go = |turn: &u32| self.of.get_mut(turn).is_some_and(|line| pace.lets_go(*turn, line));
         let turn = self.turns.remove(self.turns.iter().position(may_go)?)?;
         let line = self.of.get_mut(&turn).expect("who has a turn has a line");

@@ -728,8 +728,7 @@ fn a_suspended_shard_takes_no_room_from_others() {
     while let Ok(handed) = dues.try_recv() {
         assert_eq!(due_of(handed), []);
     }
-    let left = bench.at(1_200);
-    assert!(left.len() <= 10 && left.iter().zip(1..).all(|(n, expected)| *n == expected), "in order: {left:?}");
+    assert_eq!(bench.at(1_200), (1..=10).collect::<Vec<_>>(), "what was taken back leaves first");
 }
 
 #[test]
