@@ -49,7 +49,7 @@ status=0
 timeout --foreground --kill-after 10 "$SECONDS_MAX" \
     "$TOOLS/bin/schemathesis" --config-file "$data/schemathesis.toml" run "http://$address/v1/openapi.json" \
     --header "Authorization: Bearer $key" --max-examples "$EXAMPLES" --seed "${SEED:-1}" --workers 1 \
-    --report json --report-json-path report.json || status=$?
+    --report har --report-har-path report.json || status=$?
 kill -0 $node || { cat "$data/log" >&2; exit 1; }
 [ $status != 124 ] || echo "FAILED: schemathesis took more than $SECONDS_MAX s" >&2
 [ $status = 0 ] || exit $status

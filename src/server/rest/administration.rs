@@ -95,7 +95,7 @@ impl From<ClientDetails> for Client {
 pub(super) struct Page {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
     /// On a page
     #[param(minimum = 1, maximum = 1000)]
@@ -128,6 +128,7 @@ pub(super) async fn clients(asker: Asker, Query(page): Query<Page>) -> Result<Re
 /// How a client comes in, and what it may do
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(example = json!({"password": "a long password", "roles": ["producer"]}))]
 pub(super) struct NewClient {
     #[schema(min_length = 1, max_length = 1024)]
     password: String,
@@ -147,7 +148,7 @@ pub(super) struct NewClient {
 /// All of it anew. Its sessions end.
 #[utoipa::path(
     put, path = "/v1/clients/{name}", tag = "access", operation_id = "put_client",
-    params(("name" = String, Path, description = "By which it comes in"), Where), request_body = NewClient,
+    params(("name" = String, Path, description = "By which it comes in", example = "orders"), Where), request_body = NewClient,
     responses((status = 204, description = "It may come in"), Refusals)
 )]
 pub(super) async fn put_client(
@@ -176,7 +177,7 @@ pub(super) async fn put_client(
 pub(super) struct Leaving {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
     /// Without it, a client that has any is not removed
     #[param(inline)]
@@ -203,7 +204,7 @@ pub(super) struct ClientGone {
 /// Remove a client
 #[utoipa::path(
     delete, path = "/v1/clients/{name}", tag = "access", operation_id = "delete_client",
-    params(("name" = String, Path, description = "By which it came in"), Leaving),
+    params(("name" = String, Path, description = "By which it came in", example = "orders"), Leaving),
     responses((status = 200, description = "It comes in no more", body = ClientGone), Refusals)
 )]
 pub(super) async fn remove_client(
@@ -260,7 +261,7 @@ impl From<ApiKeyDetails> for Key {
 pub(super) struct KeyFilter {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
     /// Those of one client
     client: Option<String>,
@@ -296,6 +297,7 @@ pub(super) async fn keys(asker: Asker, Query(filter): Query<KeyFilter>) -> Resul
 /// A key for a client, or in the place of an older one
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(example = json!({"client": "orders", "valid_for": "90d"}))]
 pub(super) struct NewKey {
     /// Whose it is; needed unless it takes the place of another
     client: Option<String>,
@@ -341,7 +343,7 @@ pub(super) async fn create_key(asker: Asker, Json(key): Json<NewKey>) -> Result<
 /// Revoke an API key
 #[utoipa::path(
     delete, path = "/v1/keys/{id}", tag = "access", operation_id = "delete_key",
-    params(("id" = String, Path, description = "The first part of the key"), Where),
+    params(("id" = String, Path, description = "The first part of the key", example = "5f0c2a9be41d7736"), Where),
     responses((status = 204, description = "It lets nobody in"), Refusals)
 )]
 pub(super) async fn revoke_key(asker: Asker, Path(id): Path<String>) -> Result<StatusCode, Failure> {
@@ -429,7 +431,7 @@ impl Notices {
 /// Make a namespace, or change its note
 #[utoipa::path(
     put, path = "/v1/namespaces/{name}", tag = "access", operation_id = "put_namespace",
-    params(("name" = String, Path, description = "By which it is known"), Where), request_body = NewNamespace,
+    params(("name" = String, Path, description = "By which it is known", example = "shop"), Where), request_body = NewNamespace,
     responses((status = 204, description = "It is there"), Refusals)
 )]
 pub(super) async fn put_namespace(

@@ -166,7 +166,7 @@ fn wrong_header() -> Problem {
 #[into_params(parameter_in = Query)]
 pub(super) struct Where {
     /// Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
-    #[param(pattern = "^[a-z0-9._-]{1,64}$")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     namespace: Option<String>,
 }
 

@@ -48,6 +48,7 @@ struct Chosen {
 /// The tasks that are to be changed
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(example = json!({"filter": {"labels": ["team=blue"]}, "dry_run": true}))]
 pub(super) struct Bulk {
     #[serde(deserialize_with = "object")]
     filter: Chosen,
@@ -208,7 +209,7 @@ pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Json(wanted): Json
 pub(super) struct Page {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
     /// `next` of the page before
     cursor: Option<String>,
@@ -241,7 +242,7 @@ pub(super) async fn list(asker: Asker, Query(page): Query<Page>) -> Result<Respo
 /// Show the progress of a bulk change
 #[utoipa::path(
     get, path = "/v1/bulk/{id}", tag = "bulk", operation_id = "get_bulk_change",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{1,16}-[0-9a-f]{16}$"), Where),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{1,16}-[0-9a-f]{16}$", example = "1-5f0c2a9be41d7736"), Where),
     responses((status = 200, description = "As it stands now", body = BulkChange), Refusals)
 )]
 pub(super) async fn show(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
@@ -257,7 +258,7 @@ async fn look_at(asker: &Asker, id: String) -> Result<proto::BulkChange, Failure
 /// Nothing is undone, and the page of up to 1,000 tasks that is under way is finished.
 #[utoipa::path(
     post, path = "/v1/bulk/{id}/stop", tag = "bulk", operation_id = "stop_bulk_change",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{1,16}-[0-9a-f]{16}$"), Where),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{1,16}-[0-9a-f]{16}$", example = "1-5f0c2a9be41d7736"), Where),
     responses((status = 200, description = "As it stands now", body = BulkChange), Refusals)
 )]
 pub(super) async fn stop(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {

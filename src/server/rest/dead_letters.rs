@@ -83,7 +83,7 @@ impl From<proto::DeadLetter> for DeadLetter {
 pub(super) struct Filter {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
     /// Those of one client, by its name, or by its number, like `#17`
     client: Option<String>,
@@ -162,7 +162,7 @@ pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<R
 /// Show a dead letter
 #[utoipa::path(
     get, path = "/v1/dead-letters/{id}", tag = "dead letters", operation_id = "get_dead_letter",
-    params(("id" = String, Path, description = "As it is listed", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}@[0-9]{1,15}$"), Where),
+    params(("id" = String, Path, description = "As it is listed", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}@[0-9]{1,15}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000"), Where),
     responses((status = 200, description = "As it is stored", body = DeadLetter), Refusals)
 )]
 pub(super) async fn show(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
@@ -177,7 +177,7 @@ fn not_there(id: &str) -> Problem {
 /// Throw a dead letter away
 #[utoipa::path(
     delete, path = "/v1/dead-letters/{id}", tag = "dead letters", operation_id = "delete_dead_letter",
-    params(("id" = String, Path, description = "As it is listed", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}@[0-9]{1,15}$"), Where),
+    params(("id" = String, Path, description = "As it is listed", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}@[0-9]{1,15}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000"), Where),
     responses((status = 204, description = "It is gone"), Refusals)
 )]
 pub(super) async fn remove(asker: Asker, Path(id): Path<String>) -> Result<StatusCode, Failure> {
@@ -219,6 +219,7 @@ impl From<Filtered> for Filter {
 /// These, or all that a filter names
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(example = json!({"filter": {"class": "timeout"}}))]
 pub(super) struct Choice {
     #[schema(max_items = 1000)]
     ids: Option<Vec<String>>,

@@ -155,7 +155,7 @@ impl From<proto::Event> for Event {
 pub(super) struct Filter {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
     /// Of this kind; can be given several times
     #[serde(default)]

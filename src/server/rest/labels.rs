@@ -17,7 +17,7 @@ use crate::wire::proto::{LabelCount, ListLabelsRequest};
 pub(super) struct Filter {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
     /// Those of one client's tasks, by its name, or by its number, like `#17`
     client: Option<String>,

@@ -29,7 +29,7 @@ pub(super) struct History {
 /// Also of one that has ended, for as long as the node keeps it.
 #[utoipa::path(
     get, path = "/v1/tasks/{id}/history", tag = "tasks", operation_id = "get_task_history",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), Where),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where),
     responses((status = 200, description = "Its occurrences that have ended", body = History), Refusals)
 )]
 pub(super) async fn history(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
@@ -44,7 +44,7 @@ pub(super) async fn history(asker: Asker, Path(id): Path<String>) -> Result<Resp
 pub(super) struct HowMany {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
     /// Of them, the next so many; 10 unless it is said
     #[param(minimum = 1, maximum = 1000)]
@@ -61,7 +61,7 @@ pub(super) struct NextTimes {
 /// Show when a task is due next
 #[utoipa::path(
     get, path = "/v1/tasks/{id}/next-times", tag = "tasks", operation_id = "get_task_next_times",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), HowMany),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), HowMany),
     responses((status = 200, description = "Its next due instants", body = NextTimes), Refusals)
 )]
 pub(super) async fn next_times(
@@ -106,7 +106,7 @@ pub(super) async fn trigger_now(asker: &Asker, headers: &HeaderMap, id: String) 
 /// One that is due once is due now instead. Of one that comes back again and again, another one is, and it goes on as it would have.
 #[utoipa::path(
     post, path = "/v1/tasks/{id}/trigger", tag = "tasks", operation_id = "trigger_task",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), Where,
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where,
         ("Idempotency-Key" = Option<String>, Header, description = "For a day, the same key gives the same copy of a recurring task")),
     responses((status = 200, description = "What is due now", body = Triggered), Refusals)
 )]
@@ -117,6 +117,7 @@ pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Path(id): Path<Str
 /// Which of those that are over
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(example = json!({"from": "2026-01-01T00:00:00Z", "until": "2026-01-02T00:00:00Z"}))]
 pub(super) struct Past {
     /// Those that were due from here on
     from: Instant,
@@ -137,7 +138,7 @@ pub(super) struct Backfilled {
 /// time.
 #[utoipa::path(
     post, path = "/v1/tasks/{id}/backfill", tag = "tasks", operation_id = "backfill_task",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), Where),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where),
     request_body = Past,
     responses((status = 200, description = "They are due now", body = Backfilled), Refusals)
 )]

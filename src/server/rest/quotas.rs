@@ -15,6 +15,7 @@ use crate::wire::proto::{self, QuotaRequest, UsageRequest};
 /// Beyond it nothing new is registered: `429`, with the `quota` that is used up. What is there stays.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(example = json!({"tasks": 100000, "registrations_per_second": 500}))]
 pub(super) struct Quota {
     /// Tasks that wait: for their due instant, for the next attempt, or to be resumed
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -106,7 +107,7 @@ pub(super) struct Stats {
 pub(super) struct Whose {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
     /// Another one than whoever asks; for those who see all tasks of the namespace
     client: Option<String>,
@@ -137,7 +138,7 @@ pub(super) async fn stats(asker: Asker, Query(whose): Query<Whose>) -> Result<Re
 /// In this namespace, in place of what was said before; `{}` is no limit.
 #[utoipa::path(
     put, path = "/v1/clients/{name}/quota", tag = "access", operation_id = "put_client_quota",
-    params(("name" = String, Path, description = "By which it comes in"), Where), request_body = Quota,
+    params(("name" = String, Path, description = "By which it comes in", example = "orders"), Where), request_body = Quota,
     responses((status = 204, description = "It counts from now on"), Refusals)
 )]
 pub(super) async fn put_of_client(
@@ -153,7 +154,7 @@ pub(super) async fn put_of_client(
 /// For administrators of all namespaces. `{}` is no limit.
 #[utoipa::path(
     put, path = "/v1/namespaces/{name}/quota", tag = "access", operation_id = "put_namespace_quota",
-    params(("name" = String, Path, description = "By which it is known"), Where), request_body = Quota,
+    params(("name" = String, Path, description = "By which it is known", example = "shop"), Where), request_body = Quota,
     responses((status = 204, description = "It counts from now on"), Refusals)
 )]
 pub(super) async fn put_of_namespace(

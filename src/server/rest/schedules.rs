@@ -50,7 +50,7 @@ enum Change {
 /// paused stays paused, and what is being delivered ends as it began. The name is free again when the task has ended.
 #[utoipa::path(
     put, path = "/v1/schedules/{name}", tag = "schedules", operation_id = "put_schedule",
-    params(("name" = String, Path, min_length = 1, max_length = 128), Where),
+    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Where),
     request_body(content = NewTask, example = json!({
         "payload": "make the report", "every": "1d", "due": "2030-01-31T03:00:00Z",
         "callback": {"url": "http://127.0.0.1:9000/due"}
@@ -109,7 +109,7 @@ pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<R
 /// Show a schedule
 #[utoipa::path(
     get, path = "/v1/schedules/{name}", tag = "schedules", operation_id = "get_schedule",
-    params(("name" = String, Path, min_length = 1, max_length = 128), Where),
+    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Where),
     responses((status = 200, description = "The task that has the name now", body = Task, headers(("ETag" = String, description = "Its version"))), Refusals)
 )]
 pub(super) async fn show(asker: Asker, Path(name): Path<String>) -> Result<Response, Failure> {
@@ -121,7 +121,7 @@ pub(super) async fn show(asker: Asker, Path(name): Path<String>) -> Result<Respo
 /// It ends whatever is answered, as with a task.
 #[utoipa::path(
     delete, path = "/v1/schedules/{name}", tag = "schedules", operation_id = "delete_schedule",
-    params(("name" = String, Path, min_length = 1, max_length = 128), Where),
+    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Where),
     responses((status = 204, description = "It was ended before anything of the next occurrence left"), Refusals)
 )]
 pub(super) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<StatusCode, Failure> {
@@ -132,7 +132,7 @@ pub(super) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<Sta
 /// Pause a schedule
 #[utoipa::path(
     post, path = "/v1/schedules/{name}/pause", tag = "schedules", operation_id = "pause_schedule",
-    params(("name" = String, Path, min_length = 1, max_length = 128), Where),
+    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Where),
     responses((status = 200, description = "It is paused", body = Paused), Refusals)
 )]
 pub(super) async fn pause(asker: Asker, Path(name): Path<String>) -> Result<Response, Failure> {
@@ -142,7 +142,7 @@ pub(super) async fn pause(asker: Asker, Path(name): Path<String>) -> Result<Resp
 /// Resume a schedule
 #[utoipa::path(
     post, path = "/v1/schedules/{name}/resume", tag = "schedules", operation_id = "resume_schedule",
-    params(("name" = String, Path, min_length = 1, max_length = 128), Where),
+    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Where),
     responses((status = 200, description = "It goes on", body = Paused), Refusals)
 )]
 pub(super) async fn resume(asker: Asker, Path(name): Path<String>) -> Result<Response, Failure> {
@@ -154,7 +154,7 @@ pub(super) async fn resume(asker: Asker, Path(name): Path<String>) -> Result<Res
 /// It goes on as it would have.
 #[utoipa::path(
     post, path = "/v1/schedules/{name}/trigger", tag = "schedules", operation_id = "trigger_schedule",
-    params(("name" = String, Path, min_length = 1, max_length = 128), Where,
+    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Where,
         ("Idempotency-Key" = Option<String>, Header, description = "For a day, the same key gives the same copy of a recurring task")),
     responses((status = 200, description = "What is due now", body = Triggered), Refusals)
 )]

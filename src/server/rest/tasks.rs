@@ -152,7 +152,7 @@ pub(super) async fn create_batch(
 pub(super) struct Filter {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     _namespace: Option<String>,
     /// Those of one client, by its name, or by its number, like `#17`
     client: Option<String>,
@@ -241,7 +241,7 @@ pub(super) fn next_of(token: String) -> Option<String> {
 /// One that has ended is not found; its history is known for a while.
 #[utoipa::path(
     get, path = "/v1/tasks/{id}", tag = "tasks", operation_id = "get_task",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), Where),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where),
     responses((status = 200, description = "As it stands now", body = Task, headers(("ETag" = String, description = "Its version"))), Refusals)
 )]
 pub(super) async fn show(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
@@ -262,6 +262,7 @@ fn tag(version: u64) -> axum::http::HeaderValue {
 /// What is to be different; the rest stays as it is
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(example = json!({"delay": "10m"}))]
 pub(super) struct TaskChange {
     /// The next occurrence is due so long from now; those after it follow at the task's interval
     delay: Option<Span>,
@@ -295,7 +296,7 @@ pub(super) struct Changed {
 /// Only if no attempt is out; otherwise nothing is changed, and `too_late` says which one may be.
 #[utoipa::path(
     patch, path = "/v1/tasks/{id}", tag = "tasks", operation_id = "change_task",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), Where,
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where,
         ("If-Match" = Option<String>, Header, description = "Only if the task has this `ETag` still")),
     request_body = TaskChange,
     responses(
@@ -358,7 +359,7 @@ pub(super) async fn change(
 /// no other follows it.
 #[utoipa::path(
     delete, path = "/v1/tasks/{id}", tag = "tasks", operation_id = "cancel_task",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), Where),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where),
     responses((status = 204, description = "It was cancelled before anything left"), Refusals)
 )]
 pub(super) async fn cancel(asker: Asker, Path(id): Path<String>) -> Result<StatusCode, Failure> {
@@ -390,7 +391,7 @@ pub(super) async fn set_paused(asker: &Asker, id: String, paused: bool) -> Resul
 /// Due instants that pass meanwhile are left out.
 #[utoipa::path(
     post, path = "/v1/tasks/{id}/pause", tag = "tasks", operation_id = "pause_task",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), Where),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where),
     responses((status = 200, description = "It is paused", body = Paused), Refusals)
 )]
 pub(super) async fn pause(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
@@ -400,7 +401,7 @@ pub(super) async fn pause(asker: Asker, Path(id): Path<String>) -> Result<Respon
 /// Resume a task
 #[utoipa::path(
     post, path = "/v1/tasks/{id}/resume", tag = "tasks", operation_id = "resume_task",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), Where),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where),
     responses((status = 200, description = "It goes on", body = Paused), Refusals)
 )]
 pub(super) async fn resume(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
