@@ -32,7 +32,7 @@ pub struct FiringFlags {
     #[arg(long, value_name = "N", env = "BOOMERANG_IN_FLIGHT_MAX")]
     pub in_flight_max: Option<usize>,
     /// Tasks a second at which thousands that one client has due at once go out while other clients have tasks coming due. More
-    /// ends the burst sooner, and makes the others later. Alone, a burst goes at full speed [default: 5000 for each core]
+    /// ends the burst sooner, and makes the others later. Alone, a burst goes at full speed [default: 2000 for each core]
     #[arg(long, value_name = "N", env = "BOOMERANG_BURST_RATE")]
     pub burst_rate: Option<u64>,
     /// How long it is kept what became of each occurrence, for `boomtool task get`; 0s keeps nothing [default: 24h]

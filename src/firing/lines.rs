@@ -14,7 +14,7 @@ const TAKEN_BACK: u32 = u32::MAX;
 /// Length from which a line is a burst, until it is empty.
 const BURST_TASKS_MIN: usize = 256;
 /// Time within which the tasks of a burst are due. Later ones are steady load, or a backlog after an outage, which no pace may hold up.
-const BURST_SPAN_MS: u64 = 1_000;
+const BURST_SPAN_MS: u64 = 100;
 /// Time for which bursts are paced after a task of another client has left.
 const PACED_FOR_MS: u64 = 10_000;
 /// Time whose allowance is saved up, for a driver that wakes late.

@@ -74,7 +74,7 @@ const HISTORY_PART_OF_DISK: u64 = 10;
 /// About what a row takes with its key, as long as files are not merged.
 const HISTORY_ROW_BYTES: u64 = 100;
 /// Tasks a second: well below what a core delivers and settles, so that it is mostly free when another task comes due.
-const BURST_RATE_PER_CORE: u64 = 5_000;
+const BURST_RATE_PER_CORE: u64 = 2_000;
 
 /// How far ahead, how much and how fine.
 #[derive(Debug, Clone, Copy)]

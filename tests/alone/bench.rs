@@ -51,6 +51,21 @@ fn one_node_is_alone() {
 }
 
 #[test]
+fn a_client_is_served_while_the_burst_of_another_goes_out() {
+    let _alone = alone();
+    // The burst takes five seconds, and whoever waited behind it would be that late.
+    let report = bench("fair --shards 2 --many 5000 --rate 20 --time 5s --delay-max 2s --node-flag=--burst-rate=1000");
+    assert!(number(&report, "/beside") >= 80.0, "the burst keeps to its pace: {report}");
+}
+
+#[test]
+fn every_kind_of_list_is_measured() {
+    let _alone = alone();
+    let report = bench("list --shards 2 --few 1000 --many 2000 --pages 3 --slower-max 100");
+    assert_eq!(report["lists"].as_array().map(Vec::len), Some(10), "{report}");
+}
+
+#[test]
 fn idle_nodes_say_what_they_cost_and_start_again_on_what_they_hold() {
     let _alone = alone();
     let report = bench("idle --nodes 3 --shards 2 --tasks 1000 --time 1s");

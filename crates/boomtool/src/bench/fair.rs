@@ -20,7 +20,7 @@ const BATCH: u32 = 1_000;
 /// How fast a node is trusted to register those.
 const REGISTERED_PER_MS: u64 = 40;
 /// How fast it is trusted to deliver them: the other client has tasks for that long.
-const DELIVERED_PER_MS: u64 = 9;
+const DELIVERED_PER_MS: u64 = 4;
 const LEAD_MS_MIN: u64 = 3_000;
 const PASSWORD: &str = "bench";
 
