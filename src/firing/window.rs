@@ -102,8 +102,16 @@ type ServerMetrics = openraft::alias::WatchReceiverOf<
 /// Returns when this node does not lead in `term` any more, as openraft says, or cannot begin yet.
 async fn lead(group: &Group, term: u64, server: &mut ServerMetrics, parts: &Arc<FiringParts>) {
     // Until it may act as the leader, there is nothing to begin with.
-    if group.leads(Duration::ZERO) != Some(term) {
-        tokio::time::sleep(RETRY_AFTER).await;
+    let mut metrics = group.raft.metrics();
+    let has_lease = async {
+        while group.leads(Duration::ZERO) != Some(term) {
+            // The first answer of a majority shows there, a few milliseconds after the election.
+            if metrics.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    };
+    if tokio::time::timeout(RETRY_AFTER, has_lease).await.is_err() {
         return;
     }
     if let Err(error) = group.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {

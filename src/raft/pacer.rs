@@ -9,8 +9,8 @@
 //!        |<-- up to one beat --><----- LEASE ------><- 0..JITTER ->| elected
 //! ```
 //!
-//! A follower grants no vote before its lease is over, so asking sooner would be in vain; asking at random moments
-//! after it keeps two of them from asking at once.
+//! A follower grants no vote before its lease is over, so asking sooner would be in vain; after it each voter has a
+//! moment of its own, since two that ask at once split the vote. Whoever has to ask again does so at random.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +42,9 @@ struct Pace {
     /// Of the replica that this is about; another one begins anew.
     life: u64,
     beat_at: Instant,
-    /// Added to the lease.
+    /// Added to the lease; see [`stagger`].
+    stagger: Duration,
+    /// Added to the time that an election is given.
     jitter: Duration,
     asked_at: Option<Instant>,
 }
@@ -157,18 +159,20 @@ impl Beats {
 
 impl Pace {
     fn new(group: &Group, now: Instant, beats: &mut Beats) -> Self {
-        Self { life: group.life, beat_at: now, jitter: beats.jitter(), asked_at: None }
+        let jitter = beats.jitter();
+        Self { life: group.life, beat_at: now, stagger: jitter, jitter, asked_at: None }
     }
 
     fn look(&mut self, group: &Group, now: Instant, beats: &mut Beats) -> Option<DueMessage> {
         // Most looks end here: nothing is due that does not depend on more.
-        let silent_until = group.promise.heard_at() + LEASE + self.jitter;
+        let silent_until = group.promise.heard_at() + LEASE + self.stagger;
         let next = self.asked_at.map_or(silent_until, |asked| silent_until.max(asked + ELECTION + self.jitter));
         if now < self.beat_at && now < next {
             return None;
         }
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
+        self.stagger = stagger(group.id, group.replica, metrics.membership_config.voter_ids());
         match metrics.state {
             ServerState::Leader => {
                 // A lone replica has nobody to beat to.
@@ -189,6 +193,35 @@ impl Pace {
             _ => {
                 self.beat_at = beats.next(now);
                 None
+            }
+        }
+    }
+}
+
+/// Time that a replica waits after the lease before it first asks for votes. The voters divide [`JITTER`] evenly, and which of them is
+/// first differs from group to group, so that no node inherits all that a dead one led.
+fn stagger(group: GroupId, replica: u64, voters: impl Iterator<Item = u64>) -> Duration {
+    let (before, all) = voters.fold((0, 0), |(before, all), voter| (before + u32::from(voter < replica), all + 1));
+    let all = u32::max(all, 1);
+    // Not the number of the group itself, by which leaders are placed in turn: those of one node would all go the same way.
+    JITTER * ((before + u32::from(group.0) / all) % all) / all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_two_voters_first_ask_at_the_same_look() {
+        for voters in [&[1, 2, 3][..], &[2, 5, 8, 11, 14]] {
+            for group in (0..64).map(GroupId) {
+                let mut waits: Vec<_> =
+                    voters.iter().map(|voter| stagger(group, *voter, voters.iter().copied())).collect();
+                waits.sort();
+                assert!(
+                    waits.windows(2).all(|two| two[1] - two[0] > LOOK_EVERY && two[1] < JITTER),
+                    "{group}: {waits:?}"
+                );
             }
         }
     }
