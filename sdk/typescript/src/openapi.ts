@@ -874,7 +874,17 @@ export interface components {
             /** @description How many of them were refused */
             refused: number;
         };
-        /** @description The tasks that are to be changed */
+        /**
+         * @description The tasks that are to be changed
+         * @example {
+         *       "dry_run": true,
+         *       "filter": {
+         *         "labels": [
+         *           "team=blue"
+         *         ]
+         *       }
+         *     }
+         */
         Bulk: {
             filter: components["schemas"]["TaskFilter"];
             /** @description Only count them, as `found`, and change nothing */
@@ -954,7 +964,14 @@ export interface components {
             version: number;
             due?: components["schemas"]["Instant"] | null;
         };
-        /** @description These, or all that a filter names */
+        /**
+         * @description These, or all that a filter names
+         * @example {
+         *       "filter": {
+         *         "class": "timeout"
+         *       }
+         *     }
+         */
         Choice: {
             ids?: string[] | null;
             filter?: components["schemas"]["Filtered"] | null;
@@ -1242,7 +1259,15 @@ export interface components {
         Namespaces: {
             namespaces: components["schemas"]["Namespace"][];
         };
-        /** @description How a client comes in, and what it may do */
+        /**
+         * @description How a client comes in, and what it may do
+         * @example {
+         *       "password": "a long password",
+         *       "roles": [
+         *         "producer"
+         *       ]
+         *     }
+         */
         NewClient: {
             password: string;
             /** @description Such as `producer`, `operator@shop` or `admin@*`; `producer` unless it is said */
@@ -1252,7 +1277,13 @@ export interface components {
             retry?: components["schemas"]["Retry"] | null;
             dead_letters?: string | null;
         };
-        /** @description A key for a client, or in the place of an older one */
+        /**
+         * @description A key for a client, or in the place of an older one
+         * @example {
+         *       "client": "orders",
+         *       "valid_for": "90d"
+         *     }
+         */
         NewKey: {
             /** @description Whose it is; needed unless it takes the place of another */
             client?: string | null;
@@ -1419,7 +1450,13 @@ export interface components {
             /** @description The `cursor` of what comes behind them */
             next: string;
         };
-        /** @description Which of those that are over */
+        /**
+         * @description Which of those that are over
+         * @example {
+         *       "from": "2026-01-01T00:00:00Z",
+         *       "until": "2026-01-02T00:00:00Z"
+         *     }
+         */
         Past: {
             /** @description Those that were due from here on */
             from: components["schemas"]["Instant"];
@@ -1521,6 +1558,10 @@ export interface components {
          * @description The most that somebody may have; what is absent is not limited
          *
          *     Beyond it nothing new is registered: `429`, with the `quota` that is used up. What is there stays.
+         * @example {
+         *       "registrations_per_second": 500,
+         *       "tasks": 100000
+         *     }
          */
         Quota: {
             /**
@@ -1681,7 +1722,12 @@ export interface components {
             dead_letters?: string | null;
             last_failure?: components["schemas"]["AttemptFailure"] | null;
         };
-        /** @description What is to be different; the rest stays as it is */
+        /**
+         * @description What is to be different; the rest stays as it is
+         * @example {
+         *       "delay": "10m"
+         *     }
+         */
         TaskChange: {
             delay?: components["schemas"]["Span"] | null;
             due?: components["schemas"]["Instant"] | null;
@@ -1938,7 +1984,10 @@ export interface operations {
     list_tasks: {
         parameters: {
             query?: {
-                /** @description Where to look; by itself, where the client has a role */
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
                 namespace?: string;
                 /** @description Those of one client, by its name, or by its number, like `#17` */
                 client?: string;
@@ -2079,7 +2128,10 @@ export interface operations {
     create_task: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: {
@@ -2221,7 +2273,10 @@ export interface operations {
     create_tasks: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
@@ -2347,12 +2402,18 @@ export interface operations {
     get_task: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description As it was answered */
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
                 id: string;
             };
             cookie?: never;
@@ -2474,12 +2535,18 @@ export interface operations {
     cancel_task: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description As it was answered */
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
                 id: string;
             };
             cookie?: never;
@@ -2597,7 +2664,10 @@ export interface operations {
     change_task: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: {
@@ -2605,7 +2675,10 @@ export interface operations {
                 "If-Match"?: string | null;
             };
             path: {
-                /** @description As it was answered */
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
                 id: string;
             };
             cookie?: never;
@@ -2738,7 +2811,10 @@ export interface operations {
     list_labels: {
         parameters: {
             query?: {
-                /** @description Where to look; by itself, where the client has a role */
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
                 namespace?: string;
                 /** @description Those of one client's tasks, by its name, or by its number, like `#17` */
                 client?: string;
@@ -2868,7 +2944,10 @@ export interface operations {
     cancel_tasks: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: {
@@ -3006,7 +3085,10 @@ export interface operations {
     pause_tasks: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: {
@@ -3144,7 +3226,10 @@ export interface operations {
     resume_tasks: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: {
@@ -3282,7 +3367,10 @@ export interface operations {
     trigger_tasks: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: {
@@ -3420,7 +3508,10 @@ export interface operations {
     list_bulk_changes: {
         parameters: {
             query?: {
-                /** @description Where to look; by itself, where the client has a role */
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
                 namespace?: string;
                 /** @description `next` of the page before */
                 cursor?: string;
@@ -3544,12 +3635,18 @@ export interface operations {
     get_bulk_change: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description As it was answered */
+                /**
+                 * @description As it was answered
+                 * @example 1-5f0c2a9be41d7736
+                 */
                 id: string;
             };
             cookie?: never;
@@ -3669,12 +3766,18 @@ export interface operations {
     stop_bulk_change: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description As it was answered */
+                /**
+                 * @description As it was answered
+                 * @example 1-5f0c2a9be41d7736
+                 */
                 id: string;
             };
             cookie?: never;
@@ -3794,12 +3897,18 @@ export interface operations {
     get_task_history: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description As it was answered */
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
                 id: string;
             };
             cookie?: never;
@@ -3919,14 +4028,20 @@ export interface operations {
     get_task_next_times: {
         parameters: {
             query?: {
-                /** @description Where to look; by itself, where the client has a role */
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
                 namespace?: string;
                 /** @description Of them, the next so many; 10 unless it is said */
                 limit?: number;
             };
             header?: never;
             path: {
-                /** @description As it was answered */
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
                 id: string;
             };
             cookie?: never;
@@ -4046,7 +4161,10 @@ export interface operations {
     trigger_task: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: {
@@ -4054,7 +4172,10 @@ export interface operations {
                 "Idempotency-Key"?: string | null;
             };
             path: {
-                /** @description As it was answered */
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
                 id: string;
             };
             cookie?: never;
@@ -4174,12 +4295,18 @@ export interface operations {
     backfill_task: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description As it was answered */
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
                 id: string;
             };
             cookie?: never;
@@ -4303,12 +4430,18 @@ export interface operations {
     pause_task: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description As it was answered */
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
                 id: string;
             };
             cookie?: never;
@@ -4428,12 +4561,18 @@ export interface operations {
     resume_task: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description As it was answered */
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
                 id: string;
             };
             cookie?: never;
@@ -4553,7 +4692,10 @@ export interface operations {
     list_schedules: {
         parameters: {
             query?: {
-                /** @description Where to look; by itself, where the client has a role */
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
                 namespace?: string;
                 /** @description Those of one client, by its name, or by its number, like `#17` */
                 client?: string;
@@ -4694,11 +4836,15 @@ export interface operations {
     get_schedule: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
+                /** @example nightly */
                 name: string;
             };
             cookie?: never;
@@ -4820,11 +4966,15 @@ export interface operations {
     put_schedule: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
+                /** @example nightly */
                 name: string;
             };
             cookie?: never;
@@ -4967,11 +5117,15 @@ export interface operations {
     delete_schedule: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
+                /** @example nightly */
                 name: string;
             };
             cookie?: never;
@@ -5089,11 +5243,15 @@ export interface operations {
     pause_schedule: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
+                /** @example nightly */
                 name: string;
             };
             cookie?: never;
@@ -5213,11 +5371,15 @@ export interface operations {
     resume_schedule: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
+                /** @example nightly */
                 name: string;
             };
             cookie?: never;
@@ -5337,7 +5499,10 @@ export interface operations {
     trigger_schedule: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: {
@@ -5345,6 +5510,7 @@ export interface operations {
                 "Idempotency-Key"?: string | null;
             };
             path: {
+                /** @example nightly */
                 name: string;
             };
             cookie?: never;
@@ -5464,7 +5630,10 @@ export interface operations {
     list_dead_letters: {
         parameters: {
             query?: {
-                /** @description Where to look; by itself, where the client has a role */
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
                 namespace?: string;
                 /** @description Those of one client, by its name, or by its number, like `#17` */
                 client?: string;
@@ -5600,12 +5769,18 @@ export interface operations {
     get_dead_letter: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description As it is listed */
+                /**
+                 * @description As it is listed
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000
+                 */
                 id: string;
             };
             cookie?: never;
@@ -5725,12 +5900,18 @@ export interface operations {
     delete_dead_letter: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description As it is listed */
+                /**
+                 * @description As it is listed
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000
+                 */
                 id: string;
             };
             cookie?: never;
@@ -5848,7 +6029,10 @@ export interface operations {
     replay_dead_letters: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
@@ -5974,7 +6158,10 @@ export interface operations {
     purge_dead_letters: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
@@ -6100,7 +6287,10 @@ export interface operations {
     list_events: {
         parameters: {
             query?: {
-                /** @description Where to look; by itself, where the client has a role */
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
                 namespace?: string;
                 /** @description Of this kind; can be given several times */
                 event?: components["schemas"]["EventKind"][];
@@ -6238,7 +6428,10 @@ export interface operations {
     list_clients: {
         parameters: {
             query?: {
-                /** @description Where to look; by itself, where the client has a role */
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
                 namespace?: string;
                 /** @description On a page */
                 limit?: number;
@@ -6364,12 +6557,18 @@ export interface operations {
     put_client: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description By which it comes in */
+                /**
+                 * @description By which it comes in
+                 * @example orders
+                 */
                 name: string;
             };
             cookie?: never;
@@ -6491,14 +6690,20 @@ export interface operations {
     delete_client: {
         parameters: {
             query?: {
-                /** @description Where to look; by itself, where the client has a role */
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
                 namespace?: string;
                 /** @description Without it, a client that has any is not removed */
                 tasks?: "keep" | "cancel";
             };
             header?: never;
             path: {
-                /** @description By which it came in */
+                /**
+                 * @description By which it came in
+                 * @example orders
+                 */
                 name: string;
             };
             cookie?: never;
@@ -6618,7 +6823,10 @@ export interface operations {
     list_keys: {
         parameters: {
             query?: {
-                /** @description Where to look; by itself, where the client has a role */
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
                 namespace?: string;
                 /** @description Those of one client */
                 client?: string;
@@ -6745,7 +6953,10 @@ export interface operations {
     create_key: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
@@ -6871,12 +7082,18 @@ export interface operations {
     delete_key: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description The first part of the key */
+                /**
+                 * @description The first part of the key
+                 * @example 5f0c2a9be41d7736
+                 */
                 id: string;
             };
             cookie?: never;
@@ -6994,7 +7211,10 @@ export interface operations {
     list_namespaces: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
@@ -7116,12 +7336,18 @@ export interface operations {
     put_namespace: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description By which it is known */
+                /**
+                 * @description By which it is known
+                 * @example shop
+                 */
                 name: string;
             };
             cookie?: never;
@@ -7243,7 +7469,10 @@ export interface operations {
     list_audit: {
         parameters: {
             query?: {
-                /** @description Where to look; by itself, where the client has a role */
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
                 namespace?: string;
                 /** @description On a page */
                 limit?: number;
@@ -7369,7 +7598,10 @@ export interface operations {
     list_roles: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
@@ -7491,7 +7723,10 @@ export interface operations {
     get_stats: {
         parameters: {
             query?: {
-                /** @description Where to look; by itself, where the client has a role */
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
                 namespace?: string;
                 /** @description Another one than whoever asks; for those who see all tasks of the namespace */
                 client?: string;
@@ -7617,12 +7852,18 @@ export interface operations {
     put_client_quota: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description By which it comes in */
+                /**
+                 * @description By which it comes in
+                 * @example orders
+                 */
                 name: string;
             };
             cookie?: never;
@@ -7744,12 +7985,18 @@ export interface operations {
     put_namespace_quota: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
             path: {
-                /** @description By which it is known */
+                /**
+                 * @description By which it is known
+                 * @example shop
+                 */
                 name: string;
             };
             cookie?: never;
@@ -7871,7 +8118,10 @@ export interface operations {
     get_cluster: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
@@ -7993,7 +8243,10 @@ export interface operations {
     list_nodes: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
@@ -8115,7 +8368,10 @@ export interface operations {
     list_groups: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
@@ -8237,7 +8493,10 @@ export interface operations {
     get_settings: {
         parameters: {
             query?: {
-                /** @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same */
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
                 namespace?: string;
             };
             header?: never;
