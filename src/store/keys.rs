@@ -722,7 +722,7 @@ mod tests {
         let chosen = (READ_ALONE_NAME, &read_alone[..]);
         assert_eq!(
             chosen,
-            ("read-alone-2", &[1, 3, 4, 5, 6, 8, 9, 10, 14, 16, 17, 19, 20, 21, 22, 23, 24, 26][..]),
+            ("read-alone-2", &[1, 3, 4, 5, 6, 8, 9, 10, 14, 16, 17, 19, 20, 21, 22, 23, 24, 26, 27][..]),
             "another choice of rows that are there has another name"
         );
     }

@@ -61,7 +61,7 @@ fn a_client_is_served_while_the_burst_of_another_goes_out() {
 #[test]
 fn every_kind_of_list_is_measured() {
     let _alone = alone();
-    let report = bench("list --shards 2 --few 1000 --many 2000 --pages 3 --slower-max 100");
+    let report = bench("list --shards 2 --few 1000 --many 2000 --pages 10 --slower-max 100");
     assert_eq!(report["lists"].as_array().map(Vec::len), Some(10), "{report}");
 }
 
