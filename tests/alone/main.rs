@@ -9,6 +9,7 @@ mod cluster;
 mod destinations;
 mod few_files;
 mod recovery;
+mod sessions;
 mod stall;
 mod strangers;
 mod upgrade;

@@ -4,40 +4,30 @@
 #[allow(dead_code, reason = "some of it is for the tests of that room")]
 mod issuer;
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess, serve_to_its_end};
-use crate::common::raw::{Raw, frame};
+use crate::common::raw::Raw;
 use crate::common::trio::Trio;
-use crate::common::{self, one_of_three, until};
+use crate::common::{self, until};
 use boomerang_client::{
     Cancelled, Client, ClientError, ClientSettings, Credentials, Due, Options, OwnSettings, Registration, TaskFilter,
     TasksOfRemoved,
 };
 use boomerang_receiver::{Received, Receiver, Reply};
 use boomerang_task::{Callback, CallbackOptions, ClientId, Protocol, Secret};
-use boomerang_testkit::{allow_many_files, blocking};
+use boomerang_wire::PROTOCOL;
 use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
-use boomerang_wire::{FRAME_BYTES_MAX, PROTOCOL, decode_envelope, frame_codec};
-use bytes::Bytes;
 use data_encoding::BASE64URL_NOPAD;
-use futures::StreamExt;
-use futures::future::join_all;
 use hmac::{Hmac, KeyInit, Mac};
 use issuer::{Issuer, Signer};
 use serde_json::json;
 use sha2::Sha256;
-use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
-use tokio_util::codec::FramedRead;
 
 /// From the answer to an administrator until nobody is in any more whom it concerns.
 const ENDS_WITHIN: Duration = Duration::from_secs(1);
-/// From the start of a node until all sessions are open that its clients had before.
-const BACK_WITHIN: Duration = Duration::from_secs(10);
 
 fn options(node: &NodeProcess, credentials: Credentials) -> Options {
     let mut options = Options::new(vec![node.started.tcp.to_string()], credentials);
@@ -225,56 +215,6 @@ fn a_ticket_is_as_good_as_the_password_also_after_a_restart() {
     };
     node.admin().put_client(changed);
     assert_eq!(shake_hands(&node, "", ticket).status(), Status::Unauthorized, "the password has changed");
-}
-
-/// Shakes hands with a ticket and no password, on a connection of its own from one of a thousand addresses.
-async fn come_back(to: SocketAddr, number: u32, ticket: Bytes) -> (TcpStream, Status) {
-    let socket = TcpSocket::new_v4().unwrap();
-    let from = Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + number % 1_000);
-    socket.bind((from, 0).into()).unwrap();
-    let mut stream = socket.connect(to).await.unwrap();
-    let handshake =
-        proto::AuthHandshake { client_id: "admin".into(), protocol: PROTOCOL, ticket, ..Default::default() };
-    let payload = Some(Payload::AuthHandshake(handshake));
-    stream.write_all(&frame(&proto::BoomerangEnvelope { payload, ..Default::default() })).await.unwrap();
-    let mut answers = FramedRead::new(stream, frame_codec(FRAME_BYTES_MAX));
-    let answer = answers.next().await.expect("an answer").unwrap();
-    match decode_envelope(answer.freeze()).unwrap().payload {
-        Some(Payload::AuthResponse(answer)) => (answers.into_inner(), answer.status()),
-        other => panic!("not an answer to a handshake: {other:?}"),
-    }
-}
-
-#[test]
-fn all_who_were_in_are_back_within_seconds_after_a_restart() {
-    // Both ends of each are files, here and at the node.
-    let files = allow_many_files();
-    let (sessions, flags) =
-        if files >= 20_000 { (10_000, &["--connections-max", "10010"][..]) } else { (files / 4, &[][..]) };
-    let mut node = NodeProcess::start_on_a_fixed_port(flags);
-    let by_password = proto::AuthHandshake {
-        client_id: "admin".into(),
-        password: ADMIN_PASSWORD.into(),
-        protocol: PROTOCOL,
-        wants_ticket: true,
-        ..Default::default()
-    };
-    let ticket = match Raw::connect(node.started.tcp).ask("", Payload::AuthHandshake(by_password)) {
-        Payload::AuthResponse(answer) => answer.ticket,
-        other => panic!("not an answer to a handshake: {other:?}"),
-    };
-    one_of_three(|| {
-        node.kill();
-        node.restart();
-        let begun = Instant::now();
-        let all = (0..u32::try_from(sessions).unwrap()).map(|n| come_back(node.started.tcp, n, ticket.clone()));
-        let back = blocking(join_all(all));
-        let took = begun.elapsed();
-        let refused = back.iter().filter(|(_, status)| *status != Status::Ok).count();
-        assert_eq!(refused, 0, "sessions of {sessions} that are not back");
-        eprintln!("{sessions} sessions are back after {took:?}");
-        if took < BACK_WITHIN { Ok(()) } else { Err(format!("{sessions} sessions took {took:?}")) }
-    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

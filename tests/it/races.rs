@@ -31,6 +31,7 @@ const INTERVAL_MS: u64 = 120;
 const ACCEPTED_FROM: u32 = 3;
 /// How often each answer must be given, or the test says nothing about it.
 const MET_MIN: usize = 10;
+const ROUNDS_MAX: usize = 6;
 
 /// What is done to one task. Each race is one against its dispatch as well, and against the node's end where that is
 /// killed.
@@ -600,8 +601,7 @@ fn named(answer: Option<Cancelled>) -> Option<Which> {
 }
 
 /// Holds every story against every rule, and fails with each rule that is broken, how often, and by what first.
-fn judge(stories: &[Story]) -> Counts {
-    let mut counts = Counts::default();
+fn judge(stories: &[Story], counts: &mut Counts) {
     let mut verdict = String::new();
     for Rule { answer, holds, broken } in &RULES {
         let broken: Vec<_> = stories.iter().filter_map(|story| Some((story, broken(story)?))).collect();
@@ -620,11 +620,22 @@ fn judge(stories: &[Story]) -> Counts {
         counts.retries += story.came.iter().filter(|came| came.which.1 > 1).count();
         counts.redelivered += story.by_fence().windows(2).filter(|pair| pair[0].which == pair[1].which).count();
     }
-    counts
+}
+
+/// Races until each answer was given often enough: on a busy machine most requests come too late for some. Every round is judged.
+async fn race_all(spread_ms: u64, kills: &[u64]) -> Counts {
+    let mut counts = Counts::default();
+    for _ in 0..ROUNDS_MAX {
+        race_once(spread_ms, kills, &mut counts).await;
+        if counts.retries >= MET_MIN && ANSWERS.iter().all(|answer| counts.of(answer) >= MET_MIN) {
+            return counts;
+        }
+    }
+    panic!("fewer than {MET_MIN} retries, or answers of some kind, say nothing about them: {counts:?}");
 }
 
 /// `kills` is when the node is killed and started again.
-async fn race_all(spread_ms: u64, kills: &[u64]) -> Counts {
+async fn race_once(spread_ms: u64, kills: &[u64], counts: &mut Counts) {
     let seed = seed::one();
     let mut rng = seed.rng();
     let mut node = NodeProcess::start_on_a_fixed_port(&[]);
@@ -666,14 +677,8 @@ async fn race_all(spread_ms: u64, kills: &[u64]) -> Counts {
         Story { race: race.name, task, answers, came }
     };
     let stories: Vec<Story> = told.into_iter().map(story).collect();
-    let counts = judge(&stories);
+    judge(&stories, counts);
     println!("{} tasks, {} kills: {counts:?}", tasks.len(), kills.len());
-    for answer in ANSWERS {
-        let given = counts.of(answer);
-        assert!(given >= MET_MIN, "'{answer}' was answered {given} times, which says nothing about it: {counts:?}");
-    }
-    assert!(counts.retries >= MET_MIN, "{} retries, which say nothing about them: {counts:?}", counts.retries);
-    counts
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
