@@ -36,6 +36,9 @@ const STOP_WITHIN: Duration = Duration::from_secs(2);
 /// Steps of niceness. A thread at work gets half of the processor time of one that is not nicer, while both want it.
 const GIVES_WAY: i32 = 3;
 const NICE_MAX: i32 = 19;
+/// Connections that may wait to be accepted; the system lowers it to its own limit. With the default of 128, most clients that come
+/// back after a restart are dropped, and try again only after 1, 3, 7 and 15 seconds.
+const BACKLOG: i32 = 16_384;
 
 /// From now on, this thread lets others of this process go first: what is at work is more than what is urgent, and need not
 /// be as quick. Threads that it starts do so as well, and no more than it.
@@ -108,6 +111,7 @@ impl Threads {
     /// A listener that was bound on another runtime; who connects from now on is heard on these threads.
     pub fn take_over(&self, listener: TcpListener) -> io::Result<TcpListener> {
         let listener = listener.into_std()?;
+        rustix::net::listen(&listener, BACKLOG)?;
         let _entered = self.handle.enter();
         TcpListener::from_std(listener)
     }
