@@ -26,9 +26,6 @@ trap 'kill $node 2>/dev/null; wait $node 2>/dev/null || true; rm -rf "$data"' EX
 exec 3<"$data/started"
 read -r started <&3 || { cat "$data/log" >&2; exit 1; }
 address=$(echo "$started" | sed 's/.*"http":"\([^"]*\)".*/\1/')
-# With a key, which stays good when somebody is given another password.
-key=$(BOOMERANG_PASSWORD=$data BOOMERANG_ADDR=$(echo "$started" | sed 's/.*"tcp":"\([^"]*\)".*/\1/') \
-    "$BIN/boomtool" --json client key admin | sed 's/.*"key":"\([^"]*\)".*/\1/')
 cat >"$data/schemathesis.toml" <<END
 [checks]
 # Rules between fields, such as that 'delay' and 'due' are not given together, have no place in a schema.
@@ -45,10 +42,11 @@ END
 # What it remembers of a run goes with the rest.
 cd "$data"
 status=0
+# With the password: a key it would find in the list of keys, and revoke.
 # Not its own --max-time, which repeats the tests until the time is spent.
 timeout --foreground --kill-after 10 "$SECONDS_MAX" \
     "$TOOLS/bin/schemathesis" --config-file "$data/schemathesis.toml" run "http://$address/v1/openapi.json" \
-    --header "Authorization: Bearer $key" --max-examples "$EXAMPLES" --seed "${SEED:-1}" --workers 1 \
+    --auth "admin:$data" --max-examples "$EXAMPLES" --seed "${SEED:-1}" --workers 1 \
     --report har --report-har-path report.json || status=$?
 kill -0 $node || { cat "$data/log" >&2; exit 1; }
 [ $status != 124 ] || echo "FAILED: schemathesis took more than $SECONDS_MAX s" >&2

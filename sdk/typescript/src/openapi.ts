@@ -1854,9 +1854,9 @@ export interface operations {
             cookie?: never;
         };
         /** @description The payload, of any type */
-        requestBody: {
+        requestBody?: {
             content: {
-                "*/*": number[];
+                "*/*": unknown;
             };
         };
         responses: {

@@ -54,7 +54,7 @@ fn said<T: for<'de> Deserialize<'de>>(headers: &HeaderMap, name: &str) -> Result
         ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same task, however often it is sent"),
         ("traceparent" = Option<String>, Header, description = "The trace that deliveries are to be part of, as W3C Trace Context says"),
     ),
-    request_body(content = Vec<u8>, content_type = "*/*", description = "The payload, of any type"),
+    request_body(content(("*/*")), description = "The payload, of any type"),
     responses(
         (status = 201, description = "It is stored", body = Registered, headers(("Location" = String, description = "The task"))),
         (status = 200, description = "It was there already, under the same idempotency key", body = Registered),
