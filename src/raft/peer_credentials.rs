@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::dial::{Dial, Wire};
@@ -212,6 +212,8 @@ async fn take_in(listener: TcpListener, credentials: PeerCredentials, known: mps
             && let Some(oldest) = strangers.pop_front()
         {
             oldest.greeting.abort();
+            // Until its socket is closed, or a flood of connections would use up the files of the process.
+            let _ = oldest.greeting.await;
             refusals.log(oldest.from, "it does not show who it is, and others need the room");
         }
         let (credentials, known, refusals) = (credentials.clone(), known.clone(), refusals.clone());
@@ -231,7 +233,7 @@ async fn take_in(listener: TcpListener, credentials: PeerCredentials, known: mps
                 Err(_) => refusals.log(from, "it does not show who it is"),
             }
         });
-        strangers.push_back(Stranger { from, greeting: greeting.abort_handle(), is_known });
+        strangers.push_back(Stranger { from, greeting, is_known });
     }
     strangers.iter().for_each(|stranger| stranger.greeting.abort());
 }
@@ -239,7 +241,7 @@ async fn take_in(listener: TcpListener, credentials: PeerCredentials, known: mps
 /// A connection, until it has shown who it is.
 struct Stranger {
     from: SocketAddr,
-    greeting: AbortHandle,
+    greeting: JoinHandle<()>,
     is_known: Arc<AtomicBool>,
 }
 

@@ -3,15 +3,30 @@
 //! A connection is a stranger until it has shown who it is. When there is no room for another one, the stranger that has
 //! been there longest makes room: first of those from the same address, if that address has too many. So whoever only
 //! holds connections open keeps nobody out, and those who are known stay.
+//!
+//! A stranger that is shown out keeps its socket until its task has run. Accepting waits for that, or a flood of connections
+//! would use up the files of the process.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::task::ClientNumber;
 use crate::task::locks::Mutex;
+
+/// Connections of one listener that were shown out and are still open, at most. They use the spare files of `node::files`, of
+/// which there are at least 32.
+const CLOSING_MAX: usize = 8;
+/// After `accept` failed: most likely there are no file descriptors left.
+const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// How often connections that find no room are told of in the log.
+const TOLD_EVERY: Duration = Duration::from_secs(10);
 
 /// How many there may be.
 #[derive(Debug, Clone, Copy)]
@@ -36,6 +51,10 @@ struct Counted {
     by_client: HashMap<ClientNumber, usize>,
     /// In the order in which they came.
     strangers: BTreeMap<u64, Stranger>,
+    /// How many were shown out and are still open.
+    closing: watch::Sender<usize>,
+    /// When the log last said that there is no room.
+    told: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -49,7 +68,7 @@ struct Stranger {
     out: CancellationToken,
 }
 
-/// A connection, as long as it is open.
+/// A connection, as long as it is open: to be dropped after its socket.
 pub struct Guest {
     guests: Guests,
     number: u64,
@@ -64,8 +83,31 @@ impl Guests {
         Self { limits, counted: Arc::default() }
     }
 
+    /// The next connection that there is room for. Cancelling this loses none.
+    pub async fn accept(&self, listener: &TcpListener) -> (TcpStream, SocketAddr, Guest) {
+        let mut closing = self.counted.lock().closing.subscribe();
+        loop {
+            closing.wait_for(|closing| *closing < CLOSING_MAX).await.expect("the sender is ours");
+            let on = || listener.local_addr().ok().map(tracing::field::display);
+            match listener.accept().await {
+                Ok((stream, peer)) => {
+                    if let Some(guest) = self.admit(peer.ip()) {
+                        return (stream, peer, guest);
+                    }
+                    if self.counted.lock().may_tell() {
+                        tracing::warn!(on = on(), %peer, "no room for another connection: all that are open are known");
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(on = on(), %error, "cannot accept a connection");
+                    tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
+                }
+            }
+        }
+    }
+
     /// A stranger. `None`: there is no room, and no stranger who could make it.
-    pub fn admit(&self, ip: IpAddr) -> Option<Guest> {
+    fn admit(&self, ip: IpAddr) -> Option<Guest> {
         let address = whose(ip);
         let mut counted = self.counted.lock();
         let of_address = counted.by_address.get(&address);
@@ -89,10 +131,20 @@ impl Guests {
 }
 
 impl Counted {
+    /// True once in [`TOLD_EVERY`].
+    fn may_tell(&mut self) -> bool {
+        let may = self.told.is_none_or(|at| at.elapsed() > TOLD_EVERY);
+        if may {
+            self.told = Some(Instant::now());
+        }
+        may
+    }
+
     /// A stranger who is to go; its place is free from now on.
     fn show_out(&mut self, number: u64) {
         if let Some(stranger) = self.strangers.remove(&number) {
             stranger.out.cancel();
+            self.closing.send_modify(|closing| *closing += 1);
             self.leave(number, stranger.address);
         }
     }
@@ -143,7 +195,7 @@ impl Guest {
         counted.by_address.entry(self.address).or_default().strangers.insert(self.number);
     }
 
-    /// Until it has to make room for another one.
+    /// Until it has to make room for another one. Then it must close at once, whatever it is doing: the listener waits for that.
     pub fn shown_out(&self) -> impl Future<Output = ()> + Send + 'static {
         self.out.clone().cancelled_owned()
     }
@@ -152,8 +204,10 @@ impl Guest {
 impl Drop for Guest {
     fn drop(&mut self) {
         let mut counted = self.guests.counted.lock();
-        // Whoever was shown out has left already.
-        if !self.out.is_cancelled() {
+        if self.out.is_cancelled() {
+            // Its place was freed when it was shown out.
+            counted.closing.send_modify(|closing| *closing -= 1);
+        } else {
             counted.strangers.remove(&self.number);
             counted.leave(self.number, self.address);
             if let Some(client) = self.client {
@@ -215,6 +269,22 @@ mod tests {
         assert!(is_out(&known));
         drop(second);
         assert!(admit(&guests, "10.0.0.5").is_some());
+    }
+
+    #[tokio::test]
+    async fn accepting_waits_for_those_who_were_shown_out_to_close() {
+        let (guests, listener) = (guests(2, 2), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let (mut callers, mut open) = (Vec::new(), Vec::new());
+        for _ in 0..2 + CLOSING_MAX + 1 {
+            callers.push(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        }
+        for _ in 0..2 + CLOSING_MAX {
+            open.push(guests.accept(&listener).await);
+        }
+        let mut next = std::pin::pin!(guests.accept(&listener));
+        assert!(next.as_mut().now_or_never().is_none(), "one more was accepted with {} open", open.len());
+        open.remove(0);
+        tokio::time::timeout(Duration::from_secs(30), next).await.expect("one has closed, so the next gets in");
     }
 
     #[test]

@@ -49,8 +49,6 @@ const STREAMS_PER_CONNECTION_MAX: u32 = 16;
 const CONNECTION_WITHIN: Duration = Duration::from_secs(15 * 60);
 /// A connection over HTTP/2 that says nothing is asked, and closed when it goes on.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
-/// After `accept` failed: most likely there are no file descriptors left.
-const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// How long answers under way may take when the node stops.
 const STOP_WITHIN: Duration = Duration::from_secs(2);
 /// The same, when a connection is to end.
@@ -94,23 +92,8 @@ pub async fn serve(
     let router = rest::layers::numbered(router);
     let router = if open { router.layer(middleware::from_fn(only_this_machine)) } else { router };
     let (guests, connections) = (Guests::new(limits), TaskTracker::new());
-    loop {
-        let accepted = tokio::select! {
-            () = stop.cancelled() => break,
-            accepted = listener.accept() => accepted,
-        };
-        match accepted {
-            Ok((stream, peer)) => match guests.admit(peer.ip()) {
-                Some(guest) => {
-                    connections.spawn(connection(stream, peer, guest, router.clone(), tls.clone(), stop.clone()));
-                }
-                None => tracing::debug!(%peer, "no room for another connection over HTTP"),
-            },
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection over HTTP");
-                tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
-            }
-        }
+    while let Some((stream, peer, guest)) = stop.run_until_cancelled(guests.accept(&listener)).await {
+        connections.spawn(connection(stream, peer, guest, router.clone(), tls.clone(), stop.clone()));
     }
     connections.close();
     let _ = tokio::time::timeout(STOP_WITHIN, connections.wait()).await;
@@ -193,7 +176,10 @@ async fn connection(
         None => {
             closing.cancel();
             connection.as_mut().graceful_shutdown();
-            tokio::time::timeout(ANSWERS_WITHIN, connection).await.unwrap_or(Ok(()))
+            tokio::select! {
+                ended = tokio::time::timeout(ANSWERS_WITHIN, connection) => ended.unwrap_or(Ok(())),
+                () = guest.shown_out() => return,
+            }
         }
     };
     if let Err(error) = ended {

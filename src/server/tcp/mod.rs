@@ -52,16 +52,12 @@ use quick::QuickReader;
 const SMALL_ANSWER_BYTES: usize = 1024;
 /// Bytes gathered into one write.
 const WRITE_BYTES: usize = 64 * 1024;
-/// After `accept` failed: most likely there are no file descriptors left.
-const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// How often it is looked whether the session by which a connection is known is still there.
 const SESSION_LOOK_EVERY: Duration = Duration::from_secs(30);
 /// A connection on which nothing was said for so long is looked after by the system.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(5 * 60);
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
-/// How often connections that find no room are told of in the log.
-const TOLD_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy)]
 pub struct TcpSettings {
@@ -100,33 +96,13 @@ pub async fn serve(
 ) {
     let connections = TaskTracker::new();
     let guests = Guests::new(settings.connections);
-    let mut told: Option<Instant> = None;
-    loop {
-        let accepted = tokio::select! {
-            () = stop.cancelled() => break,
-            accepted = listener.accept() => accepted,
-        };
-        match accepted {
-            Ok((stream, peer)) => {
-                let Some(guest) = guests.admit(peer.ip()) else {
-                    if told.is_none_or(|at| at.elapsed() > TOLD_EVERY) {
-                        told = Some(Instant::now());
-                        tracing::warn!(%peer, "no room for another connection: all that are open are known");
-                    }
-                    continue;
-                };
-                let (service, tls, stop) = (service.clone(), tls.clone(), stop.clone());
-                connections.spawn(async move {
-                    service.metrics.connections.inc();
-                    connection(stream, peer, guest, &service, settings, tls, stop).await;
-                    service.metrics.connections.dec();
-                });
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
-            }
-        }
+    while let Some((stream, peer, guest)) = stop.run_until_cancelled(guests.accept(&listener)).await {
+        let (service, tls, stop) = (service.clone(), tls.clone(), stop.clone());
+        connections.spawn(async move {
+            service.metrics.connections.inc();
+            connection(stream, peer, guest, &service, settings, tls, stop).await;
+            service.metrics.connections.dec();
+        });
     }
     connections.close();
     connections.wait().await;
@@ -198,19 +174,24 @@ async fn serve_frames(
     let (peer, shown_out) = (from.address, guest.shown_out());
     let (answers, queue) = mpsc::unbounded_channel();
     let broken = CancellationToken::new();
-    let writing = tokio::spawn(write_loop(writer, queue, settings.write_timeout, peer, broken.clone()));
+    let mut writing = tokio::spawn(write_loop(writer, queue, settings.write_timeout, peer, broken.clone()));
     tokio::select! {
         () = read_loop(reader, handshake_until, &from, &mut guest, service, settings, answers) => {}
-        () = shown_out => {
-            tracing::debug!(%peer, "closed: it has not authenticated, and others need the room");
-            // What it has not taken by now would keep the socket open.
-            writing.abort();
-        }
+        () = shown_out => {}
         // Whatever was read is answered; nothing more is.
         () = stop.cancelled() => {}
         () = broken.cancelled() => {}
     }
-    let _ = writing.await;
+    tokio::select! {
+        biased;
+        () = guest.shown_out() => {
+            tracing::debug!(%peer, "closed: it has not authenticated, and others need the room");
+            // What it has not taken by now would keep the socket open.
+            writing.abort();
+            let _ = writing.await;
+        }
+        _ = &mut writing => {}
+    }
 }
 
 async fn read_loop(
