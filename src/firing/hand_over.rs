@@ -7,12 +7,13 @@
 //! knows what is out.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::rt::WatchReceiver as _;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::Ledger;
 use super::ledger::AWAITED_MS;
@@ -24,6 +25,10 @@ use crate::task::{GroupId, SlotSet};
 
 /// Whoever is due meanwhile waits for it.
 const SETTLE_WITHIN: Duration = Duration::from_millis(150);
+/// Time to store the entry that names what is out. Waiting costs little: the next leader needs the whole log before it can stand.
+const NAME_WITHIN: Duration = Duration::from_secs(1);
+/// After that entry was refused, as it is while a busy majority is late with its answers.
+const NAME_AGAIN_AFTER: Duration = Duration::from_millis(20);
 /// What is out of slots that are given away is waited for, and only what else lies in them waits meanwhile.
 const COME_BACK_WITHIN: Duration = Duration::from_secs(3);
 /// A transfer takes milliseconds. When it fails, openraft stores nothing and beats no more for the rest of the term, and
@@ -42,13 +47,16 @@ pub enum HandOverError {
 
 /// Does `work` while nothing is dispatched that lies in `slots`, as soon as what is out of it has come back, or has had time for
 /// that. The rest of the shard goes on.
+///
+/// `None`, and `work` is not done, unless this node fires for the shard in `term`. A new leader can propose a moment before it
+/// begins to fire, and would then send what is overdue in `slots` while they leave.
 pub async fn without<T>(
     ledger: &Ledger,
     group: GroupId,
     term: u64,
     slots: &SlotSet,
     work: impl Future<Output = T>,
-) -> T {
+) -> Option<T> {
     /// Also when whoever asked for it waits no more.
     struct KeptBack<'a>(&'a Ledger, GroupId, u64);
     impl Drop for KeptBack<'_> {
@@ -56,26 +64,34 @@ pub async fn without<T>(
             self.0.keep_back_no_more(self.1, self.2);
         }
     }
-    let come_back = ledger.keep_back(group, term, slots);
+    let mut come_back = ledger.keep_back(group, term, slots)?;
     let _kept_back = KeptBack(ledger, group, term);
-    if let Some(mut come_back) = come_back {
-        let none_is_out = async { while ledger.is_out_of(group, term, slots) && come_back.changed().await.is_ok() {} };
-        let _ = timeout(COME_BACK_WITHIN, none_is_out).await;
-    }
-    work.await
+    let none_is_out = async { while ledger.is_out_of(group, term, slots) && come_back.changed().await.is_ok() {} };
+    let _ = timeout(COME_BACK_WITHIN, none_is_out).await;
+    if ledger.leads(group, term) { Some(work.await) } else { None }
 }
 
-async fn name_what_is_out(ledger: &Ledger, group: &Group, term: u64) {
-    let (attempts, format) = (ledger.out(group.id, term), ledger.format());
-    if attempts.is_empty() || format < Format::PAYLOADS_APART {
-        return;
-    }
-    let until_ms = ledger.now_ms() + AWAITED_MS;
-    let requests = vec![Request::StillOut(StillOut { attempts, until_ms })];
-    // It has no time of its own, and so changes that of the shard as little as anything else.
-    let batch = Batch { format, requests, ..Batch::default() };
-    if let Err(error) = group.raft.client_write(Command(batch.encode(0))).await {
-        tracing::debug!(group = %group.id, %error, "the next leader delivers again what is out");
+/// Returns when `write` has stored an entry that names what is out, or nothing is out any more.
+pub(super) async fn name_what_is_out<T, E: Display, F: Future<Output = Result<T, E>>>(
+    ledger: &Ledger,
+    group: GroupId,
+    term: u64,
+    write: impl Fn(Command) -> F,
+) {
+    loop {
+        let (attempts, format) = (ledger.out(group, term), ledger.format());
+        if attempts.is_empty() || format < Format::PAYLOADS_APART {
+            return;
+        }
+        let out = StillOut { attempts, until_ms: ledger.now_ms() + AWAITED_MS };
+        ledger.will_tell(group, term, &out);
+        // It has no time of its own, and so changes that of the shard as little as anything else.
+        let batch = Batch { format, requests: vec![Request::StillOut(out)], ..Batch::default() };
+        match write(Command(batch.encode(0))).await {
+            Ok(_) => return,
+            Err(error) => tracing::debug!(%group, %error, "what is out could not be named; trying again"),
+        }
+        sleep(NAME_AGAIN_AFTER).await;
     }
 }
 
@@ -93,8 +109,10 @@ pub async fn hand_over(
     if let Some(idle) = ledger.rest(group.id, term)
         && timeout(SETTLE_WITHIN, idle.notified()).await.is_err()
     {
-        // Without it the next leader delivers them again.
-        let _ = timeout(SETTLE_WITHIN, name_what_is_out(ledger, group, term)).await;
+        let named = name_what_is_out(ledger, group.id, term, |entry| group.raft.client_write(entry));
+        if timeout(NAME_WITHIN, named).await.is_err() {
+            tracing::warn!(group = %group.id, "what is out was not named in time; the next leader may deliver it again");
+        }
     }
     let mut server = group.raft.server_metrics();
     let not_taken = || HandOverError::NotTaken { group: group.id, to };

@@ -26,7 +26,7 @@ use crate::clock::Clock;
 use crate::propose::Dispatches;
 use crate::raft::Observer;
 use crate::sabotage::Fault;
-use crate::shard::{self, Claim, Effect, OutAttempt};
+use crate::shard::{self, Claim, Effect, OutAttempt, StillOut};
 use crate::store::format::Format;
 use crate::store::keys::Key;
 use crate::store::overlay::get_row;
@@ -833,6 +833,17 @@ impl Ledger {
         let mut out: Vec<OutAttempt> = out.filter(is_ours).collect();
         out.sort_unstable_by_key(|out| out.id);
         out
+    }
+
+    /// These are about to be named in the log, so the next leader is to be told how they end: even if the term is over before
+    /// this node has applied that entry.
+    pub(super) fn will_tell(&self, group: GroupId, term: u64, named: &StillOut) {
+        let mut shard = self.shard(group);
+        for out in &named.attempts {
+            if shard.led(term).is_some_and(|leading| leading.in_flight.get(&out.id) == Some(&Stage::of(*out))) {
+                shard.awaited.insert(out.id, (*out, named.until_ms));
+            }
+        }
     }
 
     /// For how long whoever leads the shard now waits to be told how this attempt ended; `None` when it does not.

@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 
 use super::FiringSettings;
 use super::driver::Driver;
+use super::hand_over::{name_what_is_out, without};
 use super::ledger::{DueIds, Handed, Ledger, News};
 use crate::callback::tests::{loose_name, loose_permit};
 use crate::callback::{Ticket, Waiters};
@@ -462,6 +463,44 @@ fn what_another_node_has_sent_is_delivered_again_only_if_nobody_tells_how_it_end
     bench.ledger.wait_no_more(GROUP, term).unwrap();
     assert_eq!(bench.at(until_ms), [2], "nobody has told of it");
     assert_eq!(bench.ledger.waits_until(GROUP, term), None);
+}
+
+#[tokio::test]
+async fn slots_do_not_leave_before_a_new_leader_can_keep_them_back() {
+    let (bench, term) = (bench(), TERM + 1);
+    let (ledger, slots) = (&bench.ledger, [Slot(0)].into_iter().collect());
+    ledger.unlead(GROUP, TERM);
+    let begins_meanwhile = async {
+        ledger.lead(GROUP, term).unwrap();
+        assert!(!ledger.has_slot(GROUP, term, Slot(0)), "it fires what lies in a slot that is leaving");
+    };
+    assert_eq!(without(ledger, GROUP, term, &slots, begins_meanwhile).await, None);
+    ledger.lead(GROUP, term).unwrap();
+    let fires = async { ledger.has_slot(GROUP, term, Slot(0)) };
+    assert_eq!(without(ledger, GROUP, term, &slots, fires).await, Some(false), "now it is kept back, and may leave");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hand_over_names_what_is_out_again_if_refused_and_tells_of_it_before_that_is_applied() {
+    let mut bench = bench();
+    bench.store.meet(Format::NEWEST).unwrap();
+    bench.arm(10_000);
+    bench.schedule(1, 1_100);
+    assert_eq!(bench.at(1_100), [1]);
+    bench.ledger.mark_read(GROUP, TERM, &[(1_100, id(1))]);
+    bench.ledger.begin(GROUP, TERM, id(1), 0, 1).unwrap();
+    let writes = AtomicU64::new(0);
+    let write = |_| async {
+        match writes.fetch_add(1, Ordering::Relaxed) {
+            0 => Err::<(), _>("refused"),
+            _ => std::future::pending().await,
+        }
+    };
+    let _ = tokio::time::timeout(Duration::from_secs(1), name_what_is_out(&bench.ledger, GROUP, TERM, write)).await;
+    assert_eq!(writes.into_inner(), 2, "a refused entry is written again, a slow one is not");
+    bench.ledger.unlead(GROUP, TERM);
+    let out = OutAttempt { id: id(1), occurrence: 0, attempt: 1 };
+    assert!(bench.ledger.awaited_for(GROUP, out).is_some(), "the next leader would not be told of {out:?}");
 }
 
 #[test]

@@ -107,7 +107,7 @@ impl Here {
         let asked = self.proposer.ask(group, Ask::Plain(Request::Move(Box::new(step))));
         let reply = match leaving {
             // What is still out then is dispatched again by the new shard.
-            Some(slots) => without(&self.ledger, group, term, &slots, asked).await,
+            Some(slots) => without(&self.ledger, group, term, &slots, asked).await.ok_or(NotDone::Elsewhere)?,
             None => asked.await,
         };
         match reply? {
