@@ -72,10 +72,20 @@ pub enum Fault {
     KeepReplaced,
     /// Room for registrations is given by what one node leads, whatever the others have (`tests/it/quotas.rs`).
     CountHereOnly,
+    /// A heartbeat promises a longer lease than the one that is stored (`leases`).
+    PromiseUnstored,
+    /// Any token finishes a job that runs (`stale`).
+    IgnoreTokens,
+    /// Of the jobs that are due, a later one is handed out first (`order`).
+    JumpQueue,
+    /// A job whose lease has run out is removed instead of coming due again (`jobs`).
+    DropExpired,
+    /// The result of a job is not stored (`results`).
+    ForgetResults,
 }
 
 impl Fault {
-    pub const ALL: [Fault; 25] = [
+    pub const ALL: [Fault; 30] = [
         Fault::SkipFsync,
         Fault::IgnoreWatermark,
         Fault::SkipLease,
@@ -101,6 +111,11 @@ impl Fault {
         Fault::TrustLog,
         Fault::KeepReplaced,
         Fault::CountHereOnly,
+        Fault::PromiseUnstored,
+        Fault::IgnoreTokens,
+        Fault::JumpQueue,
+        Fault::DropExpired,
+        Fault::ForgetResults,
     ];
 
     pub fn name(self) -> &'static str {
@@ -130,6 +145,11 @@ impl Fault {
             Fault::TrustLog => "trust-log",
             Fault::KeepReplaced => "keep-replaced",
             Fault::CountHereOnly => "count-here-only",
+            Fault::PromiseUnstored => "promise-unstored",
+            Fault::IgnoreTokens => "ignore-tokens",
+            Fault::JumpQueue => "jump-queue",
+            Fault::DropExpired => "drop-expired",
+            Fault::ForgetResults => "forget-results",
         }
     }
 

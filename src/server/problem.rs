@@ -51,6 +51,10 @@ impl Problem {
         Self::with_detail(Code::Conflict, text, Detail { version, ..Default::default() })
     }
 
+    pub(super) fn stale_lease(text: impl Into<String>) -> Self {
+        Self::with_detail(Code::StaleLease, text, Detail { stale_lease: true, ..Default::default() })
+    }
+
     /// With where to go instead, as far as that is known.
     pub(super) fn not_leader(text: impl Into<String>, detail: Detail) -> Self {
         Self::with_detail(Code::NotLeader, text, detail)

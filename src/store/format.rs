@@ -45,8 +45,10 @@ impl Format {
     /// deduplication key remembers what it was used for; and tasks with a label lie in the order in which they are due.
     /// Also `Request::TriggerOnce` and `Request::Bulk`.
     pub const QUOTAS: Self = Self(14);
+    /// With it, there are queues, jobs and workers, and a queue can be the target of a task.
+    pub const QUEUES: Self = Self(15);
     /// The newest that this release knows.
-    pub const NEWEST: Self = Self::QUOTAS;
+    pub const NEWEST: Self = Self::QUEUES;
 
     /// That of a value; `None` when it is empty.
     pub fn of(value: &[u8]) -> Option<Self> {

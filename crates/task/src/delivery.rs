@@ -1,12 +1,13 @@
 //! One attempt on its way out, and how it ended.
 
 use std::fmt;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{ClientId, DeadLetterId, Headers, InstantMs, Policy, TaskId};
+use super::{ClientId, DeadLetterId, Headers, InstantMs, Invalid, Policy, TaskId};
 
 /// A pair that only grows from one delivery of an occurrence to the next, whichever node makes it: a new leader has a
 /// larger term, and within a term the leader counts.
@@ -14,8 +15,24 @@ use super::{ClientId, DeadLetterId, Headers, InstantMs, Policy, TaskId};
 pub struct Fence {
     /// Term of the leader that made the delivery.
     pub term: u64,
-    /// Number of the delivery within the term; grows.
+    /// Number of the delivery within the term, or index of the log entry that claimed a job; grows.
     pub seq: u64,
+}
+
+/// As the token of a lease: `<term>.<index>`.
+impl fmt::Display for Fence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.term, self.seq)
+    }
+}
+
+impl FromStr for Fence {
+    type Err = Invalid;
+
+    fn from_str(text: &str) -> Result<Self, Invalid> {
+        let read = |(term, seq): (&str, &str)| Some(Self { term: term.parse().ok()?, seq: seq.parse().ok()? });
+        text.split_once('.').and_then(read).ok_or_else(|| Invalid::new("token: is not one that a poll answered with"))
+    }
 }
 
 /// What goes to the receiver.

@@ -1,12 +1,12 @@
 //! Who may do what: the roles that a client has in a namespace, and the rights that they give.
 //!
 //! ```text
-//!              connect   register   see         change      administer
+//!              connect   register   see         change      work   operate   administer
 //!   viewer        x                 everything
-//!   operator      x                 everything  everything
+//!   operator      x                 everything  everything            x
 //!   producer      x         x       its own     its own
-//!   worker        x
-//!   admin         x         x       everything  everything      x
+//!   worker        x                                          x
+//!   admin         x         x       everything  everything   x        x          x
 //! ```
 //!
 //! Which right an operation takes is in the table of operations (crate `boomerang-wire`).
@@ -45,6 +45,10 @@ pub enum Right {
     See,
     /// To change tasks and dead letters, or to end them.
     Change,
+    /// To claim jobs from any queue of the namespace, and to report on them.
+    Work,
+    /// To change the settings of queues, purge them, and drain workers.
+    Operate,
     /// To say who may do what in the namespace.
     Administer,
     /// To look at the nodes of the cluster and to change what they hold: for administrators of all namespaces.
@@ -81,6 +85,7 @@ impl Role {
             (_, Right::Steer) => None,
             (_, Right::Connect) | (Self::Admin, _) => Some(Extent::All),
             (Self::Viewer, Right::See) | (Self::Operator, Right::See | Right::Change) => Some(Extent::All),
+            (Self::Worker, Right::Work) | (Self::Operator, Right::Operate) => Some(Extent::All),
             (Self::Producer, Right::Register | Right::See | Right::Change) => Some(Extent::Own),
             _ => None,
         }

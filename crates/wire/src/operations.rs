@@ -84,6 +84,23 @@ macro_rules! for_each_operation {
             UsageRequest: UsageRequest => UsageResponse, reads, See, |_, _| Target::Any;
             UpgradeRequest: UpgradeRequest => UpgradeResponse, settles, Steer, |_, _| Target::CLUSTER;
             ListAuditRequest: ListAuditRequest => ListAuditResponse, reads, Administer, |_, _| Target::KNOWN;
+            SubmitJobsRequest: SubmitJobsRequest => SubmitJobsResponse, submits, Register, |_, _| Target::Any;
+            GetJobRequest: GetJobRequest => GetJobResponse, reads, See, |ask, asker| asker.job(&ask.job_id, Access::Read);
+            ListJobsRequest: ListJobsRequest => ListJobsResponse, reads, Connect, |_, _| Target::Page;
+            CancelJobRequest: CancelJobRequest => CancelJobResponse, settles, Change, |ask, asker| asker.job(&ask.job_id, Access::Write);
+            RetryJobRequest: RetryJobRequest => RetryJobResponse, changes, Change, |ask, asker| asker.job(&ask.job_id, Access::Write);
+            PollRequest: PollRequest => PollResponse, changes, Work, |_, _| Target::Any;
+            HeartbeatRequest: HeartbeatRequest => HeartbeatResponse, settles, Work, |ask, asker| asker.job(&ask.job_id, Access::Write);
+            FinishJobRequest: FinishJobRequest => FinishJobResponse, settles, Work, |ask, asker| asker.job(&ask.job_id, Access::Write);
+            AppendLogRequest: AppendLogRequest => AppendLogResponse, settles, Work, |_, _| Target::Any;
+            ReadLogRequest: ReadLogRequest => ReadLogResponse, reads, See, |_, _| Target::Any;
+            PutQueueRequest: PutQueueRequest => PutQueueResponse, settles, Operate, |_, _| Target::Any;
+            ListQueuesRequest: ListQueuesRequest => ListQueuesResponse, reads, See, |_, _| Target::Any;
+            PurgeQueueRequest: PurgeQueueRequest => PurgeQueueResponse, changes, Operate, |_, _| Target::Any;
+            WorkerBeatRequest: WorkerBeatRequest => WorkerBeatResponse, settles, Work, |_, _| Target::CLUSTER;
+            DrainWorkerRequest: DrainWorkerRequest => DrainWorkerResponse, settles, Operate, |_, _| Target::CLUSTER;
+            ListWorkersRequest: ListWorkersRequest => ListWorkersResponse, reads, See, |_, _| Target::KNOWN;
+            PartitionRequest: PartitionRequest => PartitionResponse, of_partition, Steer, |ask, asker| asker.partition(ask);
         }
     };
 }
@@ -120,6 +137,25 @@ fn registers(task: &proto::Task) -> Effect {
 fn registers_all(batch: &proto::RegistrationBatch) -> Effect {
     let known = batch.origin.is_some() || batch.tasks.iter().all(may_come_again);
     if known { Effect::SameAgain } else { Effect::Change }
+}
+
+fn submits(request: &proto::SubmitJobsRequest) -> Effect {
+    all_keyed(&request.jobs)
+}
+
+fn all_keyed(jobs: &[proto::NewJob]) -> Effect {
+    if jobs.iter().any(|job| job.dedup_key.is_empty()) { Effect::Change } else { Effect::SameAgain }
+}
+
+fn of_partition(request: &proto::PartitionRequest) -> Effect {
+    use proto::partition_request::Ask;
+    match &request.ask {
+        Some(Ask::Submit(submit)) => all_keyed(&submit.jobs),
+        Some(Ask::Claim(claim)) if claim.slots > 0 => Effect::Change,
+        Some(Ask::Purge(_)) => Effect::Change,
+        Some(Ask::Put(_)) => Effect::SameAgain,
+        Some(Ask::Claim(_) | Ask::Count(_) | Ask::LookUp(_)) | None => Effect::Nothing,
+    }
 }
 
 /// What all answers have, of one of them: some have no place for a detail.
@@ -241,6 +277,7 @@ macro_rules! implement {
 
 for_each_operation!(implement);
 answer!(AuthResponse);
+answer!(SubmittedJob);
 answer!(SessionRefreshResponse(without_detail));
 answer!(ErrorResponse(without_detail));
 

@@ -52,6 +52,8 @@ problems! {
     TooLate = "too_late", TooLate, "wait until the attempt is settled, and ask again if it is still wanted";
     /// It was changed since it was read.
     Conflict = "conflict", Conflict, "read it again, and decide by what it is now";
+    /// The lease on a job has ended, or the token is not that of its current lease; nothing was changed.
+    StaleLease = "stale_lease", Conflict, "stop working on the job: it is no longer this worker's";
     /// Another node leads what this is about, or nobody does; nothing was done.
     NotLeader = "not_leader", NotLeader, "ask the node that is named, or the same one again in half a second";
     /// There is no room now; nothing was done.
@@ -77,6 +79,7 @@ impl Code {
             Ok(Status::SessionExpired) => Code::SessionExpired,
             Ok(Status::NotFound) => Code::NotFound,
             Ok(Status::TooLate) => Code::TooLate,
+            Ok(Status::Conflict) if detail.is_some_and(|detail| detail.stale_lease) => Code::StaleLease,
             Ok(Status::Conflict) => Code::Conflict,
             Ok(Status::NotLeader) => Code::NotLeader,
             Ok(Status::Overloaded) if has_room_later => Code::Overloaded,
@@ -98,6 +101,7 @@ mod tests {
         for code in Code::ALL {
             let detail = Detail {
                 maybe_done: *code == Code::MaybeDone,
+                stale_lease: *code == Code::StaleLease,
                 retry_after_ms: if *code == Code::Overloaded { 50 } else { 0 },
                 ..Default::default()
             };

@@ -2,7 +2,7 @@
 //! find the right node, a node to find the leader for its client. Which request they say what of is in [`super::operations`],
 //! what an answer proves in [`super::answers`].
 
-use boomerang_task::{DeadLetterId, DedupHash, GroupId, Owner, SLOTS, Slot, Slots, TaskRef};
+use boomerang_task::{DeadLetterId, DedupHash, GroupId, Owner, Partition, SLOTS, Slot, Slots, TaskId, TaskRef};
 
 use crate::proto;
 
@@ -118,6 +118,22 @@ impl Asker<'_> {
             }
             _ => Target::Any,
         }
+    }
+
+    pub(crate) fn job(&self, id: &str, access: Access) -> Target {
+        self.leader(id.parse().ok().map(TaskId::slot), access)
+    }
+
+    pub(crate) fn partition(&self, request: &proto::PartitionRequest) -> Target {
+        use proto::partition_request::Ask;
+        if matches!(request.ask, Some(Ask::Put(_) | Ask::LookUp(_))) {
+            return Target::KNOWN;
+        }
+        let slot = || {
+            let (queue, number) = (request.queue.parse().ok()?, request.partition.try_into().ok()?);
+            Some(Partition::new(self.owner?.namespace, &queue, number).slot)
+        };
+        self.leader(slot(), Access::Read)
     }
 
     pub(crate) fn dead_letter(&self, id: &str, access: Access) -> Target {

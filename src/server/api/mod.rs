@@ -202,11 +202,13 @@ mod tests {
     use crate::wire::problems::Code;
 
     /// Who has which right: an administrator of one namespace is `admin`, one of all of them `admin@*`.
-    const ROLES: [(Right, &str); 6] = [
+    const ROLES: [(Right, &str); 8] = [
         (Right::Connect, "viewer operator producer worker admin admin@*"),
         (Right::See, "viewer operator producer admin admin@*"),
         (Right::Register, "producer admin admin@*"),
         (Right::Change, "operator producer admin admin@*"),
+        (Right::Work, "worker admin admin@*"),
+        (Right::Operate, "operator admin admin@*"),
         (Right::Administer, "admin admin@*"),
         (Right::Steer, "admin@*"),
     ];

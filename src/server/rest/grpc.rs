@@ -107,7 +107,7 @@ fn refused(failure: Failure, is_unknown: bool) -> Status {
         Code::SessionExpired => tonic::Code::Unauthenticated,
         Code::NotFound => tonic::Code::NotFound,
         Code::TooLate => tonic::Code::FailedPrecondition,
-        Code::Conflict => tonic::Code::Aborted,
+        Code::Conflict | Code::StaleLease => tonic::Code::Aborted,
         Code::NotLeader | Code::Overloaded => tonic::Code::Unavailable,
         Code::LimitReached => tonic::Code::ResourceExhausted,
         Code::MaybeDone => tonic::Code::DeadlineExceeded,

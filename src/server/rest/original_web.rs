@@ -59,7 +59,7 @@ impl From<Problem> for Wrong {
             Code::SessionExpired => StatusCode::UNAUTHORIZED,
             Code::Unauthorized => StatusCode::FORBIDDEN,
             Code::NotFound => StatusCode::NOT_FOUND,
-            Code::TooLate | Code::Conflict => StatusCode::CONFLICT,
+            Code::TooLate | Code::Conflict | Code::StaleLease => StatusCode::CONFLICT,
             Code::NotLeader | Code::Overloaded | Code::LimitReached => StatusCode::SERVICE_UNAVAILABLE,
             Code::MaybeDone | Code::Failed => StatusCode::INTERNAL_SERVER_ERROR,
         };

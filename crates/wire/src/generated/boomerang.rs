@@ -492,7 +492,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72, 73, 74, 75"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -648,6 +648,74 @@ pub mod boomerang_envelope {
         StopBulkRequest(super::StopBulkRequest),
         #[prost(message, tag = "75")]
         StopBulkResponse(super::StopBulkResponse),
+        #[prost(message, tag = "76")]
+        SubmitJobsRequest(super::SubmitJobsRequest),
+        #[prost(message, tag = "77")]
+        SubmitJobsResponse(super::SubmitJobsResponse),
+        #[prost(message, tag = "78")]
+        GetJobRequest(super::GetJobRequest),
+        #[prost(message, tag = "79")]
+        GetJobResponse(super::GetJobResponse),
+        #[prost(message, tag = "80")]
+        ListJobsRequest(super::ListJobsRequest),
+        #[prost(message, tag = "81")]
+        ListJobsResponse(super::ListJobsResponse),
+        #[prost(message, tag = "82")]
+        CancelJobRequest(super::CancelJobRequest),
+        #[prost(message, tag = "83")]
+        CancelJobResponse(super::CancelJobResponse),
+        #[prost(message, tag = "84")]
+        RetryJobRequest(super::RetryJobRequest),
+        #[prost(message, tag = "85")]
+        RetryJobResponse(super::RetryJobResponse),
+        #[prost(message, tag = "86")]
+        PollRequest(super::PollRequest),
+        #[prost(message, tag = "87")]
+        PollResponse(super::PollResponse),
+        #[prost(message, tag = "88")]
+        HeartbeatRequest(super::HeartbeatRequest),
+        #[prost(message, tag = "89")]
+        HeartbeatResponse(super::HeartbeatResponse),
+        #[prost(message, tag = "90")]
+        FinishJobRequest(super::FinishJobRequest),
+        #[prost(message, tag = "91")]
+        FinishJobResponse(super::FinishJobResponse),
+        #[prost(message, tag = "92")]
+        AppendLogRequest(super::AppendLogRequest),
+        #[prost(message, tag = "93")]
+        AppendLogResponse(super::AppendLogResponse),
+        #[prost(message, tag = "94")]
+        ReadLogRequest(super::ReadLogRequest),
+        #[prost(message, tag = "95")]
+        ReadLogResponse(super::ReadLogResponse),
+        #[prost(message, tag = "96")]
+        PutQueueRequest(super::PutQueueRequest),
+        #[prost(message, tag = "97")]
+        PutQueueResponse(super::PutQueueResponse),
+        #[prost(message, tag = "98")]
+        ListQueuesRequest(super::ListQueuesRequest),
+        #[prost(message, tag = "99")]
+        ListQueuesResponse(super::ListQueuesResponse),
+        #[prost(message, tag = "100")]
+        PurgeQueueRequest(super::PurgeQueueRequest),
+        #[prost(message, tag = "101")]
+        PurgeQueueResponse(super::PurgeQueueResponse),
+        #[prost(message, tag = "102")]
+        WorkerBeatRequest(super::WorkerBeatRequest),
+        #[prost(message, tag = "103")]
+        WorkerBeatResponse(super::WorkerBeatResponse),
+        #[prost(message, tag = "104")]
+        DrainWorkerRequest(super::DrainWorkerRequest),
+        #[prost(message, tag = "105")]
+        DrainWorkerResponse(super::DrainWorkerResponse),
+        #[prost(message, tag = "106")]
+        ListWorkersRequest(super::ListWorkersRequest),
+        #[prost(message, tag = "107")]
+        ListWorkersResponse(super::ListWorkersResponse),
+        #[prost(message, tag = "108")]
+        PartitionRequest(super::PartitionRequest),
+        #[prost(message, tag = "109")]
+        PartitionResponse(super::PartitionResponse),
     }
 }
 /// What goes beyond a status and a text, where it is known. Part of every answer.
@@ -682,6 +750,9 @@ pub struct Detail {
     pub quota_max: u64,
     #[prost(bool, tag = "11")]
     pub of_namespace: bool,
+    /// With CONFLICT: the token is not that of the job's current lease, or the lease has ended.
+    #[prost(bool, tag = "12")]
+    pub stale_lease: bool,
 }
 /// Nested message and enum types in `Detail`.
 pub mod detail {
@@ -2191,6 +2262,9 @@ pub struct Event {
     /// Which node is up or down.
     #[prost(uint64, optional, tag = "15")]
     pub about_node: ::core::option::Option<u64>,
+    /// Which worker is up or dead.
+    #[prost(string, tag = "16")]
+    pub worker_id: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Event`.
 pub mod event {
@@ -2231,6 +2305,10 @@ pub mod event {
         NodeUp = 13,
         /// A node has not answered for three seconds.
         NodeDown = 14,
+        /// A worker has registered, or beats again after it was taken for dead.
+        WorkerUp = 15,
+        /// A worker has missed three beats.
+        WorkerDead = 16,
     }
     impl What {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -2254,6 +2332,8 @@ pub mod event {
                 Self::Missed => "MISSED",
                 Self::NodeUp => "NODE_UP",
                 Self::NodeDown => "NODE_DOWN",
+                Self::WorkerUp => "WORKER_UP",
+                Self::WorkerDead => "WORKER_DEAD",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2274,6 +2354,8 @@ pub mod event {
                 "MISSED" => Some(Self::Missed),
                 "NODE_UP" => Some(Self::NodeUp),
                 "NODE_DOWN" => Some(Self::NodeDown),
+                "WORKER_UP" => Some(Self::WorkerUp),
+                "WORKER_DEAD" => Some(Self::WorkerDead),
                 _ => None,
             }
         }
@@ -3045,6 +3127,1163 @@ pub struct ClusterReplica {
     /// Entries that its node has not stored yet; absent when nobody knows.
     #[prost(uint64, optional, tag = "6")]
     pub lag: ::core::option::Option<u64>,
+}
+/// What a job does. The cluster stores it and hands it to the worker; only the worker interprets it.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Work {
+    /// Input for a handler; standard input of a command or a container.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub payload: ::prost::bytes::Bytes,
+    /// Name of a function that the worker has. Not together with a command or a container.
+    #[prost(string, tag = "2")]
+    pub handler: ::prost::alloc::string::String,
+    /// Beside a container: what runs in it, instead of the image's own command.
+    #[prost(message, optional, tag = "3")]
+    pub command: ::core::option::Option<Command>,
+    #[prost(message, optional, tag = "4")]
+    pub container: ::core::option::Option<Container>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Command {
+    /// Program and arguments; or `shell`, a line for `sh -c`. One of the two, unless there is a container.
+    #[prost(string, repeated, tag = "1")]
+    pub argv: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, tag = "2")]
+    pub shell: ::prost::alloc::string::String,
+    /// The whole environment: nothing is inherited from the worker.
+    #[prost(map = "string, string", tag = "3")]
+    pub env: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(string, tag = "4")]
+    pub working_dir: ::prost::alloc::string::String,
+    /// Name or number; empty is the worker's own.
+    #[prost(string, tag = "5")]
+    pub user: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Container {
+    #[prost(string, tag = "1")]
+    pub image: ::prost::alloc::string::String,
+    #[prost(enumeration = "container::Pull", tag = "2")]
+    pub pull: i32,
+}
+/// Nested message and enum types in `Container`.
+pub mod container {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Pull {
+        IfMissing = 0,
+        Always = 1,
+        Never = 2,
+    }
+    impl Pull {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::IfMissing => "IF_MISSING",
+                Self::Always => "ALWAYS",
+                Self::Never => "NEVER",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "IF_MISSING" => Some(Self::IfMissing),
+                "ALWAYS" => Some(Self::Always),
+                "NEVER" => Some(Self::Never),
+                _ => None,
+            }
+        }
+    }
+}
+/// What a job needs, or what a worker has. A job fits if the worker has at least as much, and each of the job's labels.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Resources {
+    /// Thousandths of a core.
+    #[prost(uint32, tag = "1")]
+    pub cpu_millis: u32,
+    #[prost(uint64, tag = "2")]
+    pub memory_bytes: u64,
+    #[prost(map = "string, string", tag = "3")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NewJob {
+    #[prost(message, optional, tag = "1")]
+    pub work: ::core::option::Option<Work>,
+    /// For people, and to find the job again.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "3")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// At most one of the two; with neither it is due at once.
+    #[prost(uint64, tag = "4")]
+    pub delay_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub due_ms: u64,
+    /// From 0 to one less than the queue's `priorities`; higher goes first.
+    #[prost(uint32, tag = "6")]
+    pub priority: u32,
+    #[prost(message, optional, tag = "7")]
+    pub needs: ::core::option::Option<Resources>,
+    /// Absent: the queue's.
+    #[prost(message, optional, tag = "8")]
+    pub retry: ::core::option::Option<RetryPolicy>,
+    /// From 100 ms to a day; 0 is the queue's.
+    #[prost(uint64, tag = "9")]
+    pub lease_ms: u64,
+    /// Longest time of one run; 0 is no limit.
+    #[prost(uint64, tag = "10")]
+    pub timeout_ms: u64,
+    /// Each key has at most 256 bytes. While a job with this key is kept in the queue, ended or not, submitting it again answers with that job.
+    #[prost(string, tag = "11")]
+    pub dedup_key: ::prost::alloc::string::String,
+    /// The same, but only until that job has ended.
+    #[prost(string, tag = "12")]
+    pub unique_key: ::prost::alloc::string::String,
+    /// Jobs with different keys take turns, and at most the queue's `concurrency_per_key` with one key run at a time.
+    #[prost(string, tag = "13")]
+    pub concurrency_key: ::prost::alloc::string::String,
+    /// Without a correlation_id, the job's id serves as one.
+    #[prost(message, optional, tag = "14")]
+    pub headers: ::core::option::Option<Headers>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SubmitJobsRequest {
+    /// Made on first use, with the default settings. Empty is "default".
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    /// 1 to 1,000. If one is invalid, none is stored.
+    #[prost(message, repeated, tag = "2")]
+    pub jobs: ::prost::alloc::vec::Vec<NewJob>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SubmitJobsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    /// One per job, in their order.
+    #[prost(message, repeated, tag = "3")]
+    pub jobs: ::prost::alloc::vec::Vec<SubmittedJob>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SubmittedJob {
+    /// OVERLOADED: the queue is full. CONFLICT: a job of another client has the key.
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(string, tag = "3")]
+    pub job_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub due_ms: u64,
+    /// One of its keys was known: this is the job that has it.
+    #[prost(bool, tag = "5")]
+    pub duplicate: bool,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Job {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub queue: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub partition: u32,
+    #[prost(string, tag = "4")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(enumeration = "job::State", tag = "5")]
+    pub state: i32,
+    #[prost(string, tag = "6")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "7")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(uint32, tag = "8")]
+    pub priority: u32,
+    #[prost(message, optional, tag = "9")]
+    pub needs: ::core::option::Option<Resources>,
+    #[prost(uint64, tag = "10")]
+    pub submitted_ms: u64,
+    #[prost(uint64, tag = "11")]
+    pub due_ms: u64,
+    /// 0 until it has ended.
+    #[prost(uint64, tag = "12")]
+    pub ended_ms: u64,
+    /// The attempt that it waits for, is in, or ended with; from 1. A run that is released uses up none.
+    #[prost(uint32, tag = "13")]
+    pub attempt: u32,
+    #[prost(uint32, tag = "14")]
+    pub max_attempts: u32,
+    #[prost(uint64, tag = "15")]
+    pub lease_ms: u64,
+    #[prost(uint64, tag = "16")]
+    pub timeout_ms: u64,
+    #[prost(string, tag = "17")]
+    pub dedup_key: ::prost::alloc::string::String,
+    #[prost(string, tag = "18")]
+    pub unique_key: ::prost::alloc::string::String,
+    #[prost(string, tag = "19")]
+    pub concurrency_key: ::prost::alloc::string::String,
+    /// Always with a correlation_id.
+    #[prost(message, optional, tag = "20")]
+    pub headers: ::core::option::Option<Headers>,
+    /// In lists, only if it was asked for.
+    #[prost(message, optional, tag = "21")]
+    pub work: ::core::option::Option<Work>,
+    /// What the last heartbeat with progress said, in whichever run.
+    #[prost(bytes = "bytes", tag = "22")]
+    pub progress: ::prost::bytes::Bytes,
+    /// It was cancelled while it ran, and its worker has not stopped yet.
+    #[prost(bool, tag = "23")]
+    pub cancelling: bool,
+    /// Newest first. Only the last one, unless all were asked for; in lists without result and log_tail.
+    #[prost(message, repeated, tag = "24")]
+    pub runs: ::prost::alloc::vec::Vec<Run>,
+    /// The task whose occurrence it is, if there is one.
+    #[prost(string, tag = "25")]
+    pub task_id: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `Job`.
+pub mod job {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// In a filter: any.
+        Any = 0,
+        /// For its due instant, and from then on for a worker.
+        Waiting = 1,
+        Running = 2,
+        Succeeded = 3,
+        Failed = 4,
+        Cancelled = 5,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Any => "ANY",
+                Self::Waiting => "WAITING",
+                Self::Running => "RUNNING",
+                Self::Succeeded => "SUCCEEDED",
+                Self::Failed => "FAILED",
+                Self::Cancelled => "CANCELLED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ANY" => Some(Self::Any),
+                "WAITING" => Some(Self::Waiting),
+                "RUNNING" => Some(Self::Running),
+                "SUCCEEDED" => Some(Self::Succeeded),
+                "FAILED" => Some(Self::Failed),
+                "CANCELLED" => Some(Self::Cancelled),
+                _ => None,
+            }
+        }
+    }
+}
+/// The time in which one worker had a job, from the claim on.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Run {
+    /// From 1.
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    #[prost(uint32, tag = "2")]
+    pub attempt: u32,
+    #[prost(enumeration = "run::State", tag = "3")]
+    pub state: i32,
+    #[prost(string, tag = "4")]
+    pub worker_id: ::prost::alloc::string::String,
+    /// The fence of the claim, as "<term>.<index>" in decimal: as a pair of numbers it is larger than that of every earlier run of the job.
+    /// It is no secret, and only the client that claimed the job can use it.
+    #[prost(string, tag = "5")]
+    pub token: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub started_ms: u64,
+    /// The replicated end of the lease, by the shard's clock.
+    #[prost(uint64, tag = "7")]
+    pub lease_until_ms: u64,
+    #[prost(uint64, tag = "8")]
+    pub ended_ms: u64,
+    #[prost(int32, optional, tag = "9")]
+    pub exit_code: ::core::option::Option<i32>,
+    #[prost(string, tag = "10")]
+    pub error: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "11")]
+    pub result: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "12")]
+    pub log_tail: ::prost::bytes::Bytes,
+}
+/// Nested message and enum types in `Run`.
+pub mod run {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        Any = 0,
+        Running = 1,
+        Succeeded = 2,
+        Failed = 3,
+        /// The worker handed the job back.
+        Released = 4,
+        /// The lease ran out.
+        Expired = 5,
+        TimedOut = 6,
+        Cancelled = 7,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Any => "ANY",
+                Self::Running => "RUNNING",
+                Self::Succeeded => "SUCCEEDED",
+                Self::Failed => "FAILED",
+                Self::Released => "RELEASED",
+                Self::Expired => "EXPIRED",
+                Self::TimedOut => "TIMED_OUT",
+                Self::Cancelled => "CANCELLED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ANY" => Some(Self::Any),
+                "RUNNING" => Some(Self::Running),
+                "SUCCEEDED" => Some(Self::Succeeded),
+                "FAILED" => Some(Self::Failed),
+                "RELEASED" => Some(Self::Released),
+                "EXPIRED" => Some(Self::Expired),
+                "TIMED_OUT" => Some(Self::TimedOut),
+                "CANCELLED" => Some(Self::Cancelled),
+                _ => None,
+            }
+        }
+    }
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetJobRequest {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+    /// All runs that are kept: the last 100. Older ones come without result and log_tail when the answer would grow too large.
+    #[prost(bool, tag = "2")]
+    pub all_runs: bool,
+    /// Answers as soon as the job has ended, or after so long; at most 50,000.
+    #[prost(uint64, tag = "3")]
+    pub wait_ms: u64,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetJobResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub job: ::core::option::Option<Job>,
+}
+/// Newest first; empty fields match everything. A page may be short, or empty, and still have a next_token. A client that is only a
+/// worker may ask for RUNNING, and gets the jobs that it has claimed.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListJobsRequest {
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    #[prost(enumeration = "job::State", tag = "2")]
+    pub state: i32,
+    #[prost(string, tag = "3")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "5")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Of the last run.
+    #[prost(string, tag = "6")]
+    pub worker_id: ::prost::alloc::string::String,
+    /// Looked up directly, however many jobs there are.
+    #[prost(string, tag = "7")]
+    pub dedup_key: ::prost::alloc::string::String,
+    #[prost(string, tag = "8")]
+    pub correlation_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "9")]
+    pub task_id: ::prost::alloc::string::String,
+    #[prost(bool, tag = "10")]
+    pub with_work: bool,
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "11")]
+    pub limit: u32,
+    #[prost(string, tag = "12")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListJobsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub jobs: ::prost::alloc::vec::Vec<Job>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelJobRequest {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelJobResponse {
+    /// TOO_LATE: it has succeeded or failed.
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    /// CANCELLED; or RUNNING: its next heartbeat tells the worker to stop, and no other run follows.
+    #[prost(enumeration = "job::State", tag = "3")]
+    pub state: i32,
+}
+/// A job that has failed or was cancelled is due again at once, with all its attempts.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryJobRequest {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryJobResponse {
+    /// CONFLICT: it is in another state, or another job has its unique key by now.
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(uint64, tag = "3")]
+    pub due_ms: u64,
+}
+/// Claims jobs that are due. A poll ends with the connection that it came by.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PollRequest {
+    /// 1 to 32, in the order of preference. They need not exist yet.
+    #[prost(string, repeated, tag = "1")]
+    pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The worker need not be registered.
+    #[prost(string, tag = "2")]
+    pub worker_id: ::prost::alloc::string::String,
+    /// Most jobs to claim: 0 is 1, at most 256.
+    #[prost(uint32, tag = "3")]
+    pub slots: u32,
+    /// How long to wait for the first; at most 50,000.
+    #[prost(uint64, tag = "4")]
+    pub wait_ms: u64,
+    /// What the worker has free now; absent is all that it has registered. Its registered labels count in any case.
+    #[prost(message, optional, tag = "5")]
+    pub free: ::core::option::Option<Resources>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PollResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub leases: ::prost::alloc::vec::Vec<Lease>,
+    /// A worker that is draining or taken for dead gets nothing.
+    #[prost(enumeration = "worker::State", tag = "4")]
+    pub worker_state: i32,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Lease {
+    /// With its work, and the run that begins.
+    #[prost(message, optional, tag = "1")]
+    pub job: ::core::option::Option<Job>,
+    #[prost(string, tag = "2")]
+    pub token: ::prost::alloc::string::String,
+    /// The job is this worker's for at least so long, counted from the moment the poll was SENT, on the worker's own clock.
+    #[prost(uint64, tag = "3")]
+    pub valid_for_ms: u64,
+}
+/// Extends a lease to the job's lease_ms from now. It is answered once that is replicated.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeartbeatRequest {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub token: ::prost::alloc::string::String,
+    /// At most 4 KiB. It is kept for later runs.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub progress: ::core::option::Option<::prost::bytes::Bytes>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeartbeatResponse {
+    /// CONFLICT with detail.stale_lease: the job is no longer this worker's, or is gone. Stop at once.
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    /// As in Lease: counted from the moment this heartbeat was sent.
+    #[prost(uint64, tag = "3")]
+    pub valid_for_ms: u64,
+    #[prost(uint64, tag = "4")]
+    pub lease_until_ms: u64,
+    /// The job was cancelled or has timed out, and the lease was not extended: stop it, and report a failure.
+    #[prost(bool, tag = "5")]
+    pub cancel: bool,
+}
+/// Ends a run. It may be sent again, and is then answered with `duplicate`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinishJobRequest {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub token: ::prost::alloc::string::String,
+    #[prost(enumeration = "finish_job_request::Outcome", tag = "3")]
+    pub outcome: i32,
+    /// At most 64 KiB.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub result: ::prost::bytes::Bytes,
+    #[prost(int32, optional, tag = "5")]
+    pub exit_code: ::core::option::Option<i32>,
+    /// The first 2 KiB are kept.
+    #[prost(string, tag = "6")]
+    pub error: ::prost::alloc::string::String,
+    /// The last 4 KiB are kept.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub log_tail: ::prost::bytes::Bytes,
+    /// With FAIL: no other attempt is made.
+    #[prost(bool, tag = "8")]
+    pub permanent: bool,
+    /// With FAIL and RELEASE: the pause before the next run, instead of the one that the retry policy gives.
+    #[prost(uint64, optional, tag = "9")]
+    pub delay_ms: ::core::option::Option<u64>,
+}
+/// Nested message and enum types in `FinishJobRequest`.
+pub mod finish_job_request {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Outcome {
+        Unspecified = 0,
+        Complete = 1,
+        Fail = 2,
+        /// Hands the job back without using up an attempt. Without a delay it keeps its place in the queue.
+        Release = 3,
+    }
+    impl Outcome {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "OUTCOME_UNSPECIFIED",
+                Self::Complete => "COMPLETE",
+                Self::Fail => "FAIL",
+                Self::Release => "RELEASE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
+                "COMPLETE" => Some(Self::Complete),
+                "FAIL" => Some(Self::Fail),
+                "RELEASE" => Some(Self::Release),
+                _ => None,
+            }
+        }
+    }
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinishJobResponse {
+    /// CONFLICT with detail.stale_lease: nothing was changed.
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(enumeration = "job::State", tag = "3")]
+    pub state: i32,
+    /// With WAITING: when the next run is due.
+    #[prost(uint64, tag = "4")]
+    pub due_ms: u64,
+    #[prost(bool, tag = "5")]
+    pub duplicate: bool,
+}
+/// The log of a run is one sequence of bytes, in which each stretch comes from standard output or from standard error.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogChunk {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub data: ::prost::bytes::Bytes,
+    #[prost(bool, tag = "2")]
+    pub stderr: bool,
+}
+/// Only while the lease is valid, so before the run is finished. Bytes that are stored already are passed over.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AppendLogRequest {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub token: ::prost::alloc::string::String,
+    /// Bytes of this run's log before the first chunk.
+    #[prost(uint64, tag = "3")]
+    pub offset: u64,
+    /// Together at most 256 KiB.
+    #[prost(message, repeated, tag = "4")]
+    pub chunks: ::prost::alloc::vec::Vec<LogChunk>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AppendLogResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadLogRequest {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+    /// 0 is the last one.
+    #[prost(uint32, tag = "2")]
+    pub run: u32,
+    #[prost(uint64, tag = "3")]
+    pub offset: u64,
+    /// 0 is 256 KiB, which is also the most.
+    #[prost(uint32, tag = "4")]
+    pub limit_bytes: u32,
+    /// How long to wait if there is nothing at the offset yet, or no run; at most 50,000.
+    #[prost(uint64, tag = "5")]
+    pub wait_ms: u64,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadLogResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    /// 0: the run has not begun.
+    #[prost(uint32, tag = "3")]
+    pub run: u32,
+    /// Of the first chunk. Larger than what was asked for if the bytes in between are no longer kept.
+    #[prost(uint64, tag = "4")]
+    pub offset: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub chunks: ::prost::alloc::vec::Vec<LogChunk>,
+    #[prost(uint64, tag = "6")]
+    pub next_offset: u64,
+    /// Nothing follows: the run has ended, or the job has ended without such a run.
+    #[prost(bool, tag = "7")]
+    pub ended: bool,
+    #[prost(string, tag = "8")]
+    pub correlation_id: ::prost::alloc::string::String,
+}
+/// In a request, absent fields stay as they are; in an answer all are present.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueSettings {
+    /// 1 to 64, default 1. Fixed once the queue exists.
+    #[prost(uint32, optional, tag = "1")]
+    pub partitions: ::core::option::Option<u32>,
+    /// Number of priorities: 1 to 100, default 10.
+    #[prost(uint32, optional, tag = "2")]
+    pub priorities: ::core::option::Option<u32>,
+    /// Default 30,000. This and `retry` apply to jobs that are submitted from now on.
+    #[prost(uint64, optional, tag = "3")]
+    pub lease_ms: ::core::option::Option<u64>,
+    /// Default: three attempts, with pauses from a second.
+    #[prost(message, optional, tag = "4")]
+    pub retry: ::core::option::Option<RetryPolicy>,
+    /// Most claims within rate_period_ms (default 1,000), evenly spaced and shared equally by the partitions; 0 is no limit.
+    #[prost(uint32, optional, tag = "5")]
+    pub rate_limit: ::core::option::Option<u32>,
+    #[prost(uint64, optional, tag = "6")]
+    pub rate_period_ms: ::core::option::Option<u64>,
+    /// 0, the default, is no limit.
+    #[prost(uint32, optional, tag = "7")]
+    pub concurrency_per_key: ::core::option::Option<u32>,
+    /// Most waiting jobs, shared equally by the partitions; 0 is no limit.
+    #[prost(uint64, optional, tag = "8")]
+    pub max_length: ::core::option::Option<u64>,
+    /// Jobs are taken in, and none is handed out.
+    #[prost(bool, optional, tag = "9")]
+    pub paused: ::core::option::Option<bool>,
+    /// Ended jobs are kept with their results and logs for so long (default a day), and for at least a minute.
+    #[prost(uint64, optional, tag = "10")]
+    pub keep_ms: ::core::option::Option<u64>,
+    /// The oldest go sooner when ended jobs take more than this (default 256 MiB).
+    #[prost(uint64, optional, tag = "11")]
+    pub keep_bytes: ::core::option::Option<u64>,
+    /// The same for the logs of the queue on one node (default 1 GiB).
+    #[prost(uint64, optional, tag = "12")]
+    pub log_bytes: ::core::option::Option<u64>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueCounts {
+    #[prost(uint64, tag = "1")]
+    pub waiting: u64,
+    #[prost(uint64, tag = "2")]
+    pub running: u64,
+    /// These three count the jobs that are still kept.
+    #[prost(uint64, tag = "3")]
+    pub succeeded: u64,
+    #[prost(uint64, tag = "4")]
+    pub failed: u64,
+    #[prost(uint64, tag = "5")]
+    pub cancelled: u64,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Queue {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<QueueSettings>,
+    #[prost(message, optional, tag = "3")]
+    pub counts: ::core::option::Option<QueueCounts>,
+}
+/// Makes a queue or changes it. It is answered once all partitions go by the new settings.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutQueueRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<QueueSettings>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutQueueResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub queue: ::core::option::Option<Queue>,
+}
+/// In the order of their names; a namespace has at most 1,000.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListQueuesRequest {
+    /// Only this one, or NOT_FOUND.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListQueuesResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub queues: ::prost::alloc::vec::Vec<Queue>,
+}
+/// Removes the waiting jobs of a queue, for a few seconds at most.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PurgeQueueRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Also removes ended jobs, and cancels those that run.
+    #[prost(bool, tag = "2")]
+    pub everything: bool,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PurgeQueueResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(uint64, tag = "3")]
+    pub purged: u64,
+    /// The time was not enough: ask again.
+    #[prost(bool, tag = "4")]
+    pub more: bool,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Worker {
+    #[prost(string, tag = "1")]
+    pub worker_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(enumeration = "worker::State", tag = "3")]
+    pub state: i32,
+    #[prost(message, optional, tag = "4")]
+    pub profile: ::core::option::Option<WorkerProfile>,
+    #[prost(message, optional, tag = "5")]
+    pub load: ::core::option::Option<WorkerLoad>,
+    #[prost(uint64, tag = "6")]
+    pub registered_ms: u64,
+    #[prost(uint64, tag = "7")]
+    pub last_beat_ms: u64,
+    /// Accurate to about ten seconds; 0 is never.
+    #[prost(uint64, tag = "8")]
+    pub last_poll_ms: u64,
+    /// While it is draining: it was asked to exit afterwards.
+    #[prost(bool, tag = "9")]
+    pub terminate: bool,
+}
+/// Nested message and enum types in `Worker`.
+pub mod worker {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        Active = 0,
+        /// It finishes what it has, and gets nothing new.
+        Draining = 1,
+        /// It has missed three beats. It is forgotten after an hour.
+        Dead = 2,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Active => "ACTIVE",
+                Self::Draining => "DRAINING",
+                Self::Dead => "DEAD",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ACTIVE" => Some(Self::Active),
+                "DRAINING" => Some(Self::Draining),
+                "DEAD" => Some(Self::Dead),
+                _ => None,
+            }
+        }
+    }
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WorkerProfile {
+    #[prost(message, optional, tag = "1")]
+    pub capacity: ::core::option::Option<Resources>,
+    #[prost(uint32, tag = "2")]
+    pub slots: u32,
+    /// These two have at most 128 bytes.
+    #[prost(string, tag = "3")]
+    pub version: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub host: ::prost::alloc::string::String,
+    /// At most 32.
+    #[prost(string, repeated, tag = "5")]
+    pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// From 100 ms to ten minutes; 0 is 10,000.
+    #[prost(uint64, tag = "6")]
+    pub beat_interval_ms: u64,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkerLoad {
+    #[prost(uint32, tag = "1")]
+    pub cpu_millis: u32,
+    #[prost(uint64, tag = "2")]
+    pub memory_bytes: u64,
+    /// Ids of the jobs that it runs; the first 256 are kept.
+    #[prost(string, repeated, tag = "3")]
+    pub job_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Says that a worker is alive. It extends no lease: each job has heartbeats of its own.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WorkerBeatRequest {
+    #[prost(string, tag = "1")]
+    pub worker_id: ::prost::alloc::string::String,
+    /// Registers the worker, or registers it anew, which ends a drain.
+    #[prost(message, optional, tag = "2")]
+    pub profile: ::core::option::Option<WorkerProfile>,
+    #[prost(message, optional, tag = "3")]
+    pub load: ::core::option::Option<WorkerLoad>,
+    /// The worker stops, and is forgotten.
+    #[prost(bool, tag = "4")]
+    pub leave: bool,
+    /// Only notes that it has polled. Nodes send this.
+    #[prost(bool, tag = "5")]
+    pub polled: bool,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkerBeatResponse {
+    /// NOT_FOUND: register first. CONFLICT: a live worker of another client has this id.
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(enumeration = "worker::State", tag = "3")]
+    pub state: i32,
+    #[prost(bool, tag = "4")]
+    pub terminate: bool,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainWorkerRequest {
+    #[prost(string, tag = "1")]
+    pub worker_id: ::prost::alloc::string::String,
+    /// Ends the drain instead.
+    #[prost(bool, tag = "2")]
+    pub resume: bool,
+    /// Also asks the worker to exit.
+    #[prost(bool, tag = "3")]
+    pub terminate: bool,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainWorkerResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// In the order of their ids.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListWorkersRequest {
+    /// Only this one, or NOT_FOUND.
+    #[prost(string, tag = "1")]
+    pub worker_id: ::prost::alloc::string::String,
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+    #[prost(string, tag = "3")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListWorkersResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub workers: ::prost::alloc::vec::Vec<Worker>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+/// One partition's part of a request about a queue. Nodes send it to each other; clients have no use for it.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PartitionRequest {
+    #[prost(string, tag = "1")]
+    pub queue: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// The version of the queue's settings that the node must know before it answers.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    #[prost(oneof = "partition_request::Ask", tags = "4, 5, 6, 7, 8, 9")]
+    pub ask: ::core::option::Option<partition_request::Ask>,
+}
+/// Nested message and enum types in `PartitionRequest`.
+pub mod partition_request {
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Submit {
+        #[prost(message, repeated, tag = "1")]
+        pub jobs: ::prost::alloc::vec::Vec<super::NewJob>,
+        /// The task that hands them over, if there is one.
+        #[prost(string, tag = "2")]
+        pub task_id: ::prost::alloc::string::String,
+    }
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Claim {
+        #[prost(string, tag = "1")]
+        pub worker_id: ::prost::alloc::string::String,
+        /// 0 claims nothing, and waits until there is something to claim.
+        #[prost(uint32, tag = "2")]
+        pub slots: u32,
+        #[prost(uint64, tag = "3")]
+        pub wait_ms: u64,
+        #[prost(message, optional, tag = "4")]
+        pub free: ::core::option::Option<super::Resources>,
+        #[prost(message, optional, tag = "5")]
+        pub capacity: ::core::option::Option<super::Resources>,
+    }
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Ask {
+        #[prost(message, tag = "4")]
+        Submit(Submit),
+        #[prost(message, tag = "5")]
+        Claim(Claim),
+        #[prost(bool, tag = "6")]
+        Count(bool),
+        #[prost(message, tag = "7")]
+        Purge(super::PurgeQueueRequest),
+        /// These two are for the leader of the cluster's own group: they store the settings, and ask for their version.
+        #[prost(message, tag = "8")]
+        Put(super::QueueSettings),
+        #[prost(bool, tag = "9")]
+        LookUp(bool),
+    }
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PartitionResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub submitted: ::prost::alloc::vec::Vec<SubmittedJob>,
+    #[prost(message, repeated, tag = "4")]
+    pub leases: ::prost::alloc::vec::Vec<Lease>,
+    /// The worker is kept free for a large job.
+    #[prost(bool, tag = "5")]
+    pub reserved: bool,
+    #[prost(message, optional, tag = "6")]
+    pub counts: ::core::option::Option<QueueCounts>,
+    #[prost(uint64, tag = "7")]
+    pub purged: u64,
+    #[prost(bool, tag = "8")]
+    pub more: bool,
+    /// The latest version of any queue's settings in the namespace.
+    #[prost(uint64, tag = "9")]
+    pub version: u64,
 }
 #[allow(clippy::all)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
