@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::task::locks::Mutex;
-use crate::task::{ClientId, GroupId, InstantMs, Owner, Tags, TaskId};
+use crate::task::{ClientId, GroupId, InstantMs, Owner, Tags, TaskId, WorkerId};
 
 /// Events that are remembered.
 const KEPT: usize = 10_000;
@@ -45,6 +45,10 @@ pub enum What {
     NodeUp,
     /// A node has not answered for three seconds.
     NodeDown,
+    /// A worker has registered, or beats again after it was taken for dead.
+    WorkerUp,
+    /// A worker has missed three beats.
+    WorkerDead,
 }
 
 /// The task that an event is about.
@@ -77,6 +81,8 @@ pub enum About {
     Group(GroupId),
     /// Another node, by its id.
     Node(u64),
+    /// A worker of this client.
+    Worker(Owner, WorkerId),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -184,6 +190,11 @@ impl Events {
     /// Another node has come or gone.
     pub fn tell_of_node(&self, now_ms: InstantMs, what: What, node_id: u64) {
         self.tell_of_cluster(now_ms, what, About::Node(node_id));
+    }
+
+    /// A worker has come or gone.
+    pub fn tell_of_worker(&self, now_ms: InstantMs, what: What, owner: Owner, id: WorkerId) {
+        self.tell_of_cluster(now_ms, what, About::Worker(owner, id));
     }
 
     fn tell_of_cluster(&self, now_ms: InstantMs, what: What, about: About) {

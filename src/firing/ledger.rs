@@ -1146,6 +1146,7 @@ impl Observer for Ledger {
                 | Effect::KeyChanged { .. }
                 | Effect::SealingChanged
                 | Effect::QuotasChanged
+                | Effect::Work(_)
                 | Effect::Owns { .. }
                 | Effect::SlotsChanged
                 | Effect::Marked { .. }

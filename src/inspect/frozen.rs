@@ -4,17 +4,20 @@
 //! never changed, and only added with `UPDATE_FORMATS=1`: if this test fails after a type was changed, the change needs a format
 //! of its own (see [`crate::store::codec`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::path::Path;
 
 use data_encoding::HEXLOWER;
 use openraft::entry::EntryPayload;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 
-use super::rows::{decode_log, decode_state};
+use super::rows::{decode_log, decode_state, kind};
 use super::tests::fill_in;
 use crate::raft::types::{LogEntry, VoteRow, decode_entry, encode_entry};
 use crate::shard::Batch;
+use crate::shard::work::tests::{World, replayed};
 use crate::store::codec::{Stored, decode, encode};
 use crate::store::engine::Family;
 use crate::store::format::Format;
@@ -97,6 +100,8 @@ fn again(family: &str, key: &[u8], value: &[u8]) -> Vec<u8> {
         Parsed::Bulk(_) => same::<BulkRow>(value),
         Parsed::Quota(_) => same::<QuotaRow>(value),
         Parsed::LabelUse(..) => same::<LabelUseRow>(value),
+        // These have a test of their own, below.
+        Parsed::Work(_) => value.to_vec(),
         // The log has one as well.
         Parsed::Membership | Parsed::NodeOpened => value.to_vec(),
     }
@@ -129,6 +134,39 @@ fn every_format_is_read_and_written_as_it_was() {
             std::fs::write(&path, text).unwrap();
         }
     }
+}
+
+/// `format-15-work.txt` has a log about queues, jobs and workers, and the rows that follow from it. Replicas of different releases
+/// must make the same rows of it. It is written only if it is missing.
+#[test]
+fn a_log_of_jobs_gives_the_rows_that_it_gave() {
+    const KINDS: usize = 16;
+    let shown = |log: &[bytes::Bytes]| {
+        let (mut text, mut kinds) = (String::new(), BTreeSet::new());
+        for entry in log {
+            writeln!(text, "log {}", HEXLOWER.encode(&Batch::decode(entry).unwrap().encode(0))).unwrap();
+        }
+        for (key, value) in replayed(log).0 {
+            let parsed = parse_state(key.as_ref()).unwrap().1;
+            decode_state(&parsed, &value).unwrap();
+            kinds.insert(kind(&parsed));
+            writeln!(text, "{} {} {}", kind(&parsed), HEXLOWER.encode(key.as_ref()), HEXLOWER.encode(&value)).unwrap();
+        }
+        (kinds.len() == KINDS).then_some(text)
+    };
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/format-15-work.txt");
+    if !path.exists() && std::env::var_os(UPDATE).is_some() {
+        let text = (0..100).find_map(|seed| shown(&World::after(300, &mut StdRng::seed_from_u64(seed)).unwrap().log));
+        std::fs::write(&path, text.expect("some log leaves rows of every kind")).unwrap();
+    }
+    let text = std::fs::read_to_string(&path).unwrap();
+    let log: Vec<_> = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("log "))
+        .map(|hex| HEXLOWER.decode(hex.as_bytes()).unwrap().into())
+        .collect();
+    let now = shown(&log).expect("rows of every kind");
+    assert!(now == text, "first difference: {:?}", now.lines().zip(text.lines()).find(|(now, was)| now != was));
 }
 
 /// What a line is about, and its value.

@@ -16,6 +16,7 @@ mod summary;
 mod task;
 #[cfg(test)]
 mod tests;
+mod work;
 
 use std::io::{self, Write};
 use std::path::PathBuf;

@@ -15,6 +15,7 @@ use data_encoding::HEXLOWER;
 use openraft::entry::EntryPayload;
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 
+use super::work;
 use crate::raft::state_machine::decode_membership;
 use crate::raft::types::{LogId, Membership, ReplicaId, StoredMembership, Vote, VoteRow, decode_entry, term_of};
 use crate::shard::Batch;
@@ -168,6 +169,8 @@ pub enum StateRow {
     HistoryUse(HistoryUseRow),
     Quota(QuotaRow),
     Bulk(BulkRow),
+    /// Of a queue, a job or a worker, as it is shown.
+    Work(String),
     LabelUse(LabelUseRow),
     NodeOpened,
 }
@@ -202,6 +205,7 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::Usage(_) => StateRow::Usage(read(value)?),
         Parsed::HistoryUse(_) => StateRow::HistoryUse(read(value)?),
         Parsed::Quota(_) => StateRow::Quota(read(value)?),
+        Parsed::Work(key) => StateRow::Work(work::shown(key, value)?),
         Parsed::Bulk(_) => StateRow::Bulk(read(value)?),
         Parsed::LabelUse(..) => StateRow::LabelUse(read(value)?),
         // Written at every start, and empty.
@@ -241,6 +245,7 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::Usage(_) => "usage",
         Parsed::HistoryUse(_) => "history-use",
         Parsed::Quota(_) => "quota",
+        Parsed::Work(key) => work::kind(key),
         Parsed::Bulk(_) => "bulk-changes",
         Parsed::ByLabel(..) => "by-label",
         Parsed::LabelUse(..) => "label-use",
@@ -269,6 +274,7 @@ fn state_name(key: &Parsed) -> String {
         Parsed::Payload(PayloadId { task, version }) | Parsed::PayloadUses(PayloadId { task, version }) => {
             format!("{kind} {task} version={version}")
         }
+        Parsed::Work(key) => format!("{kind} {}", work::name(key)),
         Parsed::Usage(of) | Parsed::HistoryUse(of) | Parsed::Quota(of) | Parsed::Bulk(of) => {
             format!("{kind} {}", owner(*of))
         }
@@ -314,6 +320,7 @@ impl StateRow {
                 "dead-letters={dead_letters} dead-letter-bytes={dead_letter_bytes} tasks={tasks} task-bytes={task_bytes}"
             ),
             Self::Quota(QuotaRow(quota)) => quota_shown(quota),
+            Self::Work(shown) => shown,
             Self::Bulk(BulkRow(changes)) => format!("{changes:?}"),
             Self::LabelUse(LabelUseRow { scheduled, retrying, paused }) => {
                 format!("scheduled={scheduled} retrying={retrying} paused={paused}")
@@ -383,7 +390,7 @@ impl LogRow {
             Self::Blank(id) => format!("term={} blank", term_of(&id)),
             Self::Membership(id, membership) => format!("term={} membership {membership}", term_of(&id)),
             Self::Command(id, batch, bytes) => {
-                let Batch { now_ms, armed_ms, policies, requests, history_each: _, format: _ } = batch;
+                let Batch { now_ms, armed_ms, policies, requests, history_each: _, format: _, entry: _ } = batch;
                 let (term, requests, policies) = (term_of(&id), requests.len(), policies.len());
                 format!(
                     "term={term} command now={now_ms} armed={armed_ms} requests={requests} policies={policies} bytes={bytes}"

@@ -122,6 +122,7 @@ fn key_names(key: &Parsed, id: TaskId) -> bool {
         | Parsed::Bulk(_)
         | Parsed::LabelUse(..)
         | Parsed::NodeOpened => false,
+        Parsed::Work(key) => key.job() == Some(id),
     }
 }
 
@@ -159,6 +160,7 @@ fn value_names(row: &StateRow, id: TaskId) -> bool {
         | StateRow::HistoryUse(_)
         | StateRow::Quota(_)
         | StateRow::Bulk(_)
+        | StateRow::Work(_)
         | StateRow::LabelUse(_)
         | StateRow::NodeOpened => false,
     }
@@ -167,6 +169,7 @@ fn value_names(row: &StateRow, id: TaskId) -> bool {
 /// The tasks that a request is about.
 fn tasks_of(request: &Request) -> Vec<TaskId> {
     let found = match request {
+        Request::Work(request) => return request.jobs().to_vec(),
         Request::Expire(letters) => return letters.iter().map(|letter| letter.task).collect(),
         Request::SetBack(to) => return to.may_be_out.clone(),
         Request::StillOut(out) => return out.attempts.iter().map(|out| out.id).collect(),
@@ -210,6 +213,7 @@ fn verb(request: &Request) -> &'static str {
         Request::Purge(_) => "purge",
         Request::Administer(_) => "administer",
         Request::Seen(_) => "seen",
+        Request::Work(_) => "job",
         Request::Bulk(..) => "bulk",
         Request::Forget(_) => "forget",
         Request::Mark(_) => "mark",

@@ -56,6 +56,7 @@ use crate::server::readers::Readers;
 use crate::server::rest::RestSettings;
 use crate::server::routing::Router;
 use crate::server::tls::Tls;
+use crate::server::work::{Work, upkeep};
 use crate::server::{Service, http, liveness, tcp};
 use crate::settings::Settings;
 use crate::shard::{Act, Administer, PutClient, Reply, Request};
@@ -258,6 +259,7 @@ impl Node {
         let keyring = settings.server.keyring.clone();
         let ending = Ending { sessions: sessions.clone(), store: store.clone(), keyring: keyring.clone() };
         let (quotas, notices) = (Quotas::new(store.clone())?, Arc::new(Notices::default()));
+        let queues = Work::new();
         let (audit, mut to_audit) = mpsc::unbounded_channel();
         let mut foundation = Foundation::lay(assembly::NodeParts {
             cluster: settings.cluster.clone(),
@@ -272,7 +274,7 @@ impl Node {
             firing: settings.firing.on_disk_of(folder.path()),
             audit,
             metrics: metrics.clone(),
-            observers: vec![marks.clone(), Arc::new(ending), quotas.clone(), notices.clone()],
+            observers: vec![marks.clone(), Arc::new(ending), quotas.clone(), notices.clone(), queues.clone()],
         })
         .await?;
         compare_with_stamps(&store, &foundation.groups, clock.now_ms())?;
@@ -350,6 +352,7 @@ impl Node {
             metrics: metrics.clone(),
             limits: settings.server.limits,
             quotas,
+            work: queues,
             notices,
             bulk_news: Default::default(),
             frame_bytes_max: settings.server.tcp.frame_bytes_max,
@@ -388,6 +391,7 @@ impl Node {
         let peers = Listening { stop: stop_peers, running: peers.into_iter().collect() };
         helpers.spawn(groups.alarmed("who moves slots", rebalance::run(leaders)));
         helpers.spawn(groups.alarmed("who looks after the sealing key", sealing_key::run(service.clone())));
+        helpers.spawn(groups.alarmed("who looks after the queues", upkeep::run(service.clone())));
         helpers.spawn(groups.alarmed("who tells operators", notices::run(service.clone())));
         helpers.spawn(groups.alarmed("who carries out bulk changes", bulk::run(service.clone())));
         helpers.spawn(groups.alarmed("who tells which nodes are up", liveness::run(service.clone())));

@@ -172,6 +172,7 @@ impl Ask {
                 payload.len() + tags + policy
             }
             Ask::Edit { change: Change { payload: Some(payload), .. }, .. } => payload.len(),
+            Ask::Plain(Request::Work(request)) => request.bytes(),
             Ask::Replay { payload_bytes, .. } => *payload_bytes,
             // Names for a hundred tasks, and what it takes to make them.
             Ask::Backfill { .. } => STAND_INS_MAX * BACKFILLED_BYTES,
@@ -181,6 +182,9 @@ impl Ask {
 
     /// Whether it is work that this node has not taken on yet, and need not.
     fn is_new(&self) -> bool {
+        if let Ask::Plain(Request::Work(request)) = self {
+            return request.is_new();
+        }
         matches!(
             self,
             Ask::Register { .. } | Ask::Edit { .. } | Ask::Replay { .. } | Ask::Trigger { .. } | Ask::Backfill { .. }
@@ -199,6 +203,7 @@ impl Ask {
             (Ask::Plain(Request::Move(asked)), DiskState::Low(_)) if asked.step != MoveStep::Ask => None,
             (Ask::Plain(Request::Map(asked)), DiskState::Low(_)) if !matches!(asked.step, MapStep::Begin(_)) => None,
             // Old work goes on.
+            (Ask::Plain(Request::Work(request)), DiskState::Low(_)) if !request.is_new() => None,
             (Ask::Plain(Request::CatchUp(_)), _) => None,
             (
                 Ask::Register { .. }

@@ -245,7 +245,7 @@ impl StateMachine {
         let replies = match entry.payload {
             EntryPayload::Blank => Vec::new(),
             EntryPayload::Normal(command) => {
-                let batch = Batch::decode(&command.0)?;
+                let batch = Batch { entry: entry.log_id.into(), ..Batch::decode(&command.0)? };
                 pending.requests += batch.requests.len();
                 let applied = shard::apply(self.group, &mut pending.rows, &mut self.meta, batch)?;
                 pending.effects.extend(applied.effects);

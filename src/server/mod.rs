@@ -14,6 +14,7 @@
 //! - [`api`]: what can be asked for; [`problem`]: what can go wrong with it
 //! - [`routing`]: which node leads what, and how a request gets there
 //! - [`bulk`]: carries out changes of all tasks that a filter names
+//! - [`work`]: queues, jobs and workers
 //! - [`quotas`]: how much somebody may have; [`notices`]: who is told when something has gone wrong; [`liveness`]: which nodes come and go
 //! - [`access`]: who somebody is, what it may do, and until when; [`guests`]: how many may be connected; [`tls`]: what they
 //!   speak in
@@ -37,6 +38,7 @@ pub mod routing;
 mod scan;
 pub mod tcp;
 pub mod tls;
+pub mod work;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,6 +93,7 @@ pub struct Service {
     pub metrics: Arc<Metrics>,
     pub limits: Limits,
     pub quotas: Arc<Quotas>,
+    pub work: Arc<work::Work>,
     /// What the operators of a namespace are to be told.
     pub notices: Arc<Notices>,
     /// Signalled when this node has stored a step of a bulk change.

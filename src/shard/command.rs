@@ -4,11 +4,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::slots::{Floors, Map, Move};
+use super::work::{WorkReply, WorkRequest};
 use crate::sealing::{KeyName, WrappedKey};
 use crate::store::StoreError;
 use crate::store::codec::{self, Stored, read_fields, stored, write_fields};
 use crate::store::format::Format;
-use crate::store::rows::{ApiKeyRow, AuditRow, BulkOrder, BulkProgress, SaidHash, Schedule};
+use crate::store::rows::{ApiKeyRow, Applied, AuditRow, BulkOrder, BulkProgress, SaidHash, Schedule};
 use crate::task::{
     Callback, ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Grants, Headers, InstantMs, Invalid,
     NamespaceId, NamespaceName, Outcome, Owner, Policy, Quota, Reach, Recurrence, Retry, Roles, Tags, TaskId,
@@ -20,6 +21,9 @@ pub struct Batch {
     /// Its own, which is also that of the rows it writes.
     #[serde(skip)]
     pub format: Format,
+    /// Its term and index, which whoever applies it fills in.
+    #[serde(skip)]
+    pub entry: Applied,
     /// The leader's stamp.
     pub now_ms: InstantMs,
     /// From now on, whatever is due up to here may be dispatched. Goes down only by [`Request::SetBack`].
@@ -46,7 +50,7 @@ impl Stored for Batch {
     const NAME: &'static str = "a log entry";
 
     fn write(&self, format: Format, out: &mut Vec<u8>) {
-        let Self { format: _, now_ms, armed_ms, history_each, policies, requests } = self;
+        let Self { format: _, entry: _, now_ms, armed_ms, history_each, policies, requests } = self;
         if format >= Format::HISTORY_COUNTED {
             let said = requests.iter().enumerate().filter_map(|(position, request)| match request {
                 Request::Register(Register { headers: Some(headers), .. })
@@ -82,7 +86,7 @@ impl Stored for Batch {
         if format < Format::HISTORY_COUNTED {
             let (now_ms, armed_ms, is_kept, policies, requests) = read_fields(fields)?;
             let history_each = if is_kept { u64::MAX } else { 0 };
-            return Ok(Self { format, now_ms, armed_ms, history_each, policies, requests });
+            return Ok(Self { format, entry: Applied::default(), now_ms, armed_ms, history_each, policies, requests });
         }
         type HeadersByPlace = Vec<(usize, Box<Headers>)>;
         type Fields = (InstantMs, InstantMs, u64, Vec<Policy>, Vec<Request>, HeadersByPlace);
@@ -121,7 +125,7 @@ impl Stored for Batch {
                 _ => return Err("something is said about the payload of a request that has none".into()),
             }
         }
-        Ok(Self { format, now_ms, armed_ms, history_each, policies, requests })
+        Ok(Self { format, entry: Applied::default(), now_ms, armed_ms, history_each, policies, requests })
     }
 }
 
@@ -164,6 +168,8 @@ pub enum Request {
     TriggerOnce(Trigger, Dedup),
     /// About the bulk change of this owner and number. Since [`Format::QUOTAS`].
     Bulk(Owner, u64, Box<BulkStep>),
+    /// Since [`Format::QUEUES`].
+    Work(Box<WorkRequest>),
 }
 
 /// An event in the life of a bulk change.
@@ -553,4 +559,5 @@ pub enum Reply {
     TooManyOpen {
         open_max: usize,
     },
+    Work(WorkReply),
 }

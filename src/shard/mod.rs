@@ -50,6 +50,7 @@ mod slots;
 mod tests;
 mod trigger;
 mod usage;
+pub mod work;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,17 +71,20 @@ pub use trigger::past_occurrences;
 use labels::LabelChanges;
 use payloads::PayloadChanges;
 use usage::Usage;
+use work::WorkEffect;
 
 use crate::store::format::Format;
 use crate::store::keys::Key;
 use crate::store::overlay::{Overlay, Rows};
 use crate::store::rows::{
-    CursorRow, HistoryRow, OwnedRow, Payload, PolicyRow, Role, SenderRow, ShardMetaRow, TaskRow, TimelineRow,
+    self, CursorRow, HistoryRow, OwnedRow, Payload, PolicyRow, Role, SenderRow, ShardMetaRow, TaskRow, TimelineRow,
 };
+use crate::store::work_keys::WorkKey;
+use crate::store::work_rows::PartitionRow;
 use crate::store::{StoreError, codec};
 use crate::task::{
-    ClientId, ClientNumber, DeadLetterId, DedupHash, Failure, GroupId, InstantMs, Owner, Policy, PolicyId, Reach,
-    SlotSet, Tags, TaskId,
+    ClientId, ClientNumber, DeadLetterId, DedupHash, Failure, GroupId, InstantMs, Owner, Partition, Policy, PolicyId,
+    Reach, SlotSet, Tags, TaskId,
 };
 
 /// About what a task row takes besides its payload and the client's name.
@@ -117,6 +121,8 @@ pub enum Effect {
     StillOut(Arc<StillOut>),
     /// Somebody may want to know.
     Trouble(Box<Trouble>),
+    /// Something has happened to a queue, a job or a worker.
+    Work(Box<WorkEffect>),
 }
 
 /// An occurrence that is dead, or due instants that were missed.
@@ -162,7 +168,7 @@ pub fn apply(
     // Rows are the same on every replica, whatever release it runs.
     meta.format = meta.format.max(batch.format);
     rows.write_in(meta.format);
-    let Batch { history_each, policies, requests, .. } = batch;
+    let Batch { entry, history_each, policies, requests, .. } = batch;
     let policies = policies.into_iter().map(|policy| (policy.id(), policy)).collect();
     let policy_changes = BTreeMap::new();
     let (effects, expiries, senders) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
@@ -183,6 +189,8 @@ pub fn apply(
         labels,
         expiries,
         senders,
+        entry,
+        partitions: BTreeMap::new(),
         effects,
     };
     let mut replies = Vec::with_capacity(requests.len());
@@ -201,6 +209,7 @@ pub fn apply(
     shard.store_history()?;
     shard.store_expiries();
     shard.store_senders();
+    shard.store_partitions();
     let effects = shard.effects;
     Ok(Applied { replies, effects })
 }
@@ -227,6 +236,10 @@ struct Shard<'a, 'b> {
     expiries: BTreeMap<InstantMs, Vec<DedupHash>>,
     /// Those whose registrations are in this batch; stored once, at the end.
     senders: BTreeMap<DedupHash, SenderRow>,
+    /// Term and index of the log entry.
+    entry: rows::Applied,
+    /// Those whose jobs this batch changes; stored once, at the end.
+    partitions: BTreeMap<Partition, PartitionRow>,
     effects: Vec<Effect>,
 }
 
@@ -241,6 +254,9 @@ impl Shard<'_, '_> {
                     keys.extend([Key::task(self.group, *id), Key::cursor(self.group, *id)]);
                 }
                 Request::Register(Register { dedup: Some(dedup), .. }) => keys.push(Key::dedup(self.group, dedup.hash)),
+                Request::Work(request) => {
+                    keys.extend(request.jobs().iter().map(|id| Key::work(self.group, &WorkKey::Job(*id))))
+                }
                 // Neighbours often have the same.
                 Request::Register(Register { numbered: Some(Numbered { sender, .. }), .. })
                     if last_sender.replace(*sender) != Some(*sender) && !self.senders.contains_key(sender) =>
@@ -264,6 +280,7 @@ impl Shard<'_, '_> {
             Request::Administer(administer) => self.administer(*administer),
             Request::Seen(seen) => self.note_seen(seen),
             Request::Bulk(owner, number, step) => self.bulk(owner, number, *step),
+            Request::Work(request) => self.work(*request).map(Reply::Work),
             Request::Edit(edit) => self.edit(edit),
             Request::Pause(pause) => self.pause(pause),
             Request::CatchUp(catch_up) => self.catch_up(catch_up),

@@ -133,7 +133,7 @@ impl Shard<'_, '_> {
 }
 
 /// A number that looks random and is the same on every replica.
-fn spread(id: TaskId, occurrence: u64, turn: u64) -> u64 {
+pub(super) fn spread(id: TaskId, occurrence: u64, turn: u64) -> u64 {
     let mut hash = u64::from_be_bytes(id.as_bytes()[8..].try_into().expect("eight bytes"));
     for part in [occurrence, turn] {
         // The finalizer of SplitMix64.

@@ -25,6 +25,7 @@ use crate::sabotage::Fault;
 use crate::store::format::Format;
 use crate::store::keys::{Key, Parsed, parse_state};
 use crate::store::rows::{DedupRow, MovingRow, OwnedRow, SlotsRow, TaskRow, TimelineRow};
+use crate::store::work_keys::WorkKey;
 use crate::store::{StoreError, codec};
 use crate::task::{DedupHash, GroupId, InstantMs, Policy, Slot, SlotMove, SlotSet, Slots};
 
@@ -108,6 +109,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         Request::Backfill(backfill) => of(backfill.id.slot()),
         Request::Replay(replay) => of(replay.letter.task.slot()),
         Request::Purge(purge) => of(purge.letter.task.slot()),
+        Request::Work(request) => [request.slot(), None, None],
         // What looks after the shard finds rows by itself, and is told apart where it matters.
         Request::Administer(_)
         | Request::Seen(_)
@@ -220,6 +222,7 @@ impl Shard<'_, '_> {
                     self.count_letter(&codec::decode(&value)?, Format::of(&value))?;
                     self.meta.dead_letters += 1;
                 }
+                Parsed::Work(WorkKey::Job(_)) => self.count_job(&codec::decode(&value)?, 1)?,
                 Parsed::Timeline(due_ms, _) => self.meta.begins.schedule(*due_ms),
                 Parsed::ByLabel(owner, label, due_ms, _) => {
                     let row: TimelineRow = codec::decode(&value)?;
@@ -257,6 +260,7 @@ impl Shard<'_, '_> {
                     *self.policy_changes.entry(task.policy).or_default() -= 1;
                     self.meta.pending -= 1;
                 }
+                Parsed::Work(WorkKey::Job(_)) => self.count_job(&self.rows.get(&key)?.expect("it is there"), -1)?,
                 Parsed::DeadLetter(letter) => {
                     self.uncount_letter(*letter, &self.rows.get(&key)?.expect("it is there"))?;
                     self.meta.dead_letters -= 1;

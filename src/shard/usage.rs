@@ -11,6 +11,7 @@ use crate::store::StoreError;
 use crate::store::format::Format;
 use crate::store::keys::Key;
 use crate::store::rows::{DeadLetterRow, Role, TaskRow, UsageRow};
+use crate::store::work_rows::JobRow;
 use crate::task::{DeadLetterId, Owner, TaskId};
 
 /// Of those of whom something has come or gone in this batch; stored once, at its end.
@@ -47,6 +48,20 @@ impl Shard<'_, '_> {
         let bytes = task.payload.size() as u64;
         for of in task.owner.counted_for() {
             change(self.usage(of)?, bytes);
+        }
+        Ok(())
+    }
+
+    /// A job comes (1) or goes (-1). Until it has ended it counts as a task, unless the task that has handed it over does.
+    pub(super) fn count_job(&mut self, job: &JobRow, change: i64) -> Result<(), StoreError> {
+        if job.state.has_ended() || job.spec.task.is_some() {
+            return Ok(());
+        }
+        for of in job.owner.counted_for() {
+            let usage = self.usage(of)?;
+            usage.tasks = usage.tasks.checked_add_signed(change).expect("a job that is there was counted");
+            usage.task_bytes =
+                usage.task_bytes.checked_add_signed(change * job.work_bytes.cast_signed()).expect("so was its work");
         }
         Ok(())
     }

@@ -30,6 +30,7 @@
 //!      25 by label     owner, text 0 due:u64 id
 //!      26 label use    owner, text
 //!      27 bulk changes owner                (group 0 only)
+//!      28 to 42        queues, jobs and workers: see work_keys.rs
 //! ```
 //!
 //! What is indexed by client begins with its owner, which is the client's number and that of the namespace, so that a page of
@@ -41,6 +42,7 @@
 //! changes its meaning.
 
 use super::rows::PayloadId;
+use super::work_keys::{self, WorkKey, WorkPrefix};
 use crate::task::{
     ClientNumber, DeadLetterId, DedupHash, GroupId, InstantMs, NamespaceName, Owner, PolicyId, Slot, TaskId,
 };
@@ -102,7 +104,7 @@ pub fn is_read_alone(key: &[u8]) -> bool {
         LABEL_USE,
         BULK,
     ];
-    key.get(2).is_some_and(|tag| READ_ALONE.contains(tag))
+    key.get(2).is_some_and(|tag| READ_ALONE.contains(tag) || work_keys::READ_ALONE.contains(tag))
 }
 
 /// What history is forgotten by.
@@ -363,6 +365,23 @@ impl Key {
         (Self::new(group.0, USAGE, &[]), Self::new(group.0, USAGE + 1, &[]))
     }
 
+    pub fn work(group: GroupId, key: &WorkKey) -> Self {
+        Self::behind_group(group, key.bytes())
+    }
+
+    /// The first key with this beginning, and one behind the last.
+    pub fn work_range(group: GroupId, prefix: WorkPrefix) -> (Self, Self) {
+        let from = Self::behind_group(group, prefix.bytes());
+        // Names are ASCII, and everything else is shorter than this.
+        let until = from.join(&[u8::MAX; 40]);
+        (from, until)
+    }
+
+    fn behind_group(group: GroupId, mut bytes: Vec<u8>) -> Self {
+        bytes.splice(..0, group.0.to_be_bytes());
+        Self(bytes)
+    }
+
     /// The bulk changes that somebody has started.
     pub fn bulk(of: Owner) -> Self {
         Self::new(GroupId::CLUSTER.0, BULK, &[&of.to_bytes()])
@@ -539,6 +558,7 @@ pub enum Parsed {
     HistoryUse(Owner),
     Quota(Owner),
     Bulk(Owner),
+    Work(WorkKey),
     NodeOpened,
 }
 
@@ -558,6 +578,7 @@ impl Parsed {
             Self::DeadLetter(letter) | Self::LetterOfClient(_, letter) => Some(letter.task.slot()),
             Self::Dedup(hash) | Self::Sender(hash) | Self::Schedule(hash) => Some(hash.slot()),
             Self::Payload(id) | Self::PayloadUses(id) => Some(id.task.slot()),
+            Self::Work(key) => key.slot(),
             Self::Policy(_)
             | Self::DedupEnd(..)
             | Self::Applied
@@ -581,6 +602,9 @@ impl Parsed {
 
     /// Whether rows of this kind are written with `Overlay::put_once`.
     pub fn is_written_once(&self) -> bool {
+        if let Self::Work(key) = self {
+            return key.is_written_once();
+        }
         matches!(
             self,
             Self::Task(_)
@@ -677,7 +701,7 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         QUOTA => Parsed::Quota(Owner::from_bytes(rest.try_into().ok()?)),
         USAGE => Parsed::Usage(Owner::from_bytes(rest.try_into().ok()?)),
         HISTORY_USE => Parsed::HistoryUse(Owner::from_bytes(rest.split_first_chunk::<8>()?.1.try_into().ok()?)),
-        _ => return None,
+        tag => Parsed::Work(WorkKey::parse(tag, rest)?),
     };
     Some((GroupId(group), parsed))
 }

@@ -38,6 +38,8 @@ pub mod space;
 mod synced;
 pub mod syncer;
 pub mod wal;
+pub mod work_keys;
+pub mod work_rows;
 pub mod writer;
 
 use std::ops::ControlFlow;

@@ -726,7 +726,7 @@ pub struct MovingRow {
 }
 
 /// The last log entry whose effect is in the state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
     pub term: u64,
     pub index: u64,

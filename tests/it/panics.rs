@@ -16,6 +16,7 @@ const ALWAYS: [&str; 16] = [
     "who hears clients",
     "who keeps house",
     "who looks after the groups",
+    "who looks after the queues",
     "who looks after the sealing key",
     "who measures what waits",
     "who moves slots",

@@ -60,6 +60,9 @@ fn event_text(event: &Event) -> String {
     if let Some(node_id) = event.about_node {
         return format!("{at}  {what:<12}  node {node_id}");
     }
+    if !event.worker_id.is_empty() {
+        return format!("{at}  {what:<12}  worker {}", event.worker_id);
+    }
     if event.task_id.is_empty() {
         return format!("{at}  {what:<12}  {} more within a second", event.count);
     }
@@ -94,6 +97,7 @@ fn event_object(event: &Event) -> Value {
         "failure": event.failure,
         "group": event.group,
         "about_node": event.about_node,
+        "worker_id": event.worker_id,
     })
 }
 

@@ -149,6 +149,7 @@ impl Filter {
             }
             // Nobody knows whether they are of this task, or have these labels.
             About::Many(owner, _) => self.reach.holds(*owner),
+            About::Worker(owner, _) => self.reach.holds(*owner) && self.task.is_none() && self.labels.is_empty(),
             About::Group(_) | About::Node(_) => self.with_groups,
         };
         is_wanted && (self.what.is_empty() || self.what.contains(&shown_what(event.what)))
@@ -171,6 +172,8 @@ fn shown_what(what: What) -> event::What {
         What::LeadsNoMore => event::What::LeadsNoMore,
         What::NodeUp => event::What::NodeUp,
         What::NodeDown => event::What::NodeDown,
+        What::WorkerUp => event::What::WorkerUp,
+        What::WorkerDead => event::What::WorkerDead,
     }
 }
 
@@ -195,6 +198,7 @@ fn shown(event: &Event, node_id: u64) -> proto::Event {
         }
         About::Many(_, count) => proto::Event { count: *count, ..shown },
         About::Group(group) => proto::Event { group: Some(group.0.into()), ..shown },
+        About::Worker(_, id) => proto::Event { worker_id: id.to_string(), ..shown },
         About::Node(node_id) => proto::Event { about_node: Some(*node_id), ..shown },
     }
 }

@@ -13,33 +13,48 @@
 //!   share: [`dead_letters`]
 //! - for administrators: [`register_client`], [`remove_client`], [`list_clients`], [`create_key`], [`revoke_key`], [`list_keys`],
 //!   [`put_namespace`], [`list_namespaces`], [`put_quota`], [`list_audit`], [`cluster`] with [`repair_clock`], [`upgrade`]; what they share: [`administration`]
+//! - jobs: [`submit_jobs`], [`get_job`], [`list_jobs`], [`cancel_job`], [`retry_job`]; for workers: [`poll`], [`heartbeat`],
+//!   [`finish_job`], [`worker_beat`]; for operators: [`put_queue`], [`list_queues`], [`purge_queue`], [`list_workers`],
+//!   [`drain_worker`]; between nodes: [`partition`]; what they share: [`super::work`]
 //! - [`usage`]: how much somebody has; [`shard_map`]: who leads what
 
 mod administration;
 mod backfill_task;
 pub(super) mod bulk_changes;
+mod cancel_job;
 mod cancel_task;
 mod cancel_tasks;
 pub(super) mod cluster;
 mod create_key;
 mod dead_letters;
+mod drain_worker;
+mod finish_job;
 mod gathered;
 mod get_dead_letter;
+mod get_job;
 mod get_task;
+mod heartbeat;
 mod labels;
 mod list_audit;
 mod list_bulk;
 mod list_clients;
 mod list_dead_letters;
 mod list_events;
+mod list_jobs;
 mod list_keys;
 mod list_labels;
 mod list_namespaces;
+mod list_queues;
 mod list_tasks;
+mod list_workers;
 pub(super) mod operation;
+mod partition;
 mod pause_task;
+mod poll;
 mod purge_dead_letters;
+mod purge_queue;
 mod put_namespace;
+mod put_queue;
 mod put_quota;
 mod register_client;
 mod register_task;
@@ -47,19 +62,25 @@ mod register_tasks;
 mod remove_client;
 mod repair_clock;
 mod replay_dead_letters;
+mod retry_job;
 mod revoke_key;
 #[cfg(test)]
 pub(super) mod rig;
 mod shard_map;
 mod start_bulk;
 mod stop_bulk;
-mod tasks;
+mod submit_jobs;
+pub(super) mod tasks;
 mod trigger_task;
 mod update_task;
 mod upgrade;
 mod usage;
+mod worker_beat;
 
 use std::sync::Arc;
+
+use futures::FutureExt;
+use tokio_util::sync::CancellationToken;
 
 use super::Service;
 use super::access::sessions::Session;
@@ -88,10 +109,12 @@ fn no_request(payload: &Payload) -> Problem {
 macro_rules! dispatch {
     ($($request:ident: $message:ident => $answer:ident $(($mark:ident))?, $effect:expr, $right:ident, $target:expr;)*) => {
         /// Answers a request, wherever in the cluster it belongs. Returns when the next one may be read.
+        /// `gone` ends the requests that wait for long.
         pub(super) async fn answer(
             service: &Arc<Service>,
             session: Arc<Session>,
             payload: Payload,
+            gone: &CancellationToken,
             respond: impl FnOnce(Payload) + Send + 'static,
         ) {
             match payload {
@@ -99,7 +122,7 @@ macro_rules! dispatch {
                     let respond: Respond<proto::$message> = Box::new(move |answer| {
                         respond(Payload::$answer(answer.unwrap_or_else(proto::$answer::refusing)));
                     });
-                    ask(service, session, request, respond).await;
+                    ask_until(service, session, request, gone, respond).await;
                 })*
                 // Named one by one, so that the compiler asks for the line of a new request.
                 Payload::AuthHandshake(_)
@@ -169,15 +192,32 @@ pub(super) async fn asked<O: Operation>(
     request: O,
 ) -> Result<O::Answer, Problem> {
     let (respond, answer) = answered::<O>();
-    Box::pin(ask(service, session, request, respond)).await;
+    let gone = CancellationToken::new();
+    let _given_up = gone.drop_guard_ref();
+    Box::pin(ask_until(service, session, request, &gone, respond)).await;
     answer.await
 }
 
 /// Where it is found out whether somebody may ask for this: other nodes trust that it was.
-async fn ask<O: Operation>(service: &Arc<Service>, session: Arc<Session>, request: O, respond: Respond<O>) {
+async fn ask_until<O: Operation>(
+    service: &Arc<Service>,
+    session: Arc<Session>,
+    request: O,
+    gone: &CancellationToken,
+    respond: Respond<O>,
+) {
     if let Err(error) = session.caller.check(O::RIGHT) {
         return respond(Err(error.into()));
     }
+    let request = match request.attended(service, &session) {
+        Err(request) => request,
+        Ok(answer) => {
+            let closing = || Err(Problem::maybe_done("the connection is closing; the request was given up"));
+            let answer = gone.clone().run_until_cancelled_owned(answer);
+            tokio::spawn(answer.map(move |answer| respond(answer.unwrap_or_else(closing))).boxed());
+            return;
+        }
+    };
     if service.router.is_alone() {
         return request.here(service, session, respond).await;
     }

@@ -17,6 +17,9 @@ use crate::wire::operations::Request;
 /// Takes the answer to a request; called once, on any thread.
 pub(in crate::server) type Respond<R> = Box<dyn FnOnce(Result<<R as Request>::Answer, Problem>) + Send>;
 
+/// The answer to a request that waits for long.
+pub(in crate::server) type Attended<R> = BoxFuture<'static, Result<<R as Request>::Answer, Problem>>;
+
 /// What comes of reading one node's part of an answer: its items as they go to the node that puts the parts together.
 pub(in crate::server) type PartRead = BoxFuture<'static, Result<Part<Bytes>, Problem>>;
 
@@ -35,6 +38,12 @@ pub(in crate::server) trait Operation: Request {
         session: Arc<Session>,
         respond: Respond<Self>,
     ) -> impl Future<Output = ()> + Send;
+
+    /// For a request that waits for long: its answer, which finds its own way to the leaders, and is dropped when the client goes
+    /// away. Any other request is given back.
+    fn attended(self, _service: &Arc<Service>, _session: &Arc<Session>) -> Result<Attended<Self>, Self> {
+        Err(self)
+    }
 
     /// Does it in a cluster, when it needs the answers of several leaders, or may have that of any.
     fn among_nodes(

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::administration::{administer, client_within};
-use super::ask;
-use super::operation::{Operation, PartRead, Respond, answered};
+use super::asked;
+use super::operation::{Operation, PartRead, Respond};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
@@ -134,9 +134,7 @@ async fn cancel(
     for (namespace, task_ids) in by_namespace {
         let owner = Owner { client: number, namespace };
         let session = Session::of_client(client.clone(), owner, Roles::ALL, ClientLimits::default());
-        let (respond, answer) = answered::<CancellationBatch>();
-        ask(service, Arc::new(session), CancellationBatch { task_ids }, respond).await;
-        for one in answer.await?.responses {
+        for one in asked(service, Arc::new(session), CancellationBatch { task_ids }).await?.responses {
             match Problem::unless_done(one) {
                 // It has ended by itself, or does so with the attempt that is out.
                 Err(Problem { code: Code::NotFound | Code::TooLate, .. }) | Ok(_) => {}

@@ -16,7 +16,7 @@ use futures::stream;
 use openraft::rt::WatchReceiver as _;
 use prost::Message;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tonic::transport::Server;
@@ -46,6 +46,7 @@ use crate::server::quotas::Quotas;
 use crate::server::readers::Readers;
 use crate::server::routing::Router;
 use crate::server::routing::forward::envelope;
+use crate::server::work::Work;
 use crate::shard::Effect;
 use crate::store::format::{Format, Formats};
 use crate::store::memory::MemoryDisk;
@@ -55,7 +56,7 @@ use crate::store::writer::Writer;
 use crate::task::locks::Mutex;
 use crate::task::{
     ClientId, ClientLimits, ClientNumber, Delivery, Failure, FailureClass, Grants, GroupId, InstantMs, Limits,
-    NamespaceId, Owner, Role, ShardId, Slot, Slots, TaskId,
+    NamespaceId, Owner, Partition, Role, ShardId, Slot, Slots, TaskId,
 };
 use crate::wire::convert::policy_over;
 use crate::wire::peer::requests_server::{Requests, RequestsServer};
@@ -284,6 +285,7 @@ impl Rig {
         let ending = Ending { sessions: sessions.clone(), store: store.clone(), keyring: keyring.clone() };
         let ending: Arc<dyn Observer> = Arc::new(ending);
         let (quotas, notices) = (Quotas::new(store.clone()).unwrap(), Arc::new(Notices::default()));
+        let work = Work::new();
         let foundation = Foundation::lay(NodeParts {
             cluster: "test".into(),
             node_id: 1,
@@ -298,7 +300,7 @@ impl Rig {
             firing,
             audit,
             metrics: metrics.clone(),
-            observers: vec![ending, quotas.clone(), notices.clone(), Arc::new(Applied(tells))],
+            observers: vec![ending, quotas.clone(), notices.clone(), work.clone(), Arc::new(Applied(tells))],
         });
         let foundation = foundation.await.unwrap();
         let cluster = foundation.cluster.clone();
@@ -330,6 +332,7 @@ impl Rig {
             metrics,
             limits: Limits::default(),
             quotas,
+            work,
             notices,
             bulk_news: Default::default(),
             frame_bytes_max: crate::wire::FRAME_BYTES_MAX,
@@ -373,6 +376,13 @@ impl Rig {
         let serving = Server::builder().add_service(RequestsServer::new(other.clone())).serve_with_incoming(wires);
         tokio::spawn(serving);
         (rig, other)
+    }
+
+    /// The name of a queue whose first partition this node leads.
+    pub fn queue_here(&self) -> String {
+        let slot = |name: &String| Partition::new(NamespaceId::DEFAULT, &name.parse().unwrap(), 0).slot;
+        let is_here = |name: &String| self.service.slots().group_of(slot(name)) == GroupId::of_shard(HERE);
+        (0..100).map(|number| format!("queue-{number}")).find(is_here).expect("half of them are")
     }
 
     pub fn admin(&self) -> Arc<Session> {
@@ -447,12 +457,7 @@ impl Rig {
 
     /// Asks as whoever is connected asks.
     pub async fn ask<O: Operation>(&self, session: &Arc<Session>, request: O) -> Result<O::Answer, Problem> {
-        let (out, answer) = oneshot::channel();
-        let respond = Box::new(move |answer| {
-            let _ = out.send(answer);
-        });
-        super::ask(&self.service, session.clone(), request, respond).await;
-        answer.await.expect("every request is answered")
+        super::asked(&self.service, session.clone(), request).await
     }
 
     /// The code it is refused with.

@@ -21,7 +21,7 @@ use crate::wire::proto::{TaskDetails, TaskState};
 use crate::wire::routing::Access;
 
 /// When something is due, by what a request says of it; 0 as an instant is none.
-pub(super) fn due(
+pub(in crate::server) fn due(
     service: &Service,
     session: &Session,
     delay_ms: Option<u64>,
@@ -64,7 +64,7 @@ pub(super) async fn named(service: &Service, session: &Session, task: &str) -> R
 }
 
 /// Refuses what the cluster does not write yet, because some nodes may be of an older release.
-pub(super) fn since(service: &Service, format: Format) -> Result<(), Problem> {
+pub(in crate::server) fn since(service: &Service, format: Format) -> Result<(), Problem> {
     if service.store.formats().written() < format {
         let text = "this takes a cluster that has left the older release behind: boomtool cluster upgrade";
         return Err(Problem::new(Code::Conflict, text));

@@ -66,9 +66,13 @@ enum What {
     NodeUp,
     /// A node has not answered for three seconds
     NodeDown,
+    /// A worker has registered, or beats again after it was taken for dead
+    WorkerUp,
+    /// A worker has missed three beats
+    WorkerDead,
 }
 
-const NAMES: [(What, event::What); 15] = [
+const NAMES: [(What, event::What); 17] = [
     (What::Unknown, event::What::Unknown),
     (What::Registered, event::What::Registered),
     (What::Changed, event::What::Changed),
@@ -84,6 +88,8 @@ const NAMES: [(What, event::What); 15] = [
     (What::LeadsNoMore, event::What::LeadsNoMore),
     (What::NodeUp, event::What::NodeUp),
     (What::NodeDown, event::What::NodeDown),
+    (What::WorkerUp, event::What::WorkerUp),
+    (What::WorkerDead, event::What::WorkerDead),
 ];
 
 /// Something that has happened
@@ -95,7 +101,7 @@ pub(super) struct Event {
     at: Instant,
     /// The node that tells it
     node: u64,
-    /// Without a `task`, `group` or `about_node`: there were so many more of this kind within a second, of one client, which are not told one by one
+    /// Without a `task`, `group`, `worker` or `about_node`: there were so many more of this kind within a second, of one client, which are not told one by one
     count: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
     task: String,
@@ -122,6 +128,9 @@ pub(super) struct Event {
     /// The node that is up or down
     #[serde(skip_serializing_if = "Option::is_none")]
     about_node: Option<u64>,
+    /// The worker that is up or dead
+    #[serde(skip_serializing_if = "String::is_empty")]
+    worker: String,
 }
 
 impl From<proto::Event> for Event {
@@ -138,6 +147,7 @@ impl From<proto::Event> for Event {
             due: (event.due_ms > 0 && event.due_ms < u64::MAX).then_some(Instant(event.due_ms)),
             group: event.group,
             about_node: event.about_node,
+            worker: event.worker_id,
             labels: event.labels.into_iter().collect(),
             id: event.token,
             task: event.task_id,

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use tokio_util::sync::CancellationToken;
+
 use super::original;
 use crate::server::access::Origin;
 use crate::server::access::handshake::authenticate;
@@ -18,6 +20,7 @@ pub(super) async fn handle(
     service: &Arc<Service>,
     envelope: proto::BoomerangEnvelope,
     from: &Origin,
+    gone: &CancellationToken,
     respond: impl FnOnce(Payload) + Send + 'static,
 ) {
     let proto::BoomerangEnvelope { session_id, payload, .. } = envelope;
@@ -51,11 +54,11 @@ pub(super) async fn handle(
             let answer = refresh(service, &session_id);
             respond(Payload::SessionRefreshResponse(answer.unwrap_or_else(proto::SessionRefreshResponse::refusing)));
         }
-        (Some(payload), Ok(session)) if extended => api::answer(service, session, payload, respond).await,
+        (Some(payload), Ok(session)) if extended => api::answer(service, session, payload, gone, respond).await,
         (Some(mut payload), Ok(session)) => {
             original::meant(&mut payload, service.clock.now_ms());
             let respond = original::in_time(&payload, respond);
-            api::answer(service, session, payload, respond).await;
+            api::answer(service, session, payload, gone, respond).await;
         }
         (Some(payload), Err(error)) => respond(api::refused(&payload, error.into())),
     }

@@ -209,6 +209,9 @@ async fn read_loop(
     let mut frames = FramedRead::new(reader, Frames::new(settings.frame_bytes_max, is_session));
     let window = Arc::new(Semaphore::new(settings.requests_max));
     let answer_bytes = Arc::new(Semaphore::new(settings.answer_bytes_max));
+    // When nothing is read any more, polls that wait are given up.
+    let gone = CancellationToken::new();
+    let _closed = gone.drop_guard_ref();
     let mut ordered = 0;
     // The session by which it is known.
     let mut known: Option<String> = None;
@@ -295,7 +298,7 @@ async fn read_loop(
                         let _ = let_in.send(session);
                         let _ = out.send(Answer { place, payload, room: (room, large) });
                     };
-                    handle(service, envelope, from, respond).await;
+                    handle(service, envelope, from, &gone, respond).await;
                     // A stranger asks for one thing at a time.
                     if !was_known {
                         if known.is_none() {

@@ -161,7 +161,7 @@ pub fn batch(policy: Policy, now_ms: InstantMs, request: Request) -> Batch {
     );
     let format = if needs_newest { Format::NEWEST } else { Format::OLDEST };
     let (policies, requests) = (vec![policy], vec![request]);
-    Batch { format, now_ms, armed_ms: now_ms, history_each: u64::MAX, policies, requests }
+    Batch { format, now_ms, armed_ms: now_ms, history_each: u64::MAX, policies, requests, ..Batch::default() }
 }
 
 enum Line {
@@ -464,6 +464,7 @@ fn reply_and_effects(reply: &Reply, effects: &[Effect]) -> String {
             Effect::SealingChanged => ", sealing changed".into(),
             Effect::Owns { slots, .. } => format!(", owns {} slots", slots.len()),
             Effect::SlotsChanged => ", slots changed".into(),
+            Effect::Work(effect) => format!(", {effect:?}"),
             Effect::QuotasChanged => ", quotas changed".into(),
             Effect::Marked { mark } => format!(", marked {mark}"),
             Effect::SetBack => ", set back".into(),

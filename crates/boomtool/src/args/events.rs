@@ -69,6 +69,10 @@ pub enum WhatArg {
     NodeUp,
     /// A node has not answered for three seconds
     NodeDown,
+    /// A worker has registered, or beats again after it was taken for dead
+    WorkerUp,
+    /// A worker has missed three beats
+    WorkerDead,
 }
 
 impl WhatArg {
@@ -89,6 +93,8 @@ impl WhatArg {
             Self::Missed => What::Missed,
             Self::NodeUp => What::NodeUp,
             Self::NodeDown => What::NodeDown,
+            Self::WorkerUp => What::WorkerUp,
+            Self::WorkerDead => What::WorkerDead,
         }
     }
 }

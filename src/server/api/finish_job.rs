@@ -1,0 +1,46 @@
+//! Ends a run as its worker says: complete, fail or release.
+
+use std::sync::Arc;
+
+use super::operation::{Operation, Respond};
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::server::work::at_most;
+use crate::server::work::jobs::{change_job, lease, shown_state};
+use crate::shard::work::{Finish, WorkRequest};
+use crate::store::work_rows::{JobRow, OutputRow, Report};
+use crate::task::JobState;
+use crate::wire::proto::finish_job_request::Outcome;
+use crate::wire::proto::{FinishJobRequest, FinishJobResponse};
+
+const RESULT_BYTES_MAX: usize = 64 * 1024;
+const ERROR_BYTES_KEPT: usize = 2 * 1024;
+const LOG_TAIL_BYTES_KEPT: usize = 4 * 1024;
+
+impl Operation for FinishJobRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        change_job(service, checked(service, &session, self), respond, answer).await;
+    }
+}
+
+fn checked(service: &Service, session: &Session, request: FinishJobRequest) -> Result<WorkRequest, Problem> {
+    let report = match request.outcome() {
+        Outcome::Complete => Report::Complete,
+        Outcome::Fail if request.permanent => Report::FailForGood,
+        Outcome::Fail => Report::Fail,
+        Outcome::Release => Report::Release,
+        Outcome::Unspecified => return Err(Problem::invalid("outcome: must be COMPLETE, FAIL or RELEASE")),
+    };
+    let FinishJobRequest { job_id, token, result, exit_code, mut error, log_tail, delay_ms, .. } = request;
+    at_most("result", result.len(), RESULT_BYTES_MAX)?;
+    service.limits.check_delay(delay_ms.unwrap_or(0))?;
+    error.truncate((0..=error.len().min(ERROR_BYTES_KEPT)).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0));
+    let output = OutputRow { result, log_tail: log_tail.slice(log_tail.len().saturating_sub(LOG_TAIL_BYTES_KEPT)..) };
+    Ok(WorkRequest::Finish(lease(session, &job_id, &token)?, Finish { report, delay_ms, exit_code, error, output }))
+}
+
+fn answer(job: &JobRow, is_news: bool) -> FinishJobResponse {
+    let due_ms = if job.state == JobState::Waiting { job.due_ms } else { 0 };
+    FinishJobResponse { state: shown_state(job.state).into(), due_ms, duplicate: !is_news, ..Default::default() }
+}

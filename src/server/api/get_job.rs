@@ -1,0 +1,31 @@
+//! One job with its work, runs and results; at once, or when it has ended.
+
+use std::sync::Arc;
+
+use super::operation::{Attended, Operation, Respond};
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::work::jobs::{get, get_here};
+use crate::wire::proto::{GetJobRequest, GetJobResponse, Job};
+
+impl Operation for GetJobRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(get_here(service, &session, &self).await.map(answer));
+    }
+
+    fn attended(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
+        if self.wait_ms == 0 {
+            return Err(self);
+        }
+        let (service, session) = (service.clone(), session.clone());
+        Ok(Box::pin(async move { get(&service, &session, self).await.map(answer) }))
+    }
+
+    fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
+        frame_bytes_max
+    }
+}
+
+fn answer(job: Job) -> GetJobResponse {
+    GetJobResponse { job: Some(job), ..Default::default() }
+}

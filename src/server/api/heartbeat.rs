@@ -1,0 +1,37 @@
+//! Extends the lease on a job. The answer comes from `apply`, so it promises nothing that is not replicated.
+
+use std::sync::Arc;
+
+use super::operation::{Operation, Respond};
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::server::work::at_most;
+use crate::server::work::jobs::lease;
+use crate::server::work::state::propose;
+use crate::shard::work::{WorkReply, WorkRequest};
+use crate::wire::proto::{HeartbeatRequest, HeartbeatResponse};
+
+const PROGRESS_BYTES_MAX: usize = 4 * 1024;
+
+impl Operation for HeartbeatRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        let checked =
+            at_most("progress", self.progress.as_ref().map_or(0, |progress| progress.len()), PROGRESS_BYTES_MAX);
+        let lease = match checked.map_err(Problem::from).and_then(|()| lease(&session, &self.job_id, &self.token)) {
+            Ok(lease) => lease,
+            Err(problem) => return respond(Err(problem)),
+        };
+        let (group, request) =
+            (service.slots().group_of(lease.id.slot()), WorkRequest::Heartbeat(lease, self.progress));
+        propose(service, group, request, move |reply| respond(reply.map(answer))).await;
+    }
+}
+
+fn answer(reply: WorkReply) -> HeartbeatResponse {
+    let WorkReply::Extended { until_ms, left_ms, cancel } = reply else {
+        unreachable!("a heartbeat is answered with {reply:?}")
+    };
+    // The stamp was taken after the heartbeat was sent, and rounded down.
+    HeartbeatResponse { valid_for_ms: left_ms - 1, lease_until_ms: until_ms, cancel, ..Default::default() }
+}

@@ -1,0 +1,101 @@
+//! One partition's part of a request about a queue, on its leader. The node that sends it has checked the caller's rights.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::operation::{Operation, Respond};
+use crate::blocking;
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::server::work::queues::{self, Queue};
+use crate::server::work::state::{behind, change, read, scan};
+use crate::server::work::{matcher, submit};
+use crate::shard::work::{WorkReply, WorkRequest};
+use crate::store::keys::Key;
+use crate::store::work_keys::{WorkKey, WorkPrefix};
+use crate::store::work_rows::PartitionRow;
+use crate::task::{GroupId, JobState, Partition};
+use crate::wire::proto::partition_request::Ask;
+use crate::wire::proto::{PartitionRequest, PartitionResponse, QueueCounts};
+
+const PURGE_FOR: Duration = Duration::from_secs(3);
+const PURGED_AT_ONCE: usize = 512;
+
+impl Operation for PartitionRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(Box::pin(answer(service, &session, self)).await);
+    }
+
+    fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
+        frame_bytes_max
+    }
+}
+
+async fn answer(
+    service: &Arc<Service>,
+    session: &Session,
+    request: PartitionRequest,
+) -> Result<PartitionResponse, Problem> {
+    let (namespace, mut answer) = (session.caller.owner.namespace, PartitionResponse::default());
+    let find = async || {
+        queues::catch_up(service, namespace, request.version).await?;
+        let queue = Queue::existing(service, namespace, &request.queue.parse()?)?;
+        let number = u8::try_from(request.partition).ok().filter(|number| *number < queue.settings.partitions);
+        let number = number.ok_or_else(|| Problem::invalid("partition: the queue has none of this number"))?;
+        let partition = queue.partition(number);
+        let group = service.slots().group_of(partition.slot);
+        service.still_owns(group, partition.slot)?;
+        Ok::<_, Problem>((queue, group, number))
+    };
+    match request.ask.ok_or_else(|| Problem::invalid("ask: is missing"))? {
+        Ask::Put(settings) => {
+            queues::store(service, namespace, &request.queue.parse()?, &settings).await?;
+            answer.version = queues::version(service, namespace)?;
+        }
+        Ask::LookUp(_) => answer.version = queues::version(service, namespace)?,
+        Ask::Submit(jobs) => {
+            let (queue, group, number) = find().await?;
+            answer.submitted = submit::store(service, session, queue, (group, number), jobs).await?;
+        }
+        Ask::Claim(claim) => {
+            let (queue, group, number) = find().await?;
+            answer = matcher::claim(service, session, queue, (group, number), claim).await?;
+        }
+        Ask::Count(_) => {
+            let (queue, group, number) = find().await?;
+            let row: Option<PartitionRow> = read(&service.store, group, &WorkKey::Partition(queue.partition(number)))?;
+            let [waiting, running, succeeded, failed, cancelled] = row.map_or([0; 5], |row| row.counts);
+            answer.counts = Some(QueueCounts { waiting, running, succeeded, failed, cancelled });
+        }
+        Ask::Purge(asked) => {
+            let (queue, group, number) = find().await?;
+            (answer.purged, answer.more) = purge(service, group, queue.partition(number), asked.everything).await?;
+        }
+    }
+    Ok(answer)
+}
+
+/// How many were purged, and whether the time ran out.
+async fn purge(service: &Service, group: GroupId, of: Partition, everything: bool) -> Result<(u64, bool), Problem> {
+    let (began, mut purged) = (Instant::now(), 0);
+    for &state in if everything { &JobState::ALL[..] } else { &[JobState::Waiting] } {
+        let mut range = Key::work_range(group, WorkPrefix::ByState(of, state));
+        loop {
+            let rows = blocking::in_place(|| scan::<()>(&service.store, &range, PURGED_AT_ONCE))?;
+            let Some((last, ())) = rows.last() else { break };
+            // Not before something was done, or asking again might never get further.
+            if purged > 0 && began.elapsed() > PURGE_FOR {
+                return Ok((purged, true));
+            }
+            range.0 = behind(group, last);
+            let request = WorkRequest::Purge(of, state, rows.iter().filter_map(|(key, ())| key.job()).collect());
+            if let WorkReply::Changed(count) = change(service, group, request).await? {
+                purged += count;
+            }
+        }
+    }
+    Ok((purged, false))
+}

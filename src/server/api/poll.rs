@@ -1,0 +1,23 @@
+//! Claims jobs for a worker, and waits for them if it wants to.
+
+use std::sync::Arc;
+
+use super::operation::{Attended, Operation, Respond};
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::work::poll::poll;
+use crate::wire::proto::PollRequest;
+
+impl Operation for PollRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(Box::pin(poll(service.clone(), session, self)).await);
+    }
+
+    fn attended(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
+        Ok(Box::pin(poll(service.clone(), session.clone(), self)))
+    }
+
+    fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
+        frame_bytes_max
+    }
+}

@@ -1,0 +1,43 @@
+//! Gives a job that has failed, or was cancelled, all its attempts again.
+
+use std::sync::Arc;
+
+use super::operation::{Operation, Respond};
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::server::quotas::Room;
+use crate::server::work::jobs::{change_job, job_id};
+use crate::server::work::state::read;
+use crate::shard::work::WorkRequest;
+use crate::store::work_keys::WorkKey;
+use crate::store::work_rows::JobRow;
+use crate::task::{Reach, Right, TaskId};
+use crate::wire::proto::{RetryJobRequest, RetryJobResponse};
+
+impl Operation for RetryJobRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        let reach = session.caller.reach(Right::Change);
+        let (id, room) = match Box::pin(room(service, &self.job_id, reach)).await {
+            Ok(found) => found,
+            Err(problem) => return respond(Err(problem)),
+        };
+        let respond: Respond<Self> = Box::new(move |answer| {
+            drop(room);
+            respond(answer);
+        });
+        change_job(service, Ok(WorkRequest::Retry(id, reach)), respond, |job, _| RetryJobResponse {
+            due_ms: job.due_ms,
+            ..Default::default()
+        })
+        .await;
+    }
+}
+
+/// The job counts for its owner's quota again.
+async fn room(service: &Service, id: &str, reach: Reach) -> Result<(TaskId, Room), Problem> {
+    let id = job_id(id)?;
+    let job: Option<JobRow> = read(&service.store, service.slots().group_of(id.slot()), &WorkKey::Job(id))?;
+    let Some(job) = job.filter(|job| reach.holds(job.owner)) else { return Ok((id, Room::unlimited())) };
+    Ok((id, service.quotas.room(service, job.owner, 1, job.work_bytes as usize).await.whole()?))
+}

@@ -1,0 +1,249 @@
+//! Jobs as clients see them: reading one, waiting for its end, and telling what has happened to it.
+
+use std::sync::Arc;
+
+use prost::Message;
+use tokio::time::Instant;
+
+use super::state::{from_leader, problem, propose, read};
+use super::workers::resources_to;
+use super::{WAIT_SLICE, millis, wait};
+use crate::events::{Details, Subject, What};
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::api::tasks::since;
+use crate::server::problem::Problem;
+use crate::server::routing::pages::page_bytes;
+use crate::shard::work::{Lease, WorkRefusal, WorkReply, WorkRequest};
+use crate::store::StoreError;
+use crate::store::format::Format;
+use crate::store::work_keys::WorkKey;
+use crate::store::work_rows::{JobRow, OutputRow, PartitionRow, RunRow, RunState, WorkRow};
+use crate::task::{GroupId, Headers, Invalid, JobState, QueueName, Right, TaskId};
+use crate::wire::convert::headers_to;
+use crate::wire::proto::{self, GetJobRequest, job, run};
+
+pub(in crate::server) fn job_id(text: &str) -> Result<TaskId, Problem> {
+    text.parse().map_err(|Invalid(why)| Problem::invalid(why.replacen("task_id", "job_id", 1)))
+}
+
+pub(in crate::server) fn lease(session: &Session, id: &str, token: &str) -> Result<Lease, Problem> {
+    Ok(Lease { id: job_id(id)?, token: token.parse()?, holder: session.caller.owner })
+}
+
+/// Whether the caller may see a job: by its roles, or because it has a lease on it.
+pub(in crate::server) fn is_visible(session: &Session, job: &JobRow) -> bool {
+    let me = session.caller.owner;
+    let is_leased = job.owner.namespace == me.namespace && job.running().is_some_and(|run| run.holder == me.client);
+    is_leased || session.caller.check(Right::See).is_ok() && session.caller.reach(Right::See).holds(job.owner)
+}
+
+pub(in crate::server) fn correlation_id(id: TaskId, job: &JobRow) -> String {
+    job.spec.headers.as_deref().and_then(Headers::correlation_id).map_or_else(|| id.to_string(), str::to_owned)
+}
+
+pub(in crate::server) fn shown_state(state: JobState) -> job::State {
+    match state {
+        JobState::Waiting => job::State::Waiting,
+        JobState::Running => job::State::Running,
+        JobState::Succeeded => job::State::Succeeded,
+        JobState::Failed => job::State::Failed,
+        JobState::Cancelled => job::State::Cancelled,
+    }
+}
+
+fn shown_run(run: RunRow) -> proto::Run {
+    let state = match run.state {
+        RunState::Running => run::State::Running,
+        RunState::Succeeded => run::State::Succeeded,
+        RunState::Failed => run::State::Failed,
+        RunState::Released => run::State::Released,
+        RunState::Expired => run::State::Expired,
+        RunState::TimedOut => run::State::TimedOut,
+        RunState::Cancelled => run::State::Cancelled,
+    };
+    proto::Run {
+        number: run.number,
+        attempt: run.attempt,
+        state: state.into(),
+        worker_id: run.worker.to_string(),
+        token: run.token.to_string(),
+        started_ms: run.started_ms,
+        lease_until_ms: run.lease_until_ms,
+        ended_ms: run.ended_ms,
+        exit_code: run.exit_code,
+        error: run.error,
+        ..Default::default()
+    }
+}
+
+/// With its last run, and without its work and output.
+pub(in crate::server) fn shown(id: TaskId, job: JobRow, queue: &QueueName, partition: u8) -> proto::Job {
+    let (correlation_id, spec) = (correlation_id(id, &job), job.spec);
+    proto::Job {
+        job_id: id.to_string(),
+        queue: queue.to_string(),
+        partition: partition.into(),
+        client_id: job.client.to_string(),
+        state: shown_state(job.state).into(),
+        name: spec.tags.name().unwrap_or_default().to_owned(),
+        labels: spec.tags.labels().iter().cloned().collect(),
+        priority: spec.priority.into(),
+        needs: Some(resources_to(spec.needs)),
+        submitted_ms: id.made_at(),
+        due_ms: job.due_ms,
+        ended_ms: job.ended_ms,
+        attempt: job.attempt,
+        max_attempts: spec.retry.attempts_max,
+        lease_ms: spec.lease_ms,
+        timeout_ms: spec.timeout_ms,
+        dedup_key: spec.dedup_key,
+        unique_key: spec.unique_key,
+        concurrency_key: spec.concurrency_key,
+        headers: Some(proto::Headers { correlation_id, ..spec.headers.as_deref().map(headers_to).unwrap_or_default() }),
+        work: None,
+        progress: job.progress,
+        cancelling: job.cancelling,
+        runs: job.last_run.into_iter().map(shown_run).collect(),
+        task_id: spec.task.map(|task| task.to_string()).unwrap_or_default(),
+    }
+}
+
+/// `None` if the job is gone by now.
+pub(in crate::server) fn work_of(
+    service: &Service,
+    group: GroupId,
+    id: TaskId,
+) -> Result<Option<proto::Work>, StoreError> {
+    let decode = |WorkRow(work)| {
+        proto::Work::decode(work).map_err(|error| StoreError::damaged("the work of a job", error.to_string()))
+    };
+    read(&service.store, group, &WorkKey::Work(id))?.map(decode).transpose()
+}
+
+fn read_whole(
+    service: &Service,
+    session: &Session,
+    group: GroupId,
+    id: TaskId,
+    all_runs: bool,
+) -> Result<Option<proto::Job>, Problem> {
+    let store = &service.store;
+    let Some(job) = read(store, group, &WorkKey::Job(id))?.filter(|job| is_visible(session, job)) else {
+        return Ok(None);
+    };
+    let Some(of) = read::<PartitionRow>(store, group, &WorkKey::Partition(job.partition))? else { return Ok(None) };
+    let earlier = job.run_numbers().skip(1).filter(|_| all_runs);
+    let mut job = shown(id, job, &of.queue, of.number);
+    for number in earlier {
+        job.runs.extend(read(store, group, &WorkKey::Run(id, number))?.map(shown_run));
+    }
+    job.work = work_of(service, group, id)?;
+    let mut room = page_bytes(service).saturating_sub(job.encoded_len());
+    for run in job.runs.iter_mut().filter(|run| run.ended_ms > 0) {
+        let output: OutputRow = read(store, group, &WorkKey::Output(id, run.number))?.unwrap_or_default();
+        // With the tags and lengths of both.
+        let Some(left) = room.checked_sub(output.bytes() + 16) else { break };
+        (room, run.result, run.log_tail) = (left, output.result, output.log_tail);
+    }
+    // If it was removed while it was read, parts of it are missing.
+    Ok(read::<JobRow>(store, group, &WorkKey::Job(id))?.map(|_| job))
+}
+
+/// Reads a job on the leader of its shard, after at most one slice of the wait for its end.
+pub(in crate::server) async fn get_here(
+    service: &Service,
+    session: &Session,
+    request: &GetJobRequest,
+) -> Result<proto::Job, Problem> {
+    let id = job_id(&request.job_id)?;
+    let group = service.slots().group_of(id.slot());
+    if request.wait_ms > 0 {
+        // Before it is read, or its end could be missed. `upkeep` removes what nobody waits for any more.
+        let mut ended = service.work.awaited.lock().entry(id).or_default().subscribe();
+        let job: Option<JobRow> = read(&service.store, group, &WorkKey::Job(id))?;
+        if job.is_some_and(|job| is_visible(session, &job) && !job.state.has_ended()) {
+            let _ = tokio::time::timeout(wait(request.wait_ms)?.min(WAIT_SLICE), ended.changed()).await;
+        }
+        if service.router.leads(group).is_none() {
+            return Err(service.router.not_leader(group));
+        }
+    }
+    service.still_owns(group, id.slot())?;
+    let job = read_whole(service, session, group, id, request.all_runs)?;
+    service.still_owns(group, id.slot())?;
+    job.ok_or_else(|| problem(WorkRefusal::NotFound, group))
+}
+
+/// Reads a job from any node, after the whole wait for its end.
+pub(in crate::server) async fn get(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    mut request: GetJobRequest,
+) -> Result<proto::Job, Problem> {
+    since(service, Format::QUEUES)?;
+    let (slot, until) = (job_id(&request.job_id)?.slot(), Instant::now() + wait(request.wait_ms)?);
+    let places = if request.wait_ms > 0 { &service.work.waits } else { &service.work.asked };
+    loop {
+        let answer = from_leader(service, session, service.slots().group_of(slot), request.clone(), places).await?;
+        let job = answer.job.unwrap_or_default();
+        request.wait_ms = millis(until.saturating_duration_since(Instant::now()));
+        if job.ended_ms > 0 || request.wait_ms == 0 {
+            return Ok(job);
+        }
+    }
+}
+
+/// Proposes a change of one job, and answers with what `answer` makes of the job afterwards and of whether it has changed.
+pub(in crate::server) async fn change_job<A: 'static>(
+    service: &Arc<Service>,
+    request: Result<WorkRequest, Problem>,
+    respond: Box<dyn FnOnce(Result<A, Problem>) + Send>,
+    answer: fn(&JobRow, bool) -> A,
+) {
+    let request = match request {
+        Ok(request) => request,
+        Err(problem) => return respond(Err(problem)),
+    };
+    let (id, other) = (request.jobs()[0], service.clone());
+    let answer = move |reply| {
+        let WorkReply::Job { job, is_news } = reply else {
+            unreachable!("a change of a job is answered with {reply:?}")
+        };
+        if is_news && !job.cancelling {
+            tell(&other, id, &job);
+        }
+        answer(&job, is_news)
+    };
+    propose(service, service.slots().group_of(id.slot()), request, move |reply| respond(reply.map(answer))).await;
+}
+
+/// Tells metrics, events and the log that a job has just come into the state that it has.
+pub(super) fn tell(service: &Service, id: TaskId, job: &JobRow) {
+    let (metrics, now_ms, run) = (&service.metrics, service.clock.now_ms(), job.last_run.as_ref());
+    let (what, counter) = match job.state {
+        JobState::Waiting if run.is_none() => (What::Registered, Some(&metrics.jobs_submitted)),
+        JobState::Waiting => (What::Retried, None),
+        JobState::Running => (What::Dispatched, Some(&metrics.jobs_claimed)),
+        JobState::Succeeded => (What::Acknowledged, Some(&metrics.jobs_succeeded)),
+        JobState::Failed => (What::Dead, Some(&metrics.jobs_failed)),
+        JobState::Cancelled => (What::Cancelled, None),
+    };
+    if let Some(counter) = counter {
+        counter.inc();
+    }
+    let worker = run.map(|run| run.worker.as_str());
+    tracing::debug!(job = %id, correlation_id = correlation_id(id, job), state = ?job.state, worker, "a job has changed");
+    if !metrics.events.have_room(now_ms, job.owner) {
+        return metrics.events.count(now_ms, what, job.owner, 1);
+    }
+    let (attempt, failure) = run.map(|run| (run.attempt, run.error.clone())).unwrap_or_default();
+    let subject = Subject::new(id, job.owner, &job.client, Some(&job.spec.tags));
+    metrics.events.tell(
+        now_ms,
+        what,
+        job.owner,
+        Some(subject),
+        Details { occurrence: 0, attempt, due_ms: job.due_ms, failure },
+    );
+}

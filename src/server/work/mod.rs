@@ -1,0 +1,159 @@
+//! Queues, jobs and workers on a node: what their operations share, and what leaders do by themselves.
+//!
+//! ```text
+//!   any node                      leader of the partition's shard
+//!   submit --- by key or in turn ---> propose --> apply --+ news
+//!   poll ----- each partition ------> matcher <-----------+
+//!                                        | ready: who gets which job
+//!                                        +--> propose claims --> apply decides --> leases
+//! ```
+//!
+//! All that is kept here is a cache of the replicated state (see [`crate::shard::work`]), and ends with the leader's term.
+//!
+//! - [`queues`]: settings, and the way to a partition; [`workers`]: registered workers; [`jobs`]: reading and showing jobs
+//! - [`submit`], [`poll`]: the two requests that span partitions
+//! - [`matcher`]: brings the polls and the jobs of one partition together; [`ready`]: whose turn it is, without I/O
+//! - [`upkeep`]: ends of leases, silent workers, jobs that have been kept long enough; [`state`]: reading and proposing
+
+pub(super) mod jobs;
+pub(super) mod matcher;
+pub(super) mod poll;
+pub(super) mod queues;
+mod ready;
+pub(super) mod state;
+pub(super) mod submit;
+#[cfg(test)]
+mod tests;
+pub mod upkeep;
+pub(super) mod workers;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc, watch};
+
+use crate::raft::Observer;
+use crate::shard::Effect;
+use crate::shard::work::WorkEffect;
+use crate::store::rows::ShardMetaRow;
+use crate::task::locks::Mutex;
+use crate::task::{GroupId, InstantMs, Invalid, NamespaceId, Partition, TaskId};
+
+/// Longest wait that a client may ask for.
+const WAIT_MS_MAX: u64 = 50_000;
+/// Longest wait of one request between nodes; a longer one is made of several.
+const WAIT_SLICE: Duration = Duration::from_secs(5);
+/// Requests of each of three kinds that this node has under way at other nodes: together fewer than a connection carries.
+const ASKED_MAX: usize = 4_000;
+
+/// What a node keeps in memory about queues. It hears of everything that is applied.
+pub struct Work {
+    /// Where matchers run.
+    threads: Handle,
+    /// A matcher ends when its entry is removed.
+    matchers: Mutex<HashMap<(GroupId, Partition), mpsc::UnboundedSender<matcher::Message>>>,
+    /// By shard: no deadline lies before this instant. Without an entry nothing is known.
+    deadlines: Mutex<HashMap<GroupId, InstantMs>>,
+    /// Jobs whose end somebody waits for. The sender is dropped at that end.
+    awaited: Mutex<HashMap<TaskId, watch::Sender<()>>>,
+    /// Signalled when the queues or the workers of a namespace change.
+    registries: Mutex<HashMap<NamespaceId, watch::Sender<()>>>,
+    pollers: poll::Pollers,
+    /// Counts requests that may go to any partition.
+    turn: AtomicUsize,
+    /// Places among [`ASKED_MAX`]: for what is answered at once, for polls that wait, and for waits for the end of a job.
+    asked: Arc<Semaphore>,
+    peeks: Arc<Semaphore>,
+    waits: Arc<Semaphore>,
+}
+
+impl Work {
+    /// To be called on the runtime that does the node's work.
+    pub fn new() -> Arc<Self> {
+        let places = || Arc::new(Semaphore::new(ASKED_MAX));
+        Arc::new(Self {
+            threads: Handle::current(),
+            matchers: Mutex::default(),
+            deadlines: Mutex::default(),
+            awaited: Mutex::default(),
+            registries: Mutex::default(),
+            pollers: poll::Pollers::default(),
+            turn: AtomicUsize::new(0),
+            asked: places(),
+            peeks: places(),
+            waits: places(),
+        })
+    }
+
+    fn registry_changes(&self, namespace: NamespaceId) -> watch::Receiver<()> {
+        self.registries.lock().entry(namespace).or_default().subscribe()
+    }
+
+    fn note_deadline(&self, group: GroupId, at_ms: InstantMs) {
+        self.deadlines.lock().entry(group).and_modify(|first| *first = at_ms.min(*first));
+    }
+
+    fn hear(&self, group: GroupId, effect: WorkEffect) {
+        match effect {
+            WorkEffect::Of(partition, news) => {
+                if let Some(matcher) = self.matchers.lock().get(&(group, partition)) {
+                    let _ = matcher.send(matcher::Message::News(news));
+                }
+            }
+            WorkEffect::Deadline(at_ms) => self.note_deadline(group, at_ms),
+            WorkEffect::Ended(id) => drop(self.awaited.lock().remove(&id)),
+            WorkEffect::Registry(namespace) => {
+                self.registries.lock().entry(namespace).and_modify(|changes| changes.send_replace(()));
+            }
+        }
+    }
+}
+
+impl Observer for Work {
+    fn applied(&self, group: GroupId, _: &ShardMetaRow, effects: &[Effect]) {
+        for effect in effects {
+            match effect {
+                Effect::Work(effect) => self.hear(group, **effect),
+                Effect::Owns { .. } | Effect::SetBack => self.replaced(group),
+                _ => {}
+            }
+        }
+    }
+
+    fn replaced(&self, group: GroupId) {
+        self.matchers.lock().retain(|(of, _), _| *of != group);
+        self.deadlines.lock().remove(&group);
+        if group == GroupId::CLUSTER {
+            self.registries.lock().values().for_each(|changes| changes.send_replace(()));
+        }
+    }
+}
+
+/// How long a client wants to wait.
+pub(super) fn wait(wait_ms: u64) -> Result<Duration, Invalid> {
+    if wait_ms > WAIT_MS_MAX {
+        return Err(Invalid::new(format!("wait_ms: {wait_ms} ms, the limit is {WAIT_MS_MAX} ms")));
+    }
+    Ok(Duration::from_millis(wait_ms))
+}
+
+/// Rounded down.
+fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Refuses a field that is too long.
+pub(super) fn at_most(field: &str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
+    if bytes > bytes_max {
+        return Err(Invalid::new(format!("{field}: {bytes} bytes, the limit is {bytes_max}")));
+    }
+    Ok(())
+}
+
+/// Most items in a page of jobs or workers, by what a request says.
+pub(super) fn page_limit(limit: u32) -> usize {
+    if limit == 0 { 100 } else { limit.min(1_000) as usize }
+}

@@ -1,0 +1,143 @@
+//! The replicated state of queues as this room uses it: reading rows, proposing changes, and asking whoever leads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::propose::{Ask, Refused};
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::api::operation::{Operation, done_here};
+use crate::server::api::tasks::since;
+use crate::server::problem::Problem;
+use crate::server::routing::leader::seek;
+use crate::shard::work::{WorkRefusal, WorkReply, WorkRequest};
+use crate::shard::{Reply, Request};
+use crate::store::codec::{self, Stored};
+use crate::store::format::Format;
+use crate::store::keys::{Key, Parsed, parse_state};
+use crate::store::overlay::get_row;
+use crate::store::work_keys::WorkKey;
+use crate::store::{Store, StoreError};
+use crate::task::{GroupId, JobState};
+use crate::wire::problems::Code;
+use crate::wire::routing::Access;
+
+const BUSY_RETRY: Duration = Duration::from_millis(250);
+
+pub(in crate::server) fn read<T: Stored>(
+    store: &Store,
+    group: GroupId,
+    key: &WorkKey,
+) -> Result<Option<T>, StoreError> {
+    get_row(store, &Key::work(group, key))
+}
+
+/// At most `limit` rows of one kind.
+pub(in crate::server) fn scan<T: Stored>(
+    store: &Store,
+    (from, until): &(Key, Key),
+    limit: usize,
+) -> Result<Vec<(WorkKey, T)>, StoreError> {
+    let decode = |(key, value): &(Vec<u8>, Vec<u8>)| match parse_state(key) {
+        Some((_, Parsed::Work(key))) => Ok((key, codec::decode(value)?)),
+        _ => Err(StoreError::damaged(T::NAME, "its key cannot be read")),
+    };
+    store.scan_state(from, until, limit)?.iter().map(decode).collect()
+}
+
+/// The first key after this one, from which a scan goes on.
+pub(in crate::server) fn behind(group: GroupId, key: &WorkKey) -> Key {
+    Key::work(group, key).join(&[0])
+}
+
+/// What a refusal means to a client.
+pub(super) fn problem(refusal: WorkRefusal, group: GroupId) -> Problem {
+    let is_of_worker = group == GroupId::CLUSTER;
+    match refusal {
+        WorkRefusal::NotFound if is_of_worker => Problem::new(Code::NotFound, "the worker is not registered"),
+        WorkRefusal::NotFound => {
+            Problem::new(Code::NotFound, "the job is not known: it was never submitted, or is no longer kept")
+        }
+        WorkRefusal::StaleLease => Problem::stale_lease(
+            "stale lease: it has ended, or the token is not that of the job's current run; nothing was changed",
+        ),
+        WorkRefusal::WrongState(state) => {
+            let state = match state {
+                JobState::Waiting => "is waiting",
+                JobState::Running => "is running",
+                JobState::Succeeded => "has succeeded",
+                JobState::Failed => "has failed",
+                JobState::Cancelled => "was cancelled",
+            };
+            Problem::new(Code::Conflict, format!("the job {state}; nothing was changed"))
+        }
+        WorkRefusal::Taken if is_of_worker => Problem::new(Code::Conflict, "a worker of another client has this id"),
+        WorkRefusal::Taken => {
+            Problem::new(Code::Conflict, "another job in the queue has this key; nothing was changed")
+        }
+        WorkRefusal::NoRoom => Problem::new(Code::LimitReached, "the quota is used up"),
+        WorkRefusal::Limit(most, of) => {
+            Problem::new(Code::LimitReached, format!("the limit of {most} {of} is reached"))
+        }
+    }
+}
+
+/// Proposes a request to a group that this node leads, and returns once its place in the log is certain. `then` must not block.
+pub(in crate::server) async fn propose(
+    service: &Service,
+    group: GroupId,
+    request: WorkRequest,
+    then: impl FnOnce(Result<WorkReply, Problem>) + Send + 'static,
+) {
+    if let Err(problem) = since(service, Format::QUEUES) {
+        return then(Err(problem));
+    }
+    let answer = move |reply: Result<Reply, Refused>| {
+        then(match reply {
+            Ok(Reply::Work(WorkReply::Refused(refusal))) => Err(problem(refusal, group)),
+            Ok(Reply::Work(reply)) => Ok(reply),
+            Ok(other) => unreachable!("a request about jobs is never answered with {other:?}"),
+            Err(refused) => Err(refused.into()),
+        });
+    };
+    service.proposer.submit(group, Ask::Plain(Request::Work(Box::new(request))), Box::new(answer)).await;
+}
+
+/// [`propose`], for those who wait for the reply.
+pub(in crate::server) async fn change(
+    service: &Service,
+    group: GroupId,
+    request: WorkRequest,
+) -> Result<WorkReply, Problem> {
+    let (out, reply) = oneshot::channel();
+    propose(service, group, request, move |reply| drop(out.send(reply))).await;
+    reply.await.unwrap_or_else(|_| Err(Refused::Stopping.into()))
+}
+
+/// The answer of the group's leader. If that is another node, the request takes one of `places`, and runs to its end even if the
+/// caller gives up: a node closes the connection of a peer that takes back many requests.
+pub(super) async fn from_leader<O: Operation>(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    group: GroupId,
+    request: O,
+    places: &Arc<Semaphore>,
+) -> Result<O::Answer, Problem> {
+    if service.router.may_serve(group, Access::Read) {
+        match Box::pin(done_here(service, session.clone(), request.clone())).await {
+            Err(problem) if problem.is_not_leader() => {}
+            answer => return answer,
+        }
+    }
+    let busy = |_| Problem::overloaded("this node has too many requests under way at other nodes", BUSY_RETRY);
+    let (place, service, session) =
+        (places.clone().try_acquire_owned().map_err(busy)?, service.clone(), session.clone());
+    let sought = async move {
+        let _place = place;
+        seek(&service, &session, request, group, Access::Read).await
+    };
+    tokio::spawn(sought.boxed()).await.unwrap_or_else(|_| Err(Refused::Stopping.into()))
+}

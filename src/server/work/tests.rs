@@ -1,0 +1,353 @@
+//! Queues as clients and workers meet them, on a node without sockets.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use boomerang_testkit::seed::rounds;
+use rand::RngExt;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::upkeep;
+use crate::server::access::sessions::Session;
+use crate::server::api::rig::Rig;
+use crate::server::problem::Problem;
+use crate::store::format::Format;
+use crate::task::Role;
+use crate::wire::problems::Code;
+use crate::wire::proto::finish_job_request::Outcome;
+use crate::wire::proto::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+struct Shop {
+    rig: Rig,
+    worker: Arc<Session>,
+}
+
+fn named(name: &str) -> NewJob {
+    NewJob { name: name.into(), ..Default::default() }
+}
+
+fn cores(count: u32) -> Option<Resources> {
+    Some(Resources { cpu_millis: 1_000 * count, ..Default::default() })
+}
+
+fn polling(slots: u32, wait_ms: u64) -> PollRequest {
+    PollRequest { queues: vec!["q".into()], worker_id: "w".into(), slots, wait_ms, free: None }
+}
+
+fn job(lease: &Lease) -> &Job {
+    lease.job.as_ref().unwrap()
+}
+
+fn names(leases: &[Lease]) -> String {
+    leases.iter().map(|lease| job(lease).name.as_str()).collect::<Vec<_>>().join(" ")
+}
+
+impl Shop {
+    async fn open(settings: QueueSettings) -> Self {
+        let rig = Rig::start().await.with_all_shards().await;
+        tokio::spawn(upkeep::run(rig.service.clone()));
+        let shop = Self { worker: rig.with_role(Role::Worker), rig };
+        shop.put(settings).await.unwrap();
+        shop
+    }
+
+    async fn put(&self, settings: QueueSettings) -> Result<QueueCounts, Problem> {
+        let answer =
+            self.rig.ask(&self.rig.admin(), PutQueueRequest { name: "q".into(), settings: Some(settings) }).await?;
+        Ok(answer.queue.unwrap().counts.unwrap())
+    }
+
+    async fn submit_as(
+        &self,
+        session: &Arc<Session>,
+        queue: &str,
+        jobs: impl IntoIterator<Item = NewJob>,
+    ) -> Vec<SubmittedJob> {
+        self.rig
+            .ask(session, SubmitJobsRequest { queue: queue.into(), jobs: jobs.into_iter().collect() })
+            .await
+            .unwrap()
+            .jobs
+    }
+
+    async fn submit(&self, jobs: impl IntoIterator<Item = NewJob>) -> Vec<SubmittedJob> {
+        self.submit_as(&self.rig.client(), "q", jobs).await
+    }
+
+    async fn poll(&self, request: PollRequest) -> Vec<Lease> {
+        self.rig.ask(&self.worker, request).await.unwrap().leases
+    }
+
+    async fn take(&self) -> Lease {
+        self.poll(polling(1, 50_000)).await.pop().expect("a job comes")
+    }
+
+    async fn beat(&self, lease: &Lease) -> Result<HeartbeatResponse, Problem> {
+        let request = HeartbeatRequest {
+            job_id: job(lease).job_id.clone(),
+            token: lease.token.clone(),
+            progress: Some("half".into()),
+        };
+        self.rig.ask(&self.worker, request).await
+    }
+
+    async fn finish(&self, lease: &Lease, outcome: Outcome) -> Result<FinishJobResponse, Problem> {
+        let (job_id, token) = (job(lease).job_id.clone(), lease.token.clone());
+        self.rig
+            .ask(
+                &self.worker,
+                FinishJobRequest { job_id, token, outcome: outcome.into(), result: "42".into(), ..Default::default() },
+            )
+            .await
+    }
+
+    async fn get(&self, job_id: &str, wait_ms: u64) -> Result<Job, Problem> {
+        Ok(self
+            .rig
+            .ask(&self.rig.client(), GetJobRequest { job_id: job_id.into(), all_runs: true, wait_ms })
+            .await?
+            .job
+            .unwrap())
+    }
+
+    async fn register(&self, beat_interval_ms: u64) {
+        let profile = Some(WorkerProfile { capacity: cores(4), beat_interval_ms, ..Default::default() });
+        self.rig
+            .ask(&self.worker, WorkerBeatRequest { worker_id: "w".into(), profile, ..Default::default() })
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_goes_to_another_worker_when_the_promised_end_has_come() {
+    let shop = Shop::open(QueueSettings { lease_ms: Some(3_000), ..Default::default() }).await;
+    let (id, sent) = (shop.submit([NewJob { delay_ms: 7_000, ..named("a") }]).await.remove(0).job_id, Instant::now());
+    let first = shop.take().await;
+    assert!((7_000..7_005).contains(&sent.elapsed().as_millis()), "{:?}", sent.elapsed());
+    assert!((9_990..10_005).contains(&first.valid_for_ms), "the wait counts: {}", first.valid_for_ms);
+    sleep(2 * SECOND).await;
+    let promised = Instant::now() + Duration::from_millis(shop.beat(&first).await.unwrap().valid_for_ms);
+    let second = shop.take().await;
+    assert!((promised..promised + SECOND / 10).contains(&Instant::now()));
+    assert_eq!((job(&second).attempt, &job(&second).progress[..]), (2, &b"half"[..]));
+    assert_eq!(shop.beat(&first).await.unwrap_err().code, Code::StaleLease);
+    assert_eq!(shop.finish(&first, Outcome::Complete).await.unwrap_err().code, Code::StaleLease);
+    let stolen = HeartbeatRequest { job_id: id.clone(), token: second.token.clone(), progress: None };
+    assert_eq!(shop.rig.refusal(&shop.rig.admin(), stolen).await.code, Code::StaleLease);
+    let (ended, _) = tokio::join!(shop.get(&id, 50_000), async {
+        sleep(SECOND).await;
+        assert!(!shop.finish(&second, Outcome::Complete).await.unwrap().duplicate);
+    });
+    assert!(promised.elapsed() < 2 * SECOND, "whoever waits for the end hears of it at once");
+    assert!(shop.finish(&second, Outcome::Complete).await.unwrap().duplicate);
+    let runs: Vec<_> = ended.unwrap().runs.into_iter().map(|run| (run.state(), run.result)).collect();
+    assert_eq!(runs, [(run::State::Succeeded, "42".into()), (run::State::Expired, "".into())]);
+    let foreign = GetJobRequest { job_id: id, ..Default::default() };
+    assert_eq!(shop.rig.refusal(&shop.rig.stranger(), foreign).await.code, Code::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn priorities_go_first_and_clients_and_keys_take_turns() {
+    let shop = Shop::open(QueueSettings::default()).await;
+    shop.submit(["a1", "a2", "a3", "b1"].map(|name| NewJob { concurrency_key: name[..1].into(), ..named(name) })).await;
+    shop.submit_as(&shop.rig.stranger(), "q", [named("s1"), named("s2"), NewJob { priority: 9, ..named("top") }]).await;
+    assert_eq!(names(&shop.poll(polling(10, 0)).await), "top a1 s1 b1 s2 a2 a3");
+}
+
+/// The twin is a sorted list. There are more jobs than are kept in memory, and they come in any order.
+#[tokio::test(start_paused = true)]
+async fn a_worker_gets_the_oldest_jobs_that_fit_it() {
+    for seed in rounds(2) {
+        let (shop, mut rng, mut twin) = (Shop::open(QueueSettings::default()).await, seed.rng(), Vec::new());
+        for round in 0..30 {
+            let count = if round < 10 { 150 } else { 5 };
+            let new: Vec<(u64, u32)> = (0..count).map(|_| (rng.random_range(1..500), rng.random_range(0..2))).collect();
+            let ids = shop
+                .submit(new.iter().map(|&(due_ms, count)| NewJob { due_ms, needs: cores(count), ..named("") }))
+                .await;
+            twin.extend(new.into_iter().zip(ids).map(|((due_ms, count), answer)| (due_ms, answer.job_id, count)));
+            let (_, job_id, _) = twin.swap_remove(rng.random_range(0..twin.len()));
+            shop.rig.ask(&shop.rig.client(), CancelJobRequest { job_id }).await.unwrap();
+            twin.sort();
+            let (slots, mut free) = (rng.random_range(1..100), rng.random_range(0..60));
+            let leases = shop.poll(PollRequest { free: cores(free), ..polling(slots, 0) }).await;
+            let fits = |(.., count): &mut (_, _, u32)| free.checked_sub(*count).inspect(|left| free = *left).is_some();
+            let expected: Vec<_> = twin.extract_if(.., fits).take(slots as usize).collect();
+            assert!(
+                leases.iter().map(|lease| &job(lease).job_id).eq(expected.iter().map(|(_, id, _)| id)),
+                "round {round}"
+            );
+            if let Some(lease) = leases.first() {
+                shop.finish(lease, Outcome::Release).await.unwrap();
+                twin.push(expected[0].clone());
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_are_free_again_when_a_worker_dies() {
+    let settings = QueueSettings { concurrency_per_key: Some(1), lease_ms: Some(1_000), ..Default::default() };
+    let shop = Shop::open(settings).await;
+    let retry = Some(RetryPolicy { max_attempts: 1, ..Default::default() });
+    let keyed = |name: &str| NewJob { concurrency_key: "k".into(), unique_key: name.into(), retry, ..named(name) };
+    let first = shop.submit([keyed("a"), keyed("b"), named("free"), keyed("a")]).await;
+    assert_eq!((first[3].duplicate, &first[3].job_id), (true, &first[0].job_id));
+    assert_eq!(shop.submit_as(&shop.rig.stranger(), "q", [keyed("a")]).await[0].status(), Status::Conflict);
+    let leases = shop.poll(polling(10, 0)).await;
+    assert_eq!(names(&leases), "a free");
+    shop.finish(&leases[1], Outcome::Complete).await.unwrap();
+    assert_eq!(job(&shop.take().await).name, "b");
+    assert!(!shop.submit([keyed("a")]).await[0].duplicate);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_job_reserves_a_worker_for_a_limited_time() {
+    let shop = Shop::open(QueueSettings { lease_ms: Some(600_000), ..Default::default() }).await;
+    shop.register(600_000).await;
+    let sized = |name, count| NewJob { needs: cores(count), ..named(name) };
+    let poll = async |queues: [&str; 2], free| {
+        names(
+            &shop.poll(PollRequest { queues: queues.map(Into::into).into(), free: cores(free), ..polling(1, 0) }).await,
+        )
+    };
+    shop.submit([sized("too-large", 5), sized("large", 4)].into_iter().chain(vec![sized("small", 1); 5])).await;
+    shop.submit_as(&shop.rig.client(), "other", [sized("other", 1)]).await;
+    assert_eq!(poll(["q", "other"], 1).await, "small");
+    sleep(SECOND).await;
+    assert_eq!(poll(["q", "other"], 1).await, "");
+    assert_eq!(poll(["other", "q"], 3).await, "", "no other queue fills it up");
+    assert_eq!(poll(["other", "q"], 4).await, "large");
+    shop.submit([NewJob { due_ms: 1, ..sized("large", 4) }]).await;
+    let since = Instant::now();
+    while poll(["q", "other"], 1).await.is_empty() && since.elapsed() < 99 * SECOND {
+        sleep(5 * SECOND).await;
+    }
+    assert_eq!(since.elapsed().as_secs(), 60);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queue_goes_by_its_settings() {
+    let shop = Shop::open(QueueSettings {
+        paused: Some(true),
+        max_length: Some(6),
+        rate_limit: Some(2),
+        ..Default::default()
+    })
+    .await;
+    let statuses: Vec<_> = shop.submit(vec![named("a"); 7]).await.iter().map(SubmittedJob::status).collect();
+    assert_eq!(statuses[5..], [Status::Ok, Status::Overloaded]);
+    let began = Instant::now();
+    tokio::join!(shop.take(), async {
+        sleep(SECOND).await;
+        shop.put(QueueSettings { paused: Some(false), ..Default::default() }).await.unwrap();
+    });
+    for _ in 0..4 {
+        shop.take().await;
+    }
+    assert!((2_900..3_050).contains(&began.elapsed().as_millis()), "{:?}", began.elapsed());
+    let purged =
+        shop.rig.ask(&shop.rig.admin(), PurgeQueueRequest { name: "q".into(), everything: false }).await.unwrap();
+    assert_eq!(
+        (purged.purged, shop.put(QueueSettings::default()).await.unwrap()),
+        (1, QueueCounts { running: 5, ..Default::default() })
+    );
+    assert_eq!(
+        shop.put(QueueSettings { partitions: Some(2), ..Default::default() }).await.unwrap_err().code,
+        Code::Conflict
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_poll_waits_at_all_partitions_and_takes_nothing_once_it_is_given_up() {
+    for partitions in [1, 4] {
+        let shop = Shop::open(QueueSettings { partitions: Some(partitions), ..Default::default() }).await;
+        assert!(timeout(SECOND, shop.take()).await.is_err());
+        let began = Instant::now();
+        shop.submit((0..12).map(|key| NewJob { dedup_key: key.to_string(), delay_ms: 500, ..named("") })).await;
+        let leases = futures::future::join_all((0..12).map(|_| shop.take())).await;
+        assert!(began.elapsed() < SECOND * 6 / 10 && leases.iter().all(|lease| job(lease).runs[0].number == 1));
+        let (mut listed, mut request) = (Vec::new(), ListJobsRequest { limit: 5, ..Default::default() });
+        for _ in 0..3 {
+            let page = shop.rig.ask(&shop.rig.client(), request.clone()).await.unwrap();
+            listed.extend(page.jobs.into_iter().map(|job| job.job_id));
+            request.next_token = page.next_token;
+        }
+        assert!(listed.len() == 12 && listed.is_sorted_by(|a, b| a > b) && request.next_token.is_empty(), "{listed:?}");
+        assert_eq!(shop.rig.ask(&shop.rig.stranger(), request).await.unwrap().jobs, []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_or_draining_worker_gets_nothing_new_and_keeps_what_it_has() {
+    let shop = Shop::open(QueueSettings::default()).await;
+    shop.register(1_000).await;
+    shop.submit([named("a"), NewJob { delay_ms: 4_500, ..named("b") }]).await;
+    let lease = shop.take().await;
+    let answer = shop.rig.ask(&shop.worker, polling(1, 6_000)).await.unwrap();
+    assert_eq!((answer.worker_state(), answer.leases.len()), (worker::State::Dead, 0));
+    shop.finish(&lease, Outcome::Complete).await.unwrap();
+    let events = shop.rig.service.metrics.events.since(0, (0, 0), shop.rig.service.clock.now_ms());
+    assert_eq!(events.iter().filter(|event| event.what == crate::events::What::WorkerDead).count(), 1);
+    shop.register(1_000).await;
+    for (resume, gets) in [(false, ""), (true, "b")] {
+        shop.rig
+            .ask(&shop.rig.admin(), DrainWorkerRequest { worker_id: "w".into(), resume, terminate: false })
+            .await
+            .unwrap();
+        assert_eq!(names(&shop.poll(polling(1, 0)).await), gets);
+    }
+    let listed = shop.rig.ask(&shop.rig.admin(), ListWorkersRequest::default()).await.unwrap().workers;
+    assert!(listed.len() == 1 && listed[0].last_poll_ms > 0, "{listed:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_is_cancelled_retried_timed_out_and_removed() {
+    let shop = Shop::open(QueueSettings { keep_bytes: Some(1), ..Default::default() }).await;
+    let job_id = shop.submit([NewJob { timeout_ms: 1_000, ..named("a") }]).await.remove(0).job_id;
+    let cancel = async || shop.rig.ask(&shop.rig.client(), CancelJobRequest { job_id: job_id.clone() }).await;
+    let lease = shop.take().await;
+    assert!(!shop.beat(&lease).await.unwrap().cancel);
+    assert_eq!(cancel().await.unwrap().state(), job::State::Running);
+    assert!(shop.beat(&lease).await.unwrap().cancel);
+    assert_eq!(shop.finish(&lease, Outcome::Fail).await.unwrap().state(), job::State::Cancelled);
+    shop.rig.ask(&shop.rig.client(), RetryJobRequest { job_id: job_id.clone() }).await.unwrap();
+    shop.rig.let_disk_run_low();
+    for state in [job::State::Waiting, job::State::Waiting, job::State::Failed] {
+        let lease = shop.take().await;
+        sleep(SECOND).await;
+        assert!(shop.beat(&lease).await.unwrap().cancel);
+        assert_eq!(shop.finish(&lease, Outcome::Fail).await.unwrap().state(), state);
+    }
+    assert_eq!(cancel().await.unwrap_err().code, Code::TooLate);
+    sleep(55 * SECOND).await;
+    assert_eq!(shop.get(&job_id, 0).await.unwrap().runs[0].state(), run::State::TimedOut);
+    sleep(11 * SECOND).await;
+    assert_eq!(shop.get(&job_id, 0).await.unwrap_err().code, Code::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_jobs_are_refused_by_the_name_of_the_field() {
+    let rig = Rig::start().await;
+    for (field, job) in [
+        ("priority", NewJob { priority: 10, ..named("") }),
+        ("lease_ms", NewJob { lease_ms: 1, ..named("") }),
+        ("due_ms", NewJob { due_ms: u64::MAX, ..named("") }),
+        ("unique_key", NewJob { unique_key: "k".repeat(257), ..named("") }),
+        (
+            "command",
+            NewJob { work: Some(Work { command: Some(Command::default()), ..Default::default() }), ..named("") },
+        ),
+    ] {
+        let problem =
+            rig.refusal(&rig.client(), SubmitJobsRequest { queue: rig.queue_here(), jobs: vec![named(""), job] }).await;
+        assert!(problem.code == Code::InvalidRequest && problem.text.starts_with(field), "{field}: {problem:?}");
+    }
+    let old = Rig::start_in(Format::QUOTAS).await;
+    let problem =
+        old.refusal(&old.client(), SubmitJobsRequest { queue: old.queue_here(), jobs: vec![named("")] }).await;
+    assert!(problem.text.contains("cluster upgrade"), "{problem:?}");
+}

@@ -1,0 +1,39 @@
+//! Registered workers as this node knows them, and resources as messages carry them.
+
+use super::state::read;
+use crate::store::work_keys::WorkKey;
+use crate::store::work_rows::WorkerRow;
+use crate::store::{Store, StoreError};
+use crate::task::{GroupId, Invalid, NamespaceId, Resources, Tags, WorkerId};
+use crate::wire::proto::{self, worker::State};
+
+/// Queues that one worker takes jobs from.
+pub(in crate::server) const QUEUES_MAX: usize = 32;
+
+pub(in crate::server) fn registered(
+    store: &Store,
+    namespace: NamespaceId,
+    id: &WorkerId,
+) -> Result<Option<WorkerRow>, StoreError> {
+    read(store, GroupId::CLUSTER, &WorkKey::Worker(namespace, id.clone()))
+}
+
+/// One that is not registered is active.
+pub(in crate::server) fn state(worker: Option<&WorkerRow>) -> State {
+    match worker {
+        Some(worker) if worker.is_dead => State::Dead,
+        Some(worker) if worker.drain.is_some() => State::Draining,
+        _ => State::Active,
+    }
+}
+
+/// Their labels have the same limits as those of a task.
+pub(in crate::server) fn resources_from(message: Option<proto::Resources>) -> Result<Resources, Invalid> {
+    let proto::Resources { cpu_millis, memory_bytes, labels } = message.unwrap_or_default();
+    Ok(Resources { cpu_millis, memory_bytes, labels: Tags::new("", labels)?.labels().iter().cloned().collect() })
+}
+
+pub(in crate::server) fn resources_to(resources: Resources) -> proto::Resources {
+    let Resources { cpu_millis, memory_bytes, labels } = resources;
+    proto::Resources { cpu_millis, memory_bytes, labels: labels.into_iter().collect() }
+}
