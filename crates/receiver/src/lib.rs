@@ -345,6 +345,9 @@ impl Receiver {
                 Protocol::Grpc => connections.spawn(grpc::serve(listener, shared)),
                 Protocol::Http => connections.spawn(http::serve(listener, shared)),
                 Protocol::Udp => unreachable!("taken above"),
+                Protocol::Queue => {
+                    return Err(io::Error::new(io::ErrorKind::InvalidInput, "a queue has workers, not receivers"));
+                }
             };
             address
         };

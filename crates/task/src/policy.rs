@@ -10,7 +10,7 @@ use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{InstantMs, Invalid};
+use super::{InstantMs, Invalid, QueueName};
 
 const ENDPOINT_BYTES_MAX: usize = 2048;
 const ENVELOPE_SUFFIX: &str = "#envelope";
@@ -35,6 +35,8 @@ pub enum Protocol {
     Http,
     /// One datagram: `host:port`.
     Udp,
+    /// A job for each attempt: the name of a queue in the task's namespace.
+    Queue,
 }
 
 impl Protocol {
@@ -45,6 +47,7 @@ impl Protocol {
             Protocol::Grpc => "grpc",
             Protocol::Http => "http",
             Protocol::Udp => "udp",
+            Protocol::Queue => "queue",
         }
     }
 }
@@ -160,7 +163,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// `host:port` for TCP and UDP, a URL for HTTP and gRPC.
+/// `host:port` for TCP and UDP, a URL for HTTP and gRPC, a name for a queue.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Endpoint(String);
 
@@ -198,13 +201,19 @@ impl Callback {
         self.endpoint.0.is_empty()
     }
 
-    /// From a URL: `tcp://`, `udp://`, `grpc://`, `http://` or `https://`. `None` when it is none of these.
+    /// Whether attempts become jobs, and so may be out for hours.
+    pub fn is_queue(&self) -> bool {
+        self.protocol == Protocol::Queue
+    }
+
+    /// From a URL: `tcp://`, `udp://`, `grpc://`, `queue://`, `http://` or `https://`. `None` when it is none of these.
     pub fn from_url(url: &str) -> Option<Result<Self, Invalid>> {
         let (scheme, rest) = url.split_once("://")?;
         Some(match scheme {
             "tcp" => Self::new(Protocol::Tcp, rest),
             "udp" => Self::new(Protocol::Udp, rest),
             "grpc" => Self::new(Protocol::Grpc, rest),
+            "queue" => Self::new(Protocol::Queue, rest),
             "http" | "https" => Self::new(Protocol::Http, url),
             _ => return None,
         })
@@ -235,9 +244,11 @@ impl Callback {
             Protocol::Udp => endpoint.strip_prefix("udp://").unwrap_or(endpoint),
             Protocol::Grpc => endpoint.strip_prefix("grpc://").unwrap_or(endpoint),
             Protocol::Http => endpoint,
+            Protocol::Queue => endpoint.strip_prefix("queue://").unwrap_or(endpoint),
         };
         match protocol {
             Protocol::Tcp => check_host_port(endpoint)?,
+            Protocol::Queue => drop(endpoint.parse::<QueueName>()?),
             Protocol::Udp => check_host_port(endpoint.strip_suffix(ENVELOPE_SUFFIX).unwrap_or(endpoint))?,
             Protocol::Http | Protocol::Grpc => {
                 let rest = endpoint.strip_prefix("http://").or_else(|| endpoint.strip_prefix("https://"));
@@ -474,6 +485,8 @@ mod tests {
             (Protocol::Tcp, "h:80#envelope", false),
             (Protocol::Udp, "udp://h:80#envelope", true),
             (Protocol::Udp, "h:80#other", false),
+            (Protocol::Queue, "queue://mail", true),
+            (Protocol::Queue, "mail/out", false),
             (Protocol::Http, "https://example.org/hook", true),
             (Protocol::Http, "example.org:80", false),
             (Protocol::Http, "http:///hook", false),

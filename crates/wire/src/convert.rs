@@ -1,11 +1,18 @@
 //! From messages to the vocabulary, with checks, and back.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message;
+
 use super::proto::{self, callback_config, recurrence, retry_policy};
 use boomerang_task::{
     Backoff, Callback, CallbackOptions, Delivery, Failure, FailureClass, Headers, InstantMs, Invalid, Missed, Policy,
     Protocol, Recurrence, Retry, Secret,
 };
 
+/// Content type of a task whose payload is an encoded [`proto::NewJob`].
+pub const JOB_CONTENT_TYPE: &str = "application/vnd.boomerang.job+protobuf";
 /// The cap of an exponential policy that names none.
 const INTERVAL_MAX_MS_DEFAULT: u64 = 3_600_000;
 /// As long as a callback's endpoint may be. It travels in each log entry that names its policy.
@@ -18,6 +25,7 @@ pub fn callback_from(message: &proto::CallbackConfig) -> Result<Callback, Invali
         Ok(callback_config::Protocol::Grpc) => Protocol::Grpc,
         Ok(callback_config::Protocol::Http) => Protocol::Http,
         Ok(callback_config::Protocol::Udp) => Protocol::Udp,
+        Ok(callback_config::Protocol::Queue) => Protocol::Queue,
         Err(_) => return Err(Invalid::new(format!("callback.protocol: {} is unknown", message.protocol))),
     };
     let options = CallbackOptions {
@@ -43,11 +51,12 @@ pub fn callback_shown(callback: &Callback) -> proto::CallbackConfig {
         Protocol::Grpc => callback_config::Protocol::Grpc,
         Protocol::Http => callback_config::Protocol::Http,
         Protocol::Udp => callback_config::Protocol::Udp,
+        Protocol::Queue => callback_config::Protocol::Queue,
     };
     let CallbackOptions { secret: _, timeout_ms, acknowledge, http2, follow_redirects } = callback.options;
     proto::CallbackConfig {
         protocol: protocol.into(),
-        endpoint: without_password(callback.endpoint.as_str()),
+        endpoint: endpoint_shown(callback),
         secret: String::new(),
         timeout_ms: timeout_ms.unwrap_or(0),
         acknowledge,
@@ -58,11 +67,16 @@ pub fn callback_shown(callback: &Callback) -> proto::CallbackConfig {
 
 /// Where a callback goes, as a URL without its secrets; empty while its client has said nothing.
 pub fn url_shown(callback: &Callback) -> String {
-    let endpoint = without_password(callback.endpoint.as_str());
+    let endpoint = endpoint_shown(callback);
     match endpoint.contains("://") || callback.is_of_client() {
         true => endpoint,
         false => format!("{}://{endpoint}", callback.protocol),
     }
+}
+
+/// The endpoint without secrets. An `@` in the name of a queue marks none.
+fn endpoint_shown(callback: &Callback) -> String {
+    if callback.is_queue() { callback.endpoint.to_string() } else { without_password(callback.endpoint.as_str()) }
 }
 
 /// An address without the name and the password that may stand in it.
@@ -120,6 +134,9 @@ pub fn dead_letter_to(destination: &str) -> proto::DlqPolicy {
 
 /// Without a password, for whoever looks.
 pub fn dead_letter_shown(destination: &str) -> proto::DlqPolicy {
+    if destination.starts_with("queue://") {
+        return dead_letter_to(destination);
+    }
     proto::DlqPolicy { destination: without_password(destination) }
 }
 
@@ -272,6 +289,68 @@ pub fn policy_over(
     Ok(Some(Policy { callback, retry, dead_letter }))
 }
 
+/// A task that submits `job` to `queue` when it is due; the caller adds a recurrence. Name, labels, due instant, deduplication key, retry
+/// policy, correlation id and trace become the task's. Equal jobs give equal payloads, so a repeated registration is recognized.
+pub fn task_of_job(queue: &str, job: &proto::NewJob) -> proto::Task {
+    use std::mem::take;
+
+    let mut job = job.clone();
+    let mut headers = job.headers.take().unwrap_or_default();
+    let content_type = std::mem::replace(&mut headers.content_type, JOB_CONTENT_TYPE.to_owned());
+    job.headers = Some(proto::Headers { content_type, ..Default::default() });
+    let protocol = callback_config::Protocol::Queue.into();
+    proto::Task {
+        callback: Some(proto::CallbackConfig { protocol, endpoint: queue.to_owned(), ..Default::default() }),
+        headers: Some(headers),
+        name: take(&mut job.name),
+        labels: take(&mut job.labels),
+        delay_ms: take(&mut job.delay_ms),
+        due_ms: take(&mut job.due_ms),
+        dedup_key: take(&mut job.dedup_key),
+        retry: job.retry.take(),
+        payload: encode_in_order(job),
+        ..Default::default()
+    }
+}
+
+/// The encoding of a job without labels, with its maps sorted: each entry is appended as a message of its own, which decoding merges.
+fn encode_in_order(mut job: proto::NewJob) -> Bytes {
+    let command = job.work.as_mut().and_then(|work| work.command.as_mut());
+    let env: BTreeMap<_, _> = command.into_iter().flat_map(|command| command.env.drain()).collect();
+    let labels: BTreeMap<_, _> = job.needs.iter_mut().flat_map(|needs| needs.labels.drain()).collect();
+    let mut bytes = job.encode_to_vec();
+    for entry in env {
+        let command = Some(proto::Command { env: [entry].into(), ..Default::default() });
+        let work = Some(proto::Work { command, ..Default::default() });
+        bytes.extend(proto::NewJob { work, ..Default::default() }.encode_to_vec());
+    }
+    for entry in labels {
+        let needs = Some(proto::Resources { labels: [entry].into(), ..Default::default() });
+        bytes.extend(proto::NewJob { needs, ..Default::default() }.encode_to_vec());
+    }
+    bytes.into()
+}
+
+/// The job in a task's payload, with the task's headers: decoded if they say [`JOB_CONTENT_TYPE`], otherwise with the payload as its input.
+pub fn job_in_payload(payload: Bytes, headers: Option<&Headers>) -> Result<proto::NewJob, Invalid> {
+    let Some(headers) = headers.filter(|headers| headers.content_type() == Some(JOB_CONTENT_TYPE)) else {
+        let work = Some(proto::Work { payload, ..Default::default() });
+        return Ok(proto::NewJob { work, headers: headers.map(headers_to), ..Default::default() });
+    };
+    let mut job = proto::NewJob::decode(payload)
+        .map_err(|error| Invalid::new(format!("payload: is not the job that its content type announces: {error}")))?;
+    if job.delay_ms > 0 || job.due_ms > 0 || !job.dedup_key.is_empty() || job.retry.is_some() {
+        return Err(Invalid::new("payload: delay_ms, due_ms, dedup_key and retry belong to the task, not to its job"));
+    }
+    let own = job.headers.take().unwrap_or_default();
+    job.headers = Some(proto::Headers {
+        content_type: own.content_type,
+        correlation_id: headers.correlation_id().map_or(own.correlation_id, str::to_owned),
+        traceparent: headers.traceparent().map_or(own.traceparent, str::to_owned),
+    });
+    Ok(job)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -303,5 +382,29 @@ mod tests {
         for (url, is_taken) in [("udp://h:1", true), ("udp://h:1#envelope", false), ("http://h/#envelope", true)] {
             assert_eq!(dead_letter_from(&proto::DlqPolicy { destination: url.into() }).is_ok(), is_taken, "{url}");
         }
+    }
+
+    #[test]
+    fn a_job_comes_back_from_its_task_and_is_always_encoded_alike() {
+        let job = || {
+            let map = || (0..20).map(|n| (format!("k{n}"), n.to_string())).collect();
+            let command = Some(proto::Command { shell: "date".into(), env: map(), ..Default::default() });
+            proto::NewJob {
+                work: Some(proto::Work { command, ..Default::default() }),
+                needs: Some(proto::Resources { cpu_millis: 5, labels: map(), ..Default::default() }),
+                headers: Some(proto::Headers {
+                    content_type: "text/plain".into(),
+                    correlation_id: "order-7".into(),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }
+        };
+        let task = task_of_job("mail@eu", &proto::NewJob { delay_ms: 9, dedup_key: "k".into(), ..job() });
+        assert_eq!((task.delay_ms, task.dedup_key.as_str()), (9, "k"));
+        assert_eq!(url_shown(&callback_from(task.callback.as_ref().unwrap()).unwrap()), "queue://mail@eu");
+        assert_eq!(task.payload, task_of_job("mail@eu", &job()).payload, "the order of a map must not show");
+        let headers = headers_from(task.headers.as_ref()).unwrap();
+        assert_eq!(job_in_payload(task.payload, headers.as_deref()).unwrap(), job());
     }
 }

@@ -939,7 +939,7 @@ export interface components {
         /** @description Where a task goes when it is due */
         Callback: {
             /**
-             * @description `http://`, `https://`, `grpc://`, `tcp://` or `udp://`
+             * @description `http://`, `https://`, `grpc://`, `tcp://`, `udp://` or `queue://`
              * @example http://127.0.0.1:9000/due
              */
             url: string;

@@ -11,7 +11,7 @@ export type EventKind = Wire["EventKind"];
 
 /** Where a task goes when it is due. */
 export interface Callback {
-  /** Begins with `http://`, `https://`, `grpc://`, `tcp://` or `udp://`. */
+  /** Begins with `http://`, `https://`, `grpc://`, `tcp://`, `udp://` or `queue://`. */
   url: string;
   /** HTTP only: deliveries are signed with it. `whsec_` and base64, or any other text of up to 256 bytes. Never shown again. */
   secret?: string;

@@ -14,7 +14,7 @@ use crate::wire::proto::{self, CallbackConfig, DlqPolicy, RetryPolicy};
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Callback {
-    /// `http://`, `https://`, `grpc://`, `tcp://` or `udp://`
+    /// `http://`, `https://`, `grpc://`, `tcp://`, `udp://` or `queue://`
     #[schema(example = "http://127.0.0.1:9000/due")]
     pub url: String,
     /// HTTP only: deliveries are signed with it, as Standard Webhooks say. `whsec_` and base64, or any other text. Never shown
@@ -81,7 +81,7 @@ impl Callback {
     pub fn into_message(self) -> Result<CallbackConfig, Failure> {
         let parsed = task::Callback::from_url(&self.url);
         let parsed = parsed.ok_or_else(|| {
-            Failure::invalid("callback.url: must begin with http://, https://, grpc://, tcp:// or udp://")
+            Failure::invalid("callback.url: must begin with http://, https://, grpc://, tcp://, udp:// or queue://")
         })?;
         let parsed = parsed.map_err(|error| Failure::invalid(format!("callback.url: {error}")))?;
         Ok(CallbackConfig {
@@ -99,6 +99,7 @@ impl Callback {
             Protocol::Tcp => "tcp://",
             Protocol::Grpc => "grpc://",
             Protocol::Udp => "udp://",
+            Protocol::Queue => "queue://",
             // It is a URL already.
             Protocol::Http => "",
         };

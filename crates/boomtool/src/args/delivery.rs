@@ -13,7 +13,7 @@ use boomerang_task::{Backoff, Callback, CallbackOptions, Invalid, Protocol, Retr
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Delivery")]
 pub struct PolicyArgs {
-    /// Receiver: tcp://host:port, udp://host:port, http(s)://..., grpc(s)://host:port
+    /// Receiver: tcp://host:port, udp://host:port, http(s)://..., grpc(s)://host:port, queue://name
     #[arg(long, value_name = "URL", value_parser = parse_callback)]
     pub callback: Option<Callback>,
     /// HTTP: sign deliveries with it, as Standard Webhooks say: 'whsec_' and base64, or any other text
@@ -118,8 +118,8 @@ impl PolicyArgs {
 
 /// Reads a receiver's URL; its scheme names the protocol.
 pub fn parse_callback(url: &str) -> Result<Callback, String> {
-    const HOW: &str = "write it like tcp://host:port, udp://host:port, http://host/path, https://host/path or \
-        grpc://host:port";
+    const HOW: &str = "write it like tcp://host:port, udp://host:port, http://host/path, https://host/path, \
+        grpc://host:port or queue://name";
     let Some((scheme, rest)) = url.split_once("://") else {
         return Err(format!("'{url}' has no scheme; {HOW}"));
     };
@@ -155,6 +155,7 @@ mod tests {
             ("http://h/x", Protocol::Http, "http://h/x"),
             ("https://h:8443/x?y=1", Protocol::Http, "https://h:8443/x?y=1"),
             ("grpc://h:3", Protocol::Grpc, "h:3"),
+            ("queue://mail", Protocol::Queue, "mail"),
             ("grpcs://h:3", Protocol::Grpc, "https://h:3"),
         ] {
             let callback = parse_callback(url).unwrap();

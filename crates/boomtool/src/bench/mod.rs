@@ -198,7 +198,7 @@ fn callback(protocol: Protocol, endpoint: &str) -> Result<Callback, Invalid> {
         Protocol::Udp => {
             Callback::new(protocol, endpoint)?.with(CallbackOptions { acknowledge: true, ..CallbackOptions::default() })
         }
-        Protocol::Tcp | Protocol::Grpc => Callback::new(protocol, endpoint),
+        Protocol::Tcp | Protocol::Grpc | Protocol::Queue => Callback::new(protocol, endpoint),
     }
 }
 

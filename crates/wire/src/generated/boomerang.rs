@@ -1980,6 +1980,8 @@ pub mod callback_config {
         Grpc = 1,
         Http = 2,
         Udp = 3,
+        /// The endpoint is the name of a queue, in which each attempt becomes a job. Since the cluster writes format 15.
+        Queue = 20,
     }
     impl Protocol {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1992,6 +1994,7 @@ pub mod callback_config {
                 Self::Grpc => "GRPC",
                 Self::Http => "HTTP",
                 Self::Udp => "UDP",
+                Self::Queue => "QUEUE",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2001,6 +2004,7 @@ pub mod callback_config {
                 "GRPC" => Some(Self::Grpc),
                 "HTTP" => Some(Self::Http),
                 "UDP" => Some(Self::Udp),
+                "QUEUE" => Some(Self::Queue),
                 _ => None,
             }
         }

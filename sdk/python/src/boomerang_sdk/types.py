@@ -28,7 +28,7 @@ class _CallbackUrl(TypedDict):
 
 
 class Callback(_CallbackUrl, total=False):
-    """Where a task goes when it is due. `url` begins with `http://`, `https://`, `grpc://`, `tcp://` or `udp://`."""
+    """Where a task goes. `url` begins with `http://`, `https://`, `grpc://`, `tcp://`, `udp://` or `queue://`."""
 
     secret: str
     """HTTP only: deliveries are signed with it. `whsec_` and base64, or any other text of up to 256 bytes. Never shown again."""
