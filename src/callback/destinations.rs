@@ -28,7 +28,7 @@ use super::gate::{CoolDowns, Evidence, Gate, Pass};
 use super::shares::Shares;
 use super::{CallbackSettings, Ticket, Waiters};
 use crate::task::locks::Mutex;
-use crate::task::{Callback, ClientNumber, Failure, FailureClass, Protocol};
+use crate::task::{Callback, ClientNumber, Endpoint, Failure, FailureClass, NamespaceId, Protocol};
 
 /// The ways to a receiver that differ in how many attempts they carry, or in what their success shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,10 +41,11 @@ enum Way {
     Http2,
     Udp,
     UdpAcknowledged,
+    Queue,
 }
 
 impl Way {
-    const COUNT: usize = 7;
+    const COUNT: usize = 8;
 
     fn of(callback: &Callback) -> Self {
         match callback.protocol {
@@ -55,6 +56,7 @@ impl Way {
             Protocol::Http => Way::Http,
             Protocol::Udp if callback.options.acknowledge => Way::UdpAcknowledged,
             Protocol::Udp => Way::Udp,
+            Protocol::Queue => Way::Queue,
         }
     }
 
@@ -62,7 +64,7 @@ impl Way {
     fn limit(self, settings: &CallbackSettings, pipelined: bool) -> usize {
         match self {
             Way::Tcp if !pipelined => settings.in_flight_max.min(settings.connections_max),
-            Way::Tcp | Way::Grpc | Way::Http2 | Way::Udp => settings.in_flight_max,
+            Way::Tcp | Way::Grpc | Way::Http2 | Way::Udp | Way::Queue => settings.in_flight_max,
             Way::Http | Way::Https | Way::UdpAcknowledged => {
                 settings.in_flight_max.min(settings.in_flight_by_socket_max)
             }
@@ -139,7 +141,16 @@ impl Destinations {
     }
 
     pub fn admit(&self, callback: &Callback, ticket: Ticket) -> Option<Permit> {
-        let destination = self.destination(callback);
+        self.admit_by(Way::of(callback), &receiver(callback), ticket)
+    }
+
+    /// The same for a queue, at which each client has a gate of its own.
+    pub fn admit_to_queue(&self, namespace: NamespaceId, queue: &Endpoint, ticket: Ticket) -> Option<Permit> {
+        self.admit_by(Way::Queue, &format!("{}/{}/{queue}", namespace.0, ticket.client.0), ticket)
+    }
+
+    fn admit_by(&self, way: Way, name: &str, ticket: Ticket) -> Option<Permit> {
+        let destination = self.destination(way, name);
         let now = Instant::now();
         let mut state = destination.state();
         state.last_used = now;
@@ -157,13 +168,12 @@ impl Destinations {
         permit
     }
 
-    fn destination(&self, callback: &Callback) -> Arc<Destination> {
-        let (way, name) = (Way::of(callback), receiver(callback));
+    fn destination(&self, way: Way, name: &str) -> Arc<Destination> {
         let mut destinations = self.by_way[way as usize].lock();
-        if let Some(destination) = destinations.get(&*name) {
+        if let Some(destination) = destinations.get(name) {
             return destination.clone();
         }
-        let destination = Arc::new(Destination::new(way, &name, self.shared.clone()));
+        let destination = Arc::new(Destination::new(way, name, self.shared.clone()));
         destinations.insert(name.into(), destination.clone());
         destination
     }
@@ -339,6 +349,11 @@ pub struct Permit {
 }
 
 impl Permit {
+    /// Whether an attempt to `callback` may use it: queues and receivers never take each other's places.
+    pub fn suits(&self, callback: &Callback) -> bool {
+        (self.destination.way == Way::Queue) == callback.is_queue()
+    }
+
     /// The attempt has its place in the order. Until then, if it was waited for, others of its shard wait behind it.
     pub fn begin(&mut self) {
         if self.pass.is_on_its_way() {

@@ -12,7 +12,7 @@
 //!
 //! - [`destinations`]: all of them, each with its [`gate`]: who may go now, as a function; [`shares`]: how many attempts each
 //!   client may have out
-//! - [`tcp`], [`grpc`], [`http`], [`udp`]: one attempt each
+//! - [`tcp`], [`grpc`], [`http`], [`udp`]: one attempt each; [`Queues`]: the same for a queue, supplied by a room above
 //! - [`connect`]: the one way out; [`names`]: from host names to addresses; [`guard`]: which of them may be reached;
 //!   [`socket`]: how many there may be
 //! - [`trust`]: whose certificates are believed; [`failures`]: what the errors
@@ -50,13 +50,15 @@ use guard::Guard;
 use http::Http;
 use names::Names;
 use socket::SocketPlaces;
+use tokio::sync::SetOnce;
 use trust::Trust;
 use udp::Udp;
 
 use crate::sealing::Keyring;
 use crate::task::locks::Mutex;
 use crate::task::{
-    Callback, ClientNumber, Delivery, Endpoint, Failure, FailureClass, GroupId, InstantMs, Outcome, Protocol, TaskId,
+    Callback, ClientNumber, Delivery, Endpoint, Failure, FailureClass, GroupId, InstantMs, NamespaceId, Outcome, Owner,
+    Protocol, Tags, TaskId,
 };
 use crate::wire::proto::{CallbackResponse, Status};
 
@@ -68,6 +70,9 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 const IDLE_REST: Duration = Duration::from_secs(1);
 /// How much of a receiver's text is kept.
 const ERROR_CHARS_MAX: usize = 300;
+/// Attempts that may wait for their jobs on one node, and those of one client at one queue. Others wait in line, without a job yet.
+const JOBS_MAX: usize = 32_768;
+const JOBS_PER_QUEUE_MAX: usize = 4_096;
 
 #[derive(Debug, Clone, Copy)]
 pub struct CallbackSettings {
@@ -146,6 +151,24 @@ struct CallbacksInner {
     settings: CallbackSettings,
     destinations: Destinations,
     transports: Transports,
+    /// Places for attempts that become jobs, apart from the others because they may be taken for hours.
+    job_places: Destinations,
+    queues: SetOnce<Arc<dyn Queues>>,
+}
+
+/// Runs attempts as jobs.
+pub trait Queues: Send + Sync + 'static {
+    /// Submits the job unless the queue knows its key, and waits for its end, however long either takes. The future may be dropped
+    /// at any time: the job stays, and the next call with the same key finds it.
+    fn run(&self, origin: JobOrigin, delivery: Delivery) -> BoxFuture<'_, Result<(), Failure>>;
+}
+
+/// What a job takes from its task besides the delivery.
+pub struct JobOrigin {
+    pub owner: Owner,
+    pub tags: Tags,
+    /// The job's deduplication key: the same for every delivery of one attempt, whichever node makes it.
+    pub key: String,
 }
 
 /// How attempts leave.
@@ -210,7 +233,10 @@ impl Callbacks {
         transports: Transports,
     ) -> Self {
         let destinations = Destinations::new(settings, out);
-        let inner = Arc::new(CallbacksInner { settings, destinations, transports });
+        let for_jobs =
+            CallbackSettings { in_flight_max: JOBS_PER_QUEUE_MAX, in_flight_of_all_max: JOBS_MAX, ..settings };
+        let job_places = Destinations::new(for_jobs, Arc::default());
+        let inner = Arc::new(CallbacksInner { settings, destinations, transports, job_places, queues: SetOnce::new() });
         let weak = Arc::downgrade(&inner);
         tokio::spawn(async move {
             let mut rounds = tokio::time::interval(settings.idle_timeout / 2);
@@ -232,7 +258,13 @@ impl Callbacks {
     /// Who is told of attempts that wait. Set once, before the first of them, and kept as long as this handle is: what
     /// they hold of whoever holds this handle, they must hold weakly.
     pub fn set_waiters(&self, waiters: Arc<dyn Waiters>) {
+        self.inner.job_places.set_waiters(waiters.clone());
         self.inner.destinations.set_waiters(waiters);
+    }
+
+    /// Set once; attempts that go to queues wait until then.
+    pub fn set_queues(&self, queues: Arc<dyn Queues>) {
+        assert!(self.inner.queues.set(queues).is_ok(), "the queues are set once");
     }
 
     /// A place among the attempts out to `callback`, and among those of its client. `None`: there is none now, and the ticket
@@ -241,8 +273,21 @@ impl Callbacks {
         self.inner.destinations.admit(callback, ticket)
     }
 
+    /// The same for an attempt that becomes a job.
+    pub fn admit_to_queue(&self, namespace: NamespaceId, queue: &Endpoint, ticket: Ticket) -> Option<Permit> {
+        self.inner.job_places.admit_to_queue(namespace, queue, ticket)
+    }
+
     pub fn counts(&self) -> CallbackCounts {
-        self.inner.destinations.counts()
+        let counts = self.inner.destinations.counts();
+        CallbackCounts { waiting: counts.waiting + self.inner.job_places.counts().waiting, ..counts }
+    }
+
+    /// One attempt as a job. It has no time limit, and the breaker does not hear how it ends.
+    pub async fn run_job(&self, permit: Permit, origin: JobOrigin, delivery: Delivery) -> Outcome {
+        let ended = self.inner.queues.wait().await.run(origin, delivery).await;
+        drop(permit);
+        ended.map_or_else(Outcome::Failed, |()| Outcome::Acknowledged)
     }
 
     /// One attempt.
@@ -267,6 +312,7 @@ impl CallbacksInner {
     /// Closes connections that have not been used for `idle_for`.
     fn keep_house(&self, idle_for: Duration) {
         self.destinations.forget_idle(self.settings.idle_timeout);
+        self.job_places.forget_idle(self.settings.idle_timeout);
         if let Transports::Sockets(sockets) = &self.transports {
             sockets.keep_house(idle_for);
         }
@@ -287,6 +333,7 @@ impl Sockets {
             Protocol::Grpc => Box::pin(self.grpc.deliver(delivery, within)).await,
             Protocol::Http => Box::pin(self.http.deliver(delivery, within)).await,
             Protocol::Udp => Box::pin(self.udp.deliver(delivery, within)).await,
+            Protocol::Queue => unreachable!("an attempt that goes to a queue is run as a job"),
         };
         (ended, false)
     }

@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::FiringParts;
 use super::ledger::Handed;
-use super::steps::{Departure, Dispatcher, Done, Down, Means};
+use super::steps::{Attempt, Departure, Dispatcher, Done, Down, Means};
 use crate::callback::{Callbacks, Ticket};
 use crate::clock::Clock;
 use crate::metrics::Metrics;
@@ -171,6 +171,7 @@ fn work(dispatcher: &mut Dispatcher, parts: &Arc<FiringParts>) -> Result<Vec<Set
     while let Some(done) = dispatcher.step()? {
         match done {
             Done::Here => {}
+            Done::Leaves(departure) if departure.job.is_some() => follow_job(group, term, *departure, parts.clone()),
             Done::Leaves(departure) => {
                 parts.deliveries.spawn(deliver(group, term, *departure, parts.clone()));
             }
@@ -234,6 +235,24 @@ async fn deliver(group: GroupId, term: u64, departure: Departure, parts: Arc<Fir
     );
 }
 
+/// Delivers to a queue, and settles when the job has ended. An attempt that is abandoned before stays unsettled: whoever delivers it
+/// next finds the same job.
+fn follow_job(group: GroupId, term: u64, departure: Departure, parts: Arc<FiringParts>) {
+    let Attempt { id, occurrence, attempt: number, .. } = departure.attempt;
+    let Some(abandoned) = parts.ledger.set_aside(group, term, OutAttempt { id, occurrence, attempt: number }) else {
+        return;
+    };
+    let (work, deliveries) = (parts.work.clone(), parts.deliveries.clone());
+    let followed = async move {
+        let _alarm = parts.groups.alarm("who waits for a job");
+        let ended = Box::pin(attempt(departure, &parts.callbacks, &parts.metrics, &*parts.clock));
+        if let Some(ended) = abandoned.run_until_cancelled(ended).await {
+            settle(&parts, group, term, ended).await;
+        }
+    };
+    deliveries.spawn_on(followed, &work);
+}
+
 /// Returns how it ended.
 pub(super) async fn attempt(
     departure: Departure,
@@ -241,9 +260,12 @@ pub(super) async fn attempt(
     metrics: &Metrics,
     clock: &dyn Clock,
 ) -> Settle {
-    let Departure { attempt, delivery, permit, told } = departure;
+    let Departure { attempt, delivery, permit, told, job } = departure;
     let protocol = delivery.policy.callback.protocol;
-    let outcome = callbacks.deliver(permit, delivery).await;
+    let outcome = match job {
+        Some(origin) => callbacks.run_job(permit, *origin, delivery).await,
+        None => callbacks.deliver(permit, delivery).await,
+    };
     if let Some(told) = told {
         told.end(clock.now_ms(), &outcome, &metrics.events);
     }

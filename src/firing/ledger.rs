@@ -17,6 +17,7 @@ use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::FiringSettings;
 use super::held::Held;
@@ -123,6 +124,9 @@ struct Leading {
     loaded: Horizon,
     /// Handed to the dispatcher and not settled.
     in_flight: HashMap<TaskId, Stage>,
+    /// Attempts that are out as jobs, and not in flight: they take no room, and no hand-over waits for them. Removing one ends the wait
+    /// for its job.
+    aside: HashMap<TaskId, (OutAttempt, DropGuard)>,
     /// Of those in flight, the attempts that somebody else has sent, and until when it is waited for how they end.
     awaits: BTreeMap<TaskId, (OutAttempt, InstantMs)>,
     /// Who waits for a destination, neither in the wheel nor in flight. Tasks that ended while they waited are kept until
@@ -237,6 +241,9 @@ impl Leading {
 
     /// Marks what leaves the wheel as out, unless it is out already.
     fn hand_over(&mut self, id: TaskId) -> bool {
+        if self.aside.contains_key(&id) {
+            return false;
+        }
         match self.in_flight.entry(id) {
             // A stale row of the window: the attempt that is out settles first.
             std::collections::hash_map::Entry::Occupied(_) => false,
@@ -314,6 +321,8 @@ pub struct Ledger {
     /// Locked by the driver alone, for the length of a turn.
     pace: Mutex<Pace>,
     sleep: Sleep,
+    /// Cancelled when the node stops, which ends all waits for jobs.
+    stopping: CancellationToken,
     store: Store,
     clock: Arc<dyn Clock>,
     settings: FiringSettings,
@@ -333,6 +342,7 @@ impl Ledger {
             first: AtomicUsize::new(0),
             pace: Mutex::new(Pace::new(settings.burst_rate)),
             sleep: Sleep::new(),
+            stopping: CancellationToken::new(),
             store,
             clock,
             settings,
@@ -461,6 +471,7 @@ impl Ledger {
             horizon: begins,
             loaded: begins,
             in_flight,
+            aside: HashMap::new(),
             awaits,
             waiting: HashSet::new(),
             slots: owned.slots.clone(),
@@ -783,6 +794,24 @@ impl Ledger {
         Some(Fence { term: leading.owned.fence_base + term, seq: leading.fence_seq })
     }
 
+    /// Takes an attempt that has begun, and becomes a job, out of those in flight. The token is cancelled when its outcome is no longer wanted
+    /// from this node: the task has ended, its slot has left, the term is over, or the node stops. `None`: that is so already.
+    pub(super) fn set_aside(&self, group: GroupId, term: u64, out: OutAttempt) -> Option<CancellationToken> {
+        let mut shard = self.shard(group);
+        let leading = shard.led(term).filter(|leading| leading.in_flight.get(&out.id) == Some(&Stage::of(out)))?;
+        let abandoned = self.stopping.child_token();
+        leading.in_flight.remove(&out.id);
+        leading.aside.insert(out.id, (out, abandoned.clone().drop_guard()));
+        leading.tell_come_back();
+        self.give_room(leading.room_of(1));
+        Some(abandoned)
+    }
+
+    /// Whether an earlier leader, or another shard, may have dispatched what was due at this instant; also when the term is over.
+    pub(super) fn was_armed_before(&self, group: GroupId, term: u64, due_ms: InstantMs) -> bool {
+        self.shard(group).led(term).is_none_or(|leading| due_ms <= leading.armed_before_ms)
+    }
+
     /// What was handed over turned out not to be due: it was settled or removed meanwhile, or is due later.
     pub(super) fn put_back(&self, group: GroupId, term: u64, id: TaskId) -> Result<(), StoreError> {
         {
@@ -918,6 +947,7 @@ impl Ledger {
             Some(Stage::Handed { marked }) => *marked,
             // It came another way meanwhile.
             Some(_) => return false,
+            None if leading.aside.contains_key(&ticket.task) => return false,
             None => {
                 // It comes back by itself when what it is held back for is over.
                 if is_held {
@@ -994,6 +1024,7 @@ impl Ledger {
     /// Nothing is dispatched from now on, and nobody looks when leading goes on: those who wait for it try by themselves.
     pub(super) fn stop(&self) {
         self.sleep.stopped.store(true, Ordering::SeqCst);
+        self.stopping.cancel();
         for shard in self.shards().iter().filter_map(OnceLock::get) {
             // Also after a panic under the lock.
             let mut shard = shard.lock_after_panic();
@@ -1043,7 +1074,7 @@ impl Ledger {
             counts.letters_fullest = counts.letters_fullest.max(leading.letters_fullest);
             counts.history_fullest = counts.history_fullest.max(leading.history_fullest);
             counts.wheel_bytes += leading.wheel.allocated_bytes();
-            counts.in_flight += leading.in_flight.len();
+            counts.in_flight += leading.in_flight.len() + leading.aside.len();
             counts.waiting += leading.waiting.len();
         }
         counts
@@ -1122,12 +1153,14 @@ impl Observer for Ledger {
                         let out = leading.in_flight.len();
                         leading.in_flight.retain(|id, _| slots.contains(id.slot()));
                         settled += out - leading.in_flight.len();
+                        leading.aside.retain(|id, _| slots.contains(id.slot()));
                     }
                 }
             }
             let (Effect::Scheduled { id, .. } | Effect::Ended { id }) = effect else { continue };
             // Either way the attempt before is settled.
             settled += usize::from(leading.in_flight.remove(id).is_some());
+            leading.aside.remove(id);
             match effect {
                 Effect::Scheduled { id, due_ms, client } => {
                     if !held.is_held(leading.term, *id) && is_before(*due_ms, *id, leading.horizon) {
@@ -1182,6 +1215,9 @@ impl Dispatches for Ledger {
                 return if ignored { Claim::NotDispatched } else { Claim::Unknown };
             };
             self.remove_timers(usize::from(leading.wheel.cancel(&id.into()).is_some()));
+            if let Some((out, _)) = leading.aside.get(&id) {
+                return Claim::MayBeOut { occurrence: out.occurrence, attempt: out.attempt };
+            }
             match leading.in_flight.get(&id) {
                 Some(Stage::Out { occurrence, attempt }) => {
                     return Claim::MayBeOut { occurrence: *occurrence, attempt: *attempt };
@@ -1231,7 +1267,10 @@ impl Dispatches for Ledger {
     }
 
     fn is_out(&self, group: GroupId, id: TaskId) -> bool {
-        self.shard(group).leading.as_ref().is_some_and(|leading| leading.in_flight.contains_key(&id))
+        self.shard(group)
+            .leading
+            .as_ref()
+            .is_some_and(|leading| leading.in_flight.contains_key(&id) || leading.aside.contains_key(&id))
     }
 }
 

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use super::ledger::{DueIds, Handed, Ledger};
 use super::lines::Timer;
 use crate::blocking;
-use crate::callback::{Callbacks, DestinationName, Permit, Ticket};
+use crate::callback::{Callbacks, DestinationName, JobOrigin, Permit, Ticket};
 use crate::clock::Clock;
 use crate::events::{Details, Events, Subject, What};
 use crate::metrics::Metrics;
@@ -130,6 +130,8 @@ pub(super) struct Departure {
     pub delivery: Delivery,
     pub permit: Permit,
     pub told: Option<EventsOfAttempt>,
+    /// Present if it goes to a queue.
+    pub job: Option<Box<JobOrigin>>,
 }
 
 /// Whom the events of an attempt are about.
@@ -296,12 +298,14 @@ impl Dispatcher {
                     self.work.push_front(match (ready, how) {
                         (None, _) => Work::PutBack(id),
                         (Some(ready), How::Due) => Work::Judge(ready),
-                        (Some(ready), How::Admitted(permit)) => Work::Begin(ready, permit),
+                        (Some(ready), How::Admitted(permit)) if permit.suits(&ready.policy.callback) => {
+                            Work::Begin(ready, permit)
+                        }
                         // It may have been given another receiver while it waited.
                         (Some(ready), How::Down(down)) if down.destination.is_of(&ready.policy.callback) => {
                             Work::BeginFailed(ready, down)
                         }
-                        (Some(_), How::Down(_)) => Work::PutBack(id),
+                        (Some(_), How::Admitted(_) | How::Down(_)) => Work::PutBack(id),
                     });
                 }
             }
@@ -315,10 +319,15 @@ impl Dispatcher {
                 {
                     ledger.hurry(group, term, Timer::new(id, task.owner.client));
                 }
-                if shard::must_catch_up(task, at, now_ms) {
+                let callback = &ready.policy.callback;
+                let overlaps = task.recurrence.is_some_and(|recurrence| recurrence.overlap);
+                // An occurrence whose job may be running was not missed: the next one must not start beside it.
+                let may_have_job =
+                    callback.is_queue() && !overlaps && ledger.was_armed_before(group, term, at.armed_by_ms());
+                if !may_have_job && shard::must_catch_up(task, at, now_ms) {
                     return Ok(Some(Done::Moves(id, Move::CatchUp(CatchUp { id, occurrence }))));
                 }
-                if task.recurrence.is_some_and(|recurrence| recurrence.overlap) && at.attempt == 1 {
+                if overlaps && at.attempt == 1 {
                     return Ok(Some(Done::Moves(id, Move::Detach { id, occurrence })));
                 }
                 if ready.policy.callback.is_of_client() {
@@ -328,7 +337,11 @@ impl Dispatcher {
                     return Ok(Some(Done::Here));
                 }
                 let ticket = Ticket { client: task.owner.client, group, term, task: id, due_ms };
-                self.work.push_front(match self.with.callbacks.admit(&ready.policy.callback, ticket) {
+                let permit = match callback.is_queue() {
+                    true => self.with.callbacks.admit_to_queue(task.owner.namespace, &callback.endpoint, ticket),
+                    false => self.with.callbacks.admit(callback, ticket),
+                };
+                self.work.push_front(match permit {
                     Some(permit) => Work::Begin(ready, permit),
                     None => Work::Wait(id),
                 });
@@ -412,6 +425,16 @@ impl Dispatcher {
             }
             Role::Own | Role::StandIn { .. } => None,
         };
+        let job = policy.callback.is_queue().then(|| {
+            let key = format!("{shown}/{shown_occurrence}/{attempt}");
+            // Replays, backfills and copies use these numbers again, and are jobs of their own.
+            let key = match &task.role {
+                Role::Own => key,
+                Role::StandIn { .. } => format!("{key}/{id}"),
+                Role::Copy(copy) => format!("{key}/{}", copy.letter),
+            };
+            Box::new(JobOrigin { owner: task.owner, tags: task.tags.clone().unwrap_or_default(), key })
+        });
         let delivery = Delivery {
             task: shown,
             due_ms: shard::shown_due(&task, occurrence),
@@ -426,7 +449,7 @@ impl Dispatcher {
             dead_letter,
         };
         let attempt = Attempt { id, occurrence, attempt, dispatched_ms: now_ms };
-        Departure { attempt, delivery, permit, told }
+        Departure { attempt, delivery, permit, told, job }
     }
 
     /// What still stands at, or before, the instants that were handed over, which are armed.
@@ -550,13 +573,17 @@ mod tests {
 
     impl Bench {
         fn new() -> Self {
+            Self::to("tcp://receiver:1")
+        }
+
+        fn to(url: &str) -> Self {
             let store = MemoryDisk::default().open();
             let clock = Arc::new(ManualClock::at_ms(NOW_MS));
             let ledger = Ledger::new(store.clone(), clock.clone(), FiringSettings::default(), 1);
             let settings = CallbackSettings { connections_max: 1, in_flight_max: 1, ..CallbackSettings::default() };
             let callbacks = Callbacks::carried(settings, Arc::new(Silence));
             callbacks.set_waiters(ledger.clone());
-            let callback = Callback::from_url("tcp://receiver:1").unwrap().unwrap();
+            let callback = Callback::from_url(url).unwrap().unwrap();
             let policy =
                 PolicyRow { tasks: 1, policy: Policy { callback, retry: Retry::default(), dead_letter: None } };
             store
@@ -642,5 +669,34 @@ mod tests {
             panic!("{} came of it", done.len())
         };
         assert_eq!(id, ids[0]);
+    }
+
+    #[tokio::test]
+    async fn a_new_leader_meets_the_job_of_a_late_occurrence_and_nothing_waits_for_it() {
+        use crate::propose::Dispatches;
+
+        let mut bench = Bench::to("queue://mail");
+        let (due_ms, ledger) = (NOW_MS - 600_000, bench.ledger.clone());
+        let id = bench.due(1, due_ms, Some(Recurrence::every(1_000)))[0];
+        assert!(
+            matches!(bench.dispatch()[..], [Done::Moves(..)]),
+            "no earlier leader can have sent it, so it was missed"
+        );
+
+        let term = TERM + 1;
+        bench.handed = ledger.lead(GROUP, term).unwrap().0;
+        bench.dispatcher.term = term;
+        ledger.widen(GROUP, term, (InstantMs::MAX, None)).unwrap();
+        bench.due(1, due_ms, Some(Recurrence::every(1_000)));
+        let Some(Done::Leaves(departure)) = bench.dispatch().pop() else { panic!("it was taken for missed") };
+        assert_eq!(departure.job.as_ref().unwrap().key, format!("{id}/0/1"));
+
+        let abandoned = ledger.set_aside(GROUP, term, shard::OutAttempt { id, occurrence: 0, attempt: 1 }).unwrap();
+        ledger.release(GROUP, term, id);
+        assert!(bench.dispatch().is_empty(), "it left twice in one term");
+        assert!(ledger.rest(GROUP, term).is_none(), "a hand-over would wait for the job");
+        assert!(ledger.is_out(GROUP, id) && !abandoned.is_cancelled());
+        ledger.unlead(GROUP, term);
+        assert!(abandoned.is_cancelled(), "the wait outlasts the term");
     }
 }

@@ -55,6 +55,7 @@ use crate::server::quotas::{self, Quotas};
 use crate::server::readers::Readers;
 use crate::server::rest::RestSettings;
 use crate::server::routing::Router;
+use crate::server::task_jobs::TaskJobs;
 use crate::server::tls::Tls;
 use crate::server::work::{Work, upkeep};
 use crate::server::{Service, http, liveness, tcp};
@@ -363,6 +364,7 @@ impl Node {
         });
         sealing_key::begin(&service).await?;
         forwarding.begin(service.clone());
+        callbacks.set_queues(TaskJobs::new(service.clone()));
         cluster.set_begun();
 
         let watched = Arc::new(Watched {

@@ -15,6 +15,7 @@
 //! - [`routing`]: which node leads what, and how a request gets there
 //! - [`bulk`]: carries out changes of all tasks that a filter names
 //! - [`work`]: queues, jobs and workers
+//! - [`task_jobs`]: the jobs of tasks whose target is a queue
 //! - [`quotas`]: how much somebody may have; [`notices`]: who is told when something has gone wrong; [`liveness`]: which nodes come and go
 //! - [`access`]: who somebody is, what it may do, and until when; [`guests`]: how many may be connected; [`tls`]: what they
 //!   speak in
@@ -36,6 +37,7 @@ pub mod readers;
 pub mod rest;
 pub mod routing;
 mod scan;
+pub mod task_jobs;
 pub mod tcp;
 pub mod tls;
 pub mod work;
@@ -53,8 +55,11 @@ use crate::placement::{Cluster, Control};
 use crate::propose::{Dispatches, Proposer};
 use crate::sealing::Keyring;
 use crate::store::Store;
-use crate::task::{GroupId, Invalid, Limits, Policy, Slot, Slots};
+use crate::store::format::Format;
+use crate::task::{GroupId, Limits, Policy, Slot, Slots};
 use crate::wire::convert::policy_over;
+use crate::wire::problems::Code;
+use crate::wire::proto::callback_config::Protocol;
 use crate::wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
 use crate::wire::routing::Access;
 use access::auth::Auth;
@@ -132,6 +137,17 @@ impl Service {
         }
     }
 
+    /// Refuses a queue as a target while some nodes may be of a release that knows none.
+    fn check_targets(&self, callback: Option<&CallbackConfig>, dlq: Option<&DlqPolicy>) -> Result<(), Problem> {
+        let names_queue = callback.is_some_and(|callback| callback.protocol() == Protocol::Queue)
+            || dlq.is_some_and(|dlq| dlq.destination.starts_with("queue://"));
+        if names_queue && self.store.formats().written() < Format::QUEUES {
+            let text = "a queue takes a cluster that has left the older release behind: boomtool cluster upgrade";
+            return Err(Problem::new(Code::Conflict, text));
+        }
+        Ok(())
+    }
+
     /// The settings a message carries, each over the default that was there before it, as they are stored.
     fn policy_over(
         &self,
@@ -139,7 +155,8 @@ impl Service {
         callback: Option<&CallbackConfig>,
         retry: Option<&RetryPolicy>,
         dlq: Option<&DlqPolicy>,
-    ) -> Result<Option<Policy>, Invalid> {
+    ) -> Result<Option<Policy>, Problem> {
+        self.check_targets(callback, dlq)?;
         let policy = policy_over(defaults, callback, retry, dlq)?;
         Ok(policy.map(|policy| Policy { callback: self.keyring.seal(policy.callback), ..policy }))
     }

@@ -64,7 +64,8 @@ impl Shard<'_, '_> {
             step *= 2;
         }
         let due_ms = super::shown_due(task, at.occurrence);
-        let copy = policy.for_copy();
+        // In older formats `queue://` is plain text.
+        let copy = policy.for_copy().filter(|copy| !copy.callback.is_queue() || self.meta.format >= Format::QUEUES);
         // Those of one recurring task share a payload.
         let own_bytes = if shown == id && task.recurrence.is_none() { task.payload.size() } else { 0 };
         let row = DeadLetterRow {

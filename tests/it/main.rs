@@ -32,4 +32,5 @@ mod routing;
 mod scenarios;
 mod slots;
 mod stop;
+mod task_jobs;
 mod tls;

@@ -55,7 +55,7 @@ async fn put(service: &Service, session: &Session, request: NamespaceRequest) ->
 /// Where operators are told of dead letters and missed occurrences, from now on; `None` is nowhere.
 fn told(service: &Service, notices: &proto::Notices) -> Result<Option<Policy>, Problem> {
     since(service, Format::QUOTAS)?;
-    Ok(service.policy_over(None, notices.callback.as_ref(), notices.retry.as_ref(), None)?)
+    service.policy_over(None, notices.callback.as_ref(), notices.retry.as_ref(), None)
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::server::quotas::Room;
 use crate::server::routing::leader::{in_the_background, seek, spawn_holding};
+use crate::server::task_jobs;
 use crate::shard::{NewSchedule, Numbered, Reply};
 use crate::store::format::Format;
 use crate::store::rows::Schedule;
@@ -259,6 +260,9 @@ fn registration(
         )
     })?;
     policy.check_payload(task.payload.len())?;
+    if policy.callback.is_queue() {
+        task_jobs::check(service, session, &policy.callback, task.payload.clone(), headers.as_deref(), &tags)?;
+    }
     let Place { mut group, mut numbered } = place;
     let mut schedule = None;
     if task.schedule {

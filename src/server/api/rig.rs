@@ -47,6 +47,7 @@ use crate::server::readers::Readers;
 use crate::server::routing::Router;
 use crate::server::routing::forward::envelope;
 use crate::server::work::Work;
+use crate::server::task_jobs::TaskJobs;
 use crate::shard::Effect;
 use crate::store::format::{Format, Formats};
 use crate::store::memory::MemoryDisk;
@@ -316,7 +317,7 @@ impl Rig {
         let (made, attempts) = watch::channel(0);
         let callbacks = Callbacks::carried(CallbackSettings::default(), Arc::new(Delivered(theirs, made)));
         let (disk, state) = watch::channel(DiskState::Fine);
-        let rooms = foundation.build(state, callbacks, Handle::current());
+        let rooms = foundation.build(state, callbacks.clone(), Handle::current());
         let service = Arc::new(Service {
             readers: Readers::new(Handle::current(), 1),
             clock,
@@ -342,6 +343,7 @@ impl Rig {
             control: Control::Alone,
             store,
         });
+        callbacks.set_queues(TaskJobs::new(service.clone()));
         let wires = Mutex::new(Some(wires));
         Self { service, receivers, attempts, applied, disk, syncs, syncing, removals, wires, _rooms: Mutex::new(rooms) }
     }

@@ -1,0 +1,278 @@
+//! The jobs of tasks whose target is a queue: each attempt submits one, and ends as that job ends.
+//!
+//! An attempt fails only on a definite answer. Whatever leaves open whether there is a job is asked again without end, because the
+//! next attempt would run a second job beside it.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+
+use super::Service;
+use super::access::caller::Caller;
+use super::access::sessions::Session;
+use super::problem::Problem;
+use super::work::{jobs, queues, submit};
+use crate::callback::{JobOrigin, Queues};
+use crate::task::{
+    Callback, ClientLimits, Delivery, Failure, FailureClass, Headers, Invalid, QueueName, Role, Roles, Tags, TaskId,
+};
+use crate::wire::convert::job_in_payload;
+use crate::wire::problems::Code;
+use crate::wire::proto::{GetJobRequest, Job, NewJob, RetryPolicy, job, run};
+
+/// Requests that wait for the end of a job. They take places that workers need for polls, so other jobs are looked at after pauses.
+const WAITS_MAX: usize = 128;
+const WAIT_MS: u64 = 30_000;
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// The way from a node's attempts to the queues of the cluster.
+pub struct TaskJobs {
+    service: Arc<Service>,
+    waits: Semaphore,
+}
+
+impl Queues for TaskJobs {
+    fn run(&self, origin: JobOrigin, delivery: Delivery) -> BoxFuture<'_, Result<(), Failure>> {
+        async move {
+            let policy = delivery.policy.clone();
+            let (class, why) = match self.ended_job(origin, delivery).await {
+                Ok(job) if job.state() == job::State::Succeeded => return Ok(()),
+                Ok(job) => failure_of(&job),
+                Err(problem) => (FailureClass::BadStatus, problem.text),
+            };
+            Err(Failure::new(class, format!("queue://{}: {why}", policy.callback.endpoint)))
+        }
+        .boxed()
+    }
+}
+
+impl TaskJobs {
+    pub fn new(service: Arc<Service>) -> Arc<Self> {
+        Arc::new(Self { service, waits: Semaphore::new(WAITS_MAX) })
+    }
+
+    async fn ended_job(&self, origin: JobOrigin, delivery: Delivery) -> Result<Job, Problem> {
+        let Delivery { task, client, payload, headers, policy, .. } = delivery;
+        let caller = Caller {
+            client,
+            owner: origin.owner,
+            roles: Roles::from_iter([Role::Producer]),
+            everywhere: Roles::default(),
+            address: IpAddr::from([0; 4]),
+        };
+        let session = Arc::new(Session::of_node(caller, None, ClientLimits::default()));
+        let (queue, job) = job_of(&policy.callback, payload, headers.as_deref(), &origin.tags, origin.key)?;
+        let job_id = self.submit(&session, &queue, job, task).boxed().await?;
+        self.wait_for_end(&session, &job_id).await
+    }
+
+    /// The id of the job, once the queue has it.
+    async fn submit(
+        &self,
+        session: &Arc<Session>,
+        queue: &QueueName,
+        job: NewJob,
+        task: TaskId,
+    ) -> Result<String, Problem> {
+        let mut pause = PAUSE_MIN;
+        loop {
+            let answers = submit::submit(&self.service, session, queue, vec![job.clone()], Some(task)).boxed().await;
+            let answer = answers.and_then(|mut answers| answers.pop().ok_or_else(|| Problem::maybe_done("no answer")));
+            let problem = match answer.map(Problem::unless_done) {
+                Ok(Ok(submitted)) => return Ok(submitted.job_id),
+                // Another client's job has one of its keys.
+                Ok(Err(problem)) if problem.code == Code::Conflict => return Err(problem),
+                Ok(Err(problem)) | Err(problem) => problem,
+            };
+            if problem.code == Code::InvalidRequest {
+                return Err(problem);
+            }
+            if pause < PAUSE_MAX && longer(pause) == PAUSE_MAX {
+                tracing::warn!(%task, %queue, why = problem.text, "the queue has not taken the job yet; still trying");
+            }
+            sleep(pause).await;
+            pause = longer(pause);
+        }
+    }
+
+    async fn wait_for_end(&self, session: &Arc<Session>, job_id: &str) -> Result<Job, Problem> {
+        let mut pause = PAUSE_MIN;
+        loop {
+            // Counted from before the request, so that one wait follows another without a gap.
+            let paused = sleep(pause);
+            let place = self.waits.try_acquire().ok();
+            let wait_ms = if place.is_some() { WAIT_MS } else { 0 };
+            let request = GetJobRequest { job_id: job_id.to_owned(), all_runs: false, wait_ms };
+            match jobs::get(&self.service, session, request).boxed().await {
+                Ok(job) if matches!(job.state(), job::State::Waiting | job::State::Running) => {}
+                Err(problem) if problem.code != Code::NotFound => {
+                    tracing::debug!(job_id, why = problem.text, "cannot look at a job; trying again");
+                }
+                ended => return ended,
+            }
+            drop(place);
+            paused.await;
+            pause = longer(pause);
+        }
+    }
+}
+
+fn longer(pause: Duration) -> Duration {
+    (pause * 3 / 2).min(PAUSE_MAX)
+}
+
+/// Refuses a task whose job the queue would refuse.
+pub(super) fn check(
+    service: &Service,
+    session: &Session,
+    callback: &Callback,
+    payload: Bytes,
+    headers: Option<&Headers>,
+    tags: &Tags,
+) -> Result<(), Problem> {
+    // With a key, as each attempt will have one.
+    let (queue, job) = job_of(callback, payload, headers, tags, "key".to_owned())?;
+    let settings = queues::settings(service, session.caller.owner.namespace, &queue)?.unwrap_or_default();
+    submit::check(service, session, &settings, job).map(drop)
+}
+
+fn job_of(
+    callback: &Callback,
+    payload: Bytes,
+    headers: Option<&Headers>,
+    tags: &Tags,
+    dedup_key: String,
+) -> Result<(QueueName, NewJob), Invalid> {
+    let mut job = job_in_payload(payload, headers)?;
+    if let Some(name) = tags.name() {
+        job.name = name.to_owned();
+    }
+    job.labels.extend(tags.labels().iter().cloned());
+    if job.timeout_ms == 0 {
+        job.timeout_ms = callback.options.timeout_ms.unwrap_or(0);
+    }
+    let retry = Some(RetryPolicy { max_attempts: 1, ..RetryPolicy::default() });
+    Ok((callback.endpoint.as_str().parse()?, NewJob { dedup_key, retry, ..job }))
+}
+
+/// Class and text for a job that has ended without success.
+fn failure_of(job: &Job) -> (FailureClass, String) {
+    let last = job.runs.first().cloned().unwrap_or_default();
+    let (class, what) = match (job.state(), last.state()) {
+        (job::State::Cancelled, _) => (FailureClass::BadStatus, "was cancelled"),
+        (_, run::State::Expired) => (FailureClass::Timeout, "lost its lease"),
+        (_, run::State::TimedOut) => (FailureClass::Timeout, "timed out"),
+        _ => (FailureClass::BadStatus, "failed"),
+    };
+    let code = last.exit_code.map_or_else(String::new, |code| format!(" with exit code {code}"));
+    let colon = if last.error.is_empty() { "" } else { ": " };
+    (class, format!("job {} {what}{code}{colon}{}", job.job_id, last.error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::firing::FiringSettings;
+    use crate::server::api::rig::{self, Receivers, Rig, in_an_hour};
+    use crate::store::format::Format;
+    use crate::wire::convert::{dead_letter_to, task_of_job};
+    use crate::wire::proto::finish_job_request::Outcome;
+    use crate::wire::proto::{self, Lease, Task};
+
+    /// A task that is due at once.
+    fn task_for(queue: &str) -> Task {
+        Task { delay_ms: 1, callback: task_of_job(queue, &NewJob::default()).callback, ..in_an_hour() }
+    }
+
+    async fn poll(rig: &Rig, queue: &str) -> Vec<Lease> {
+        let queues = vec![queue.to_owned()];
+        let poll = proto::PollRequest { queues, worker_id: "w".into(), slots: 10, wait_ms: 5_000, free: None };
+        rig.ask(&rig.admin(), poll).await.unwrap().leases
+    }
+
+    /// Claims the only job of a queue, and ends it.
+    async fn work(rig: &Rig, queue: &str, outcome: Outcome) -> Job {
+        let [Lease { job, token, .. }]: [Lease; 1] = poll(rig, queue).await.try_into().expect("exactly one job");
+        let job = job.unwrap();
+        let (job_id, outcome, error) = (job.job_id.clone(), outcome.into(), "out of paper".into());
+        let finish = proto::FinishJobRequest { job_id, token, outcome, error, ..Default::default() };
+        rig.ask(&rig.admin(), finish).await.unwrap();
+        job
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_jobs_are_retried_buried_copied_and_replayed_by_their_task() {
+        let rig = Rig::start().await.with_all_shards().await;
+        let task = Task {
+            name: "print".into(),
+            labels: [("floor".into(), "3".into())].into(),
+            headers: Some(proto::Headers { correlation_id: "order-7".into(), ..Default::default() }),
+            retry: Some(RetryPolicy { max_attempts: 2, ..Default::default() }),
+            dlq: Some(dead_letter_to("queue://dead")),
+            ..task_for("mail")
+        };
+        let id = rig.ask(&rig.client(), task.clone()).await.unwrap().task_id;
+        for attempt in 1..=2 {
+            let job = work(&rig, "mail", Outcome::Fail).await;
+            assert_eq!(job.dedup_key, format!("{id}/0/{attempt}"));
+            assert_eq!((&job.task_id, job.client_id.as_str(), job.max_attempts), (&id, "orders", 1));
+            assert_eq!((&job.name, &job.labels, &job.headers), (&task.name, &task.labels, &task.headers));
+            assert_eq!(job.work.unwrap().payload, task.payload);
+        }
+        let copy = work(&rig, "dead", Outcome::Complete).await;
+        let letter = rig.letters().await.remove(0);
+        assert!(format!("{letter:?}").contains("failed: out of paper"), "the run's error is lost: {letter:?}");
+        assert!(copy.dedup_key.ends_with(&letter.dead_letter_id), "{copy:?}");
+
+        let replay =
+            proto::ReplayDeadLettersRequest { dead_letter_ids: vec![letter.dead_letter_id], ..Default::default() };
+        rig.ask(&rig.client(), replay).await.unwrap();
+        let again = work(&rig, "mail", Outcome::Complete).await;
+        assert!(again.dedup_key.starts_with(&format!("{id}/0/1/")), "{again:?}");
+        assert_eq!(poll(&rig, "mail").await, [], "a job followed a success");
+        assert_eq!(rig.ask(&rig.client(), proto::ListTasksRequest::default()).await.unwrap().tasks, []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_that_waits_stays_the_only_one_and_leaves_room_for_callbacks() {
+        let rig = Rig::start_with(Format::NEWEST, FiringSettings { in_flight_max: 1, ..Default::default() }).await;
+        let queue = rig.queue_here();
+        let task = Task { repeat_interval_ms: 1_000, ..task_for(&queue) };
+        let task_id = rig.ask(&rig.client(), task).await.unwrap().task_id;
+        sleep(Duration::from_millis(3 * WAIT_MS)).await;
+        rig.register_and_send(Receivers::Accept).await;
+        let edit = proto::UpdateTaskRequest { task_id: task_id.clone(), delay_ms: Some(1), ..Default::default() };
+        rig::check("an edit", &rig.refusal(&rig.client(), edit).await, Code::TooLate, "attempt 1 of occurrence 0");
+        assert_eq!(work(&rig, &queue, Outcome::Complete).await.dedup_key, format!("{task_id}/0/1"));
+        assert_eq!(poll(&rig, &queue).await.len(), 1, "the next occurrence follows the job's end");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_in_a_payload_is_checked_at_registration() {
+        let rig = Rig::start().await.with_all_shards().await;
+        let work = Some(proto::Work { handler: "send".into(), ..Default::default() });
+        let task = task_of_job("mail", &NewJob { work, priority: 1_000, ..Default::default() });
+        for (task, field) in [(task.clone(), "priority"), (Task { payload: "no job".into(), ..task }, "payload")] {
+            rig::check(field, &rig.refusal(&rig.client(), task).await, Code::InvalidRequest, field);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_queue_is_a_target_before_the_upgrade() {
+        let rig = Rig::start_in(Format::PAYLOADS_APART).await;
+        let task_id = rig.register().await;
+        for (callback, dlq) in [(task_for("mail").callback, None), (None, Some(dead_letter_to("queue://dead")))] {
+            let task = Task { callback: callback.clone(), dlq: dlq.clone(), ..in_an_hour() };
+            rig::check("a task", &rig.refusal(&rig.client(), task).await, Code::Conflict, "upgrade");
+            let edit = proto::UpdateTaskRequest { task_id: task_id.clone(), callback, dlq, ..Default::default() };
+            rig::check("an edit", &rig.refusal(&rig.client(), edit).await, Code::Conflict, "upgrade");
+        }
+    }
+}
