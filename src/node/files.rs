@@ -10,7 +10,7 @@ use crate::flags::{WrongFlag, wrong};
 use crate::server::guests::GuestLimits;
 use crate::server::http;
 
-/// Threads, listeners, the lock, certificates that are read, and names that are looked up, 64 at a time.
+/// Threads, listeners, the lock, one log of a job, certificates that are read, and names that are looked up, 64 at a time.
 const OWN: usize = 160;
 /// Tables that the store keeps open, as far as there is room: with more of them, some are opened anew for each read.
 const TABLES_MAX: usize = 512;

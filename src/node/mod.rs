@@ -49,6 +49,7 @@ use crate::server::access::sightings::{self, Sightings};
 use crate::server::access::tokens::Tokens;
 use crate::server::bulk;
 use crate::server::http::HttpSettings;
+use crate::server::logs::local::{Logs, rotate};
 use crate::server::notices::{self, Notices};
 use crate::server::peer::Forwarding;
 use crate::server::quotas::{self, Quotas};
@@ -292,6 +293,7 @@ impl Node {
         disk::tell(&foundation.groups, &disk.borrow());
         let watched = guard.watch(disk_out, metrics.clone(), foundation.groups.clone());
         foundation.help("who watches the disk", watched);
+        let logs = Logs::open(folder.path(), settings.server.logs, disk.clone())?;
         let (stop, stop_peers) = (CancellationToken::new(), CancellationToken::new());
         let (forwarding, moves) = (Forwarding::new(), Answering::new());
         // Before placement: those who begin a group together speak to each other.
@@ -340,6 +342,7 @@ impl Node {
         let service = Arc::new(Service {
             store: store.clone(),
             readers: Readers::new(readers.handle().clone(), READERS),
+            logs,
             clock,
             proposer: proposer.clone(),
             dispatches: ledger.clone(),
@@ -392,6 +395,7 @@ impl Node {
         let listeners = Listening { stop, running: listeners };
         let peers = Listening { stop: stop_peers, running: peers.into_iter().collect() };
         helpers.spawn(groups.alarmed("who moves slots", rebalance::run(leaders)));
+        helpers.spawn(groups.alarmed("who rotates the logs of jobs", rotate(service.clone())));
         helpers.spawn(groups.alarmed("who looks after the sealing key", sealing_key::run(service.clone())));
         helpers.spawn(groups.alarmed("who looks after the queues", upkeep::run(service.clone())));
         helpers.spawn(groups.alarmed("who tells operators", notices::run(service.clone())));

@@ -11,6 +11,7 @@ use super::access::flags::TokenFlags;
 use super::access::sightings::AuditLimits;
 use super::access::tokens::TokenSettings;
 use super::guests::GuestLimits;
+use super::logs::LogSettings;
 use super::rest::RestSettings;
 use super::tcp::TcpSettings;
 use super::tls::TlsSettings;
@@ -63,6 +64,13 @@ pub struct ServerFlags {
     /// How many entries of refused logins are remembered at most [default: 100000]
     #[arg(long, value_name = "N", env = "BOOMERANG_AUDIT_MAX")]
     pub audit_max: Option<u64>,
+    /// Nodes that keep the log of a job; the same for all nodes [default: 2]
+    #[arg(long, value_name = "N", env = "BOOMERANG_LOG_REPLICAS")]
+    pub log_replicas: Option<usize>,
+    /// Disk space, in MiB, for the logs of all jobs on this node; the oldest make room [default: 10240, or a tenth of the disk if
+    /// that is less]
+    #[arg(long, value_name = "MIB", env = "BOOMERANG_JOB_LOGS_MAX")]
+    pub job_logs_max: Option<u64>,
     /// How long a session lasts without being refreshed [default: 30m]
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_SESSION_TIMEOUT")]
     pub session_timeout: Option<String>,
@@ -110,6 +118,7 @@ pub struct ServerSettings {
     pub connections_are_given: bool,
     pub tls: TlsSettings,
     pub audit: AuditLimits,
+    pub logs: LogSettings,
     /// Empty when secrets are stored as they are.
     pub keyring: Arc<Keyring>,
     /// `None`: nobody gets in by a JSON Web Token.
@@ -173,6 +182,13 @@ impl ServerFlags {
         if let Some(entries_max) = self.audit_max {
             audit.refused_max = within("--audit-max", entries_max, 1, 100_000_000)?;
         }
+        let mut logs = LogSettings::default();
+        if let Some(replicas) = self.log_replicas {
+            logs.replicas = within("--log-replicas", replicas, 1, 16)?;
+        }
+        if let Some(mib) = self.job_logs_max {
+            logs.bytes_max = Some(within("--job-logs-max", mib, 1, 200_000)? * 1024 * 1024);
+        }
         let keyring = keyring(self.secrets_key_file, self.secrets_key.filter(|text| !text.is_empty()))?;
         Ok(ServerSettings {
             admin_password,
@@ -189,6 +205,7 @@ impl ServerFlags {
                 origins: self.cors_origins.iter().map(|text| origin(text)).collect::<Result<Vec<_>, _>>()?.into(),
             },
             audit,
+            logs,
             keyring,
         })
     }

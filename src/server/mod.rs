@@ -19,6 +19,7 @@
 //! - [`quotas`]: how much somebody may have; [`notices`]: who is told when something has gone wrong; [`liveness`]: which nodes come and go
 //! - [`access`]: who somebody is, what it may do, and until when; [`guests`]: how many may be connected; [`tls`]: what they
 //!   speak in
+//! - [`logs`]: what jobs have printed
 //! - [`scan`]: an index of all shards as one; [`readers`]: who reads it; [`flags`]: the room's settings
 
 pub mod access;
@@ -29,6 +30,7 @@ pub mod guests;
 mod health;
 pub mod http;
 pub mod liveness;
+pub mod logs;
 pub mod notices;
 pub mod peer;
 mod problem;
@@ -66,6 +68,7 @@ use access::auth::Auth;
 use access::sessions::{Session, Sessions};
 use access::sightings::Sightings;
 use access::tokens::Tokens;
+use logs::local::Logs;
 use notices::Notices;
 use problem::Problem;
 use quotas::Quotas;
@@ -79,6 +82,7 @@ const ON_ITS_WAY_RETRY: Duration = Duration::from_millis(50);
 pub struct Service {
     pub store: Store,
     pub readers: Readers,
+    pub logs: Logs,
     pub clock: Arc<dyn Clock>,
     pub proposer: Proposer,
     /// Which attempts are out.

@@ -18,6 +18,7 @@ use super::access::handshake::applied_index;
 use super::access::sessions::Session;
 use super::access::sightings;
 use super::api;
+use super::logs::local;
 use super::quotas::load;
 use super::quotas::messages::{Want, holder_from};
 use super::routing::forward::{CallerRow, MESSAGE_BYTES_MAX, envelope, written};
@@ -28,7 +29,9 @@ use crate::store::codec;
 use crate::task::{GroupId, Invalid, Owner};
 use crate::wire::operations::{is_not_leader, target};
 use crate::wire::peer::requests_server::{Requests, RequestsServer};
-use crate::wire::peer::{self, forward_response, identify_request, identify_response, part_response, room_response};
+use crate::wire::peer::{
+    self, forward_response, identify_request, identify_response, log_response, part_response, room_response,
+};
 use crate::wire::proto::{BoomerangEnvelope, boomerang_envelope::Payload};
 use crate::wire::routing::{Access, Asker, Target};
 
@@ -213,6 +216,15 @@ impl Asked {
         Ok(here.map_err(|_| Status::internal("the node cannot read its store"))?.into())
     }
 
+    async fn log(&self, request: peer::LogRequest) -> Result<peer::LogResponse, Status> {
+        self.check(&request.cluster)?;
+        let result = match local::serve(&self.service, request).await {
+            Ok(piece) => log_response::Result::Piece(piece),
+            Err(problem) => log_response::Result::Problem(written(problem)),
+        };
+        Ok(peer::LogResponse { result: Some(result) })
+    }
+
     async fn report(&self, request: peer::ReportRequest) -> Result<peer::ReportResponse, Status> {
         self.check(&request.cluster)?;
         let seen = codec::decode(&request.seen);
@@ -269,6 +281,11 @@ impl Requests for Forwarding {
     async fn load(&self, request: Request<peer::LoadRequest>) -> Result<Response<peer::LoadResponse>, Status> {
         let Some(asked) = self.asked() else { return Err(Status::unavailable("the node is starting")) };
         Ok(Response::new(self.serve(async move { asked.load(request.into_inner()) }).await?))
+    }
+
+    async fn log(&self, request: Request<peer::LogRequest>) -> Result<Response<peer::LogResponse>, Status> {
+        let Some(asked) = self.asked() else { return Err(Status::unavailable("the node is starting")) };
+        Ok(Response::new(self.serve(async move { asked.log(request.into_inner()).await }).await?))
     }
 
     async fn report(&self, request: Request<peer::ReportRequest>) -> Result<Response<peer::ReportResponse>, Status> {

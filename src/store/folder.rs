@@ -1,7 +1,7 @@
 //! Who may open a data folder: one process at a time, of the right cluster and node, and no older than the data.
 //!
 //! The folder holds `lock` (held as long as the process lives; the system releases it when the process dies, however
-//! it dies), `boomerang.json` (the identity, written before anything else) and `db/`.
+//! it dies), `boomerang.json` (the identity, written before anything else), `job-logs/` and `db/`.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
@@ -123,6 +123,11 @@ pub fn check_not_in_use(path: &Path) -> Result<(), FolderError> {
 /// The database in the data folder at `path`.
 pub fn database_in(path: &Path) -> PathBuf {
     path.join("db")
+}
+
+/// The logs of jobs in the data folder at `path`.
+pub fn job_logs_in(path: &Path) -> PathBuf {
+    path.join("job-logs")
 }
 
 impl DataFolder {

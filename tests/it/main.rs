@@ -19,6 +19,7 @@ mod folder;
 mod forbidden;
 mod full_disk;
 mod http;
+mod job_logs;
 mod legacy;
 mod life;
 mod liveness;

@@ -8,7 +8,7 @@ use crate::common::etcd::Etcd;
 use crate::common::node::{free_address, serve_until_panic};
 
 /// Of every node.
-const ALWAYS: [&str; 16] = [
+const ALWAYS: [&str; 17] = [
     "who answers over HTTP",
     "who beats for all groups",
     "who begins new shards",
@@ -22,6 +22,7 @@ const ALWAYS: [&str; 16] = [
     "who moves slots",
     "who notes what was removed",
     "who reports what was seen",
+    "who rotates the logs of jobs",
     "who tells operators",
     "who carries out bulk changes",
     "who tells which nodes are up",

@@ -39,6 +39,8 @@ use prost::Message;
 use tokio_util::codec::LengthDelimitedCodec;
 
 use proto::BoomerangEnvelope;
+// The generated `peer` looks for it here.
+use proto::LogChunk;
 
 /// The messages of `proto/client.proto` and `proto/callback.proto`.
 #[allow(clippy::pedantic, missing_docs)]

@@ -7,6 +7,7 @@
 //! - tasks: [`register_task`], [`register_tasks`], [`cancel_task`], [`cancel_tasks`], [`update_task`], [`pause_task`],
 //!   [`trigger_task`], [`backfill_task`], [`get_task`], [`list_tasks`]; what they share: [`tasks`], [`gathered`]
 //! - all tasks that a filter names: [`start_bulk`], [`list_bulk`], [`stop_bulk`]; what they share: [`bulk_changes`]
+//! - the logs of jobs: [`append_log`], [`read_log`]
 //! - [`list_labels`]: how many tasks have which
 //! - [`list_events`]: what has happened lately; which labels are meant there and in lists: [`labels`]
 //! - dead letters: [`list_dead_letters`], [`get_dead_letter`], [`replay_dead_letters`], [`purge_dead_letters`]; what they
@@ -19,6 +20,7 @@
 //! - [`usage`]: how much somebody has; [`shard_map`]: who leads what
 
 mod administration;
+mod append_log;
 mod backfill_task;
 pub(super) mod bulk_changes;
 mod cancel_job;
@@ -56,6 +58,7 @@ mod purge_queue;
 mod put_namespace;
 mod put_queue;
 mod put_quota;
+mod read_log;
 mod register_client;
 mod register_task;
 mod register_tasks;

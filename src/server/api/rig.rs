@@ -40,6 +40,8 @@ use crate::server::access::auth::{Auth, AuthError, Identity};
 use crate::server::access::caller::Caller;
 use crate::server::access::sessions::{Ending, Session, Sessions};
 use crate::server::access::sightings::Sightings;
+use crate::server::logs::LogSettings;
+use crate::server::logs::local::Logs;
 use crate::server::notices::Notices;
 use crate::server::problem::Problem;
 use crate::server::quotas::Quotas;
@@ -194,6 +196,13 @@ impl Requests for Other {
         Err(tonic::Status::unimplemented("nobody asks for room here"))
     }
 
+    async fn log(
+        &self,
+        _: tonic::Request<peer::LogRequest>,
+    ) -> Result<tonic::Response<peer::LogResponse>, tonic::Status> {
+        Err(tonic::Status::unimplemented("no logs are kept here"))
+    }
+
     async fn load(
         &self,
         _: tonic::Request<peer::LoadRequest>,
@@ -233,6 +242,8 @@ pub struct Rig {
     /// Connections to the other node.
     wires: Mutex<Option<mpsc::UnboundedReceiver<Wire>>>,
     _rooms: Mutex<Rooms>,
+    /// For the logs of jobs.
+    _folder: tempfile::TempDir,
 }
 
 impl Drop for Rig {
@@ -318,8 +329,12 @@ impl Rig {
         let callbacks = Callbacks::carried(CallbackSettings::default(), Arc::new(Delivered(theirs, made)));
         let (disk, state) = watch::channel(DiskState::Fine);
         let rooms = foundation.build(state, callbacks.clone(), Handle::current());
+        let folder = tempfile::tempdir().unwrap();
+        let logs = Logs::open(folder.path(), LogSettings::default(), state.clone()).unwrap();
+        let rooms = foundation.build(state, callbacks, Handle::current());
         let service = Arc::new(Service {
             readers: Readers::new(Handle::current(), 1),
+            logs,
             clock,
             proposer: rooms.proposer.clone(),
             dispatches: rooms.ledger.clone(),
@@ -345,7 +360,19 @@ impl Rig {
         });
         callbacks.set_queues(TaskJobs::new(service.clone()));
         let wires = Mutex::new(Some(wires));
-        Self { service, receivers, attempts, applied, disk, syncs, syncing, removals, wires, _rooms: Mutex::new(rooms) }
+        Self {
+            service,
+            receivers,
+            attempts,
+            applied,
+            disk,
+            syncs,
+            syncing,
+            removals,
+            wires,
+            _rooms: Mutex::new(rooms),
+            _folder: folder,
+        }
     }
 
     /// From here on this node leads the other shard, too.

@@ -27,7 +27,9 @@ use crate::store::codec::{self, stored};
 use crate::task::{ClientLimits, GroupId, Owner, Policy, SlotSet};
 use crate::wire::operations::Request;
 use crate::wire::peer::requests_client::RequestsClient;
-use crate::wire::peer::{self, forward_response, identify_request, identify_response, part_response, room_response};
+use crate::wire::peer::{
+    self, forward_response, identify_request, identify_response, log_response, part_response, room_response,
+};
 use crate::wire::problems::Code;
 use crate::wire::proto::{self, BoomerangEnvelope, boomerang_envelope::Payload};
 
@@ -261,6 +263,20 @@ pub(in crate::server) async fn load(service: &Service, node_id: u64, of: &[Owner
     let cluster = service.router.cluster().network().cluster().to_owned();
     let request = peer::LoadRequest { cluster, of: of.iter().copied().map(holder_to).collect() };
     Some(timeout(LOAD_WITHIN, client.load(request)).await.ok()?.ok()?.into_inner().into())
+}
+
+/// Appends to a job's log on another node, or reads from it; `None` when the call fails. The caller limits the time.
+pub(in crate::server) async fn log(
+    service: &Service,
+    node_id: u64,
+    request: peer::LogRequest,
+) -> Option<Result<peer::LogPiece, Problem>> {
+    let mut client = client(service, node_id).ok()?;
+    let answer = client.log(request).await.ok()?.into_inner();
+    Some(match answer.result? {
+        log_response::Result::Piece(piece) => Ok(piece),
+        log_response::Result::Problem(bytes) => Err(read_problem(bytes)),
+    })
 }
 
 /// Has the leader of group 0 store what this node has seen. Returns whether it has for sure.

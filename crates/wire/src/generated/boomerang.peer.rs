@@ -739,6 +739,63 @@ pub struct Load {
     #[prost(uint64, tag = "4")]
     pub dead_letter_bytes: u64,
 }
+/// Appends to the log of a run in this node's files, or reads from them. The node that asks has checked lease and rights.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LogRequest {
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub namespace: u32,
+    #[prost(string, tag = "3")]
+    pub queue: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub job_id: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "5")]
+    pub run: u32,
+    #[prost(uint64, tag = "6")]
+    pub offset: u64,
+    /// Without any, it is a read.
+    #[prost(message, repeated, tag = "7")]
+    pub append: ::prost::alloc::vec::Vec<super::LogChunk>,
+    #[prost(uint32, tag = "8")]
+    pub limit_bytes: u32,
+    /// How long a read waits if there is nothing at or behind the offset.
+    #[prost(uint32, tag = "9")]
+    pub wait_ms: u32,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LogResponse {
+    #[prost(oneof = "log_response::Result", tags = "1, 2")]
+    pub result: ::core::option::Option<log_response::Result>,
+}
+/// Nested message and enum types in `LogResponse`.
+pub mod log_response {
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Result {
+        /// Empty after an append.
+        #[prost(message, tag = "1")]
+        Piece(super::LogPiece),
+        /// An ErrorResponse.
+        #[prost(bytes, tag = "2")]
+        Problem(::prost::bytes::Bytes),
+    }
+}
+/// The first bytes that a node has at or behind the offset that was asked for.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LogPiece {
+    /// Of the first chunk; 0 without one.
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub chunks: ::prost::alloc::vec::Vec<super::LogChunk>,
+    /// The node has something of this log, if only before the offset.
+    #[prost(bool, tag = "3")]
+    pub known: bool,
+}
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
 pub mod peer_client {
@@ -2491,6 +2548,27 @@ pub mod requests_client {
                 .insert(GrpcMethod::new("boomerang.peer.Requests", "Report"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn log(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LogRequest>,
+        ) -> std::result::Result<tonic::Response<super::LogResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.peer.Requests/Log",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.peer.Requests", "Log"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2534,6 +2612,10 @@ pub mod requests_server {
             &self,
             request: tonic::Request<super::ReportRequest>,
         ) -> std::result::Result<tonic::Response<super::ReportResponse>, tonic::Status>;
+        async fn log(
+            &self,
+            request: tonic::Request<super::LogRequest>,
+        ) -> std::result::Result<tonic::Response<super::LogResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct RequestsServer<T> {
@@ -2854,6 +2936,49 @@ pub mod requests_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReportSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.peer.Requests/Log" => {
+                    #[allow(non_camel_case_types)]
+                    struct LogSvc<T: Requests>(pub Arc<T>);
+                    impl<T: Requests> tonic::server::UnaryService<super::LogRequest>
+                    for LogSvc<T> {
+                        type Response = super::LogResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LogRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Requests>::log(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LogSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -1,0 +1,59 @@
+//! Adds to the log of a run, for the worker that has its lease. It is tested together with [`super::read_log`].
+
+use std::sync::Arc;
+
+use super::operation::{Operation, Respond};
+use super::tasks::since;
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::logs::local::{RETRY_AFTER, check};
+use crate::server::logs::{LogId, length, replicas};
+use crate::server::problem::Problem;
+use crate::server::routing::leader::spawn_holding;
+use crate::server::work::jobs;
+use crate::store::format::Format;
+use crate::task::{Fence, Role, Roles};
+use crate::wire::problems::Code;
+use crate::wire::proto::{AppendLogRequest, AppendLogResponse, GetJobRequest, LogChunk, run};
+
+/// Memory of an append under way, besides its chunks.
+const REQUEST_BYTES: usize = 16 * 1024;
+
+impl Operation for AppendLogRequest {
+    async fn here(mut self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        if let Err(problem) = check(self.offset, &self.chunks) {
+            return respond(Err(problem));
+        }
+        self.chunks.retain(|chunk| !chunk.data.is_empty());
+        self.chunks.shrink_to_fit();
+        let bytes = REQUEST_BYTES + length(&self.chunks) + self.chunks.len() * size_of::<LogChunk>();
+        match service.logs.appending.clone().try_acquire_many_owned(bytes as u32) {
+            Ok(room) => spawn_holding(room, respond, append(service.clone(), session, self)),
+            Err(_) => respond(Err(Problem::overloaded("too many logs are waiting to be stored", RETRY_AFTER))),
+        }
+    }
+}
+
+async fn append(
+    service: Arc<Service>,
+    session: Arc<Session>,
+    request: AppendLogRequest,
+) -> Result<AppendLogResponse, Problem> {
+    since(&service, Format::QUEUES)?;
+    let AppendLogRequest { job_id, token, offset, chunks } = request;
+    let (id, token) = (jobs::job_id(&job_id)?, token.parse::<Fence>()?.to_string());
+    let stale = || Problem::stale_lease("the token is not that of a lease that this client has on the job");
+    // Without its other roles: whoever may see all jobs can see their tokens.
+    let (client, owner) = (session.caller.client.clone(), session.caller.owner);
+    let worker = Arc::new(Session::of_client(client, owner, Roles::of(Role::Worker), session.limits));
+    let log = {
+        let job = Box::pin(jobs::get(&service, &worker, GetJobRequest { job_id, ..Default::default() })).await;
+        let job = job.map_err(|problem| if problem.code == Code::NotFound { stale() } else { problem })?;
+        let run = job.runs.first().filter(|run| run.state() == run::State::Running && run.token == token);
+        LogId { queue: (owner.namespace, job.queue.parse()?), job: id, run: run.ok_or_else(stale)?.number }
+    };
+    if !chunks.is_empty() {
+        replicas::append(&service, &log, offset, chunks).await?;
+    }
+    Ok(AppendLogResponse::default())
+}

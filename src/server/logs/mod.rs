@@ -1,0 +1,47 @@
+//! The logs of jobs: files in the data folders of some nodes, outside Raft. `docs/JOB-LOGS.md` says what is promised.
+//!
+//! Nothing here knows of leases or rights; the operations check those.
+//!
+//! - [`segment`]: one file; [`folder`]: all files of this node, and which are removed first
+//! - [`local`]: requests for this node's files; [`replicas`]: which nodes are asked
+
+mod folder;
+pub mod local;
+pub(super) mod replicas;
+mod segment;
+
+use crate::task::{NamespaceId, QueueName, TaskId};
+use crate::wire::proto::LogChunk;
+
+/// Most bytes of a log in one request or answer.
+pub(super) const BYTES_MAX: usize = 256 * 1024;
+
+/// What the logs of a node are kept by.
+#[derive(Debug, Clone, Copy)]
+pub struct LogSettings {
+    /// Number of nodes that an append goes to, as far as there are so many.
+    pub replicas: usize,
+    /// Limit on all logs of this node; `None` follows from the size of the disk.
+    pub bytes_max: Option<u64>,
+}
+
+impl Default for LogSettings {
+    fn default() -> Self {
+        Self { replicas: 2, bytes_max: None }
+    }
+}
+
+type QueueId = (NamespaceId, QueueName);
+
+/// The log of one run.
+#[derive(Debug, Clone)]
+pub(super) struct LogId {
+    pub queue: QueueId,
+    pub job: TaskId,
+    pub run: u32,
+}
+
+/// Bytes of a log in these chunks.
+pub(super) fn length(chunks: &[LogChunk]) -> usize {
+    chunks.iter().map(|chunk| chunk.data.len()).sum()
+}

@@ -1,0 +1,153 @@
+//! Which nodes have a log.
+//!
+//! Each job puts all nodes into an order of its own (rendezvous hashing). An append goes to the first ones that take it, and
+//! a reader asks in the same order until it has the bytes, so nobody has to remember where they went.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use sha2::{Digest, Sha256};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::LogId;
+use super::local::{self, RETRY_AFTER};
+use crate::server::Service;
+use crate::server::problem::Problem;
+use crate::server::routing::forward;
+use crate::task::TaskId;
+use crate::wire::peer::{LogPiece, LogRequest};
+use crate::wire::proto::LogChunk;
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// A node that did not answer is passed over until it is heard of this much later.
+const PASSED_OVER_FOR: Duration = Duration::from_secs(5);
+/// Readers do without the bytes of a node that has been silent for so long.
+const GIVEN_UP_AFTER: Duration = Duration::from_secs(30);
+
+fn ranked(service: &Service, job: TaskId) -> Vec<u64> {
+    let here = service.cluster.node_id();
+    let others = service.cluster.nodes().into_iter().map(|node| node.node_id).filter(|node| *node != here);
+    let mut nodes: Vec<u64> = others.chain([here]).collect();
+    nodes.sort_by_cached_key(|node| -> [u8; 32] {
+        Sha256::new().chain_update(job.as_bytes()).chain_update(node.to_be_bytes()).finalize().into()
+    });
+    nodes
+}
+
+fn heard_at(service: &Service, node: u64) -> Option<Instant> {
+    if node == service.cluster.node_id() {
+        return Some(Instant::now());
+    }
+    service.cluster.status(node).map(|heard| heard.at)
+}
+
+fn is_passed_over(service: &Service, node: u64) -> bool {
+    let failed = service.logs.failed.lock().get(&node).copied();
+    failed.is_some_and(|failed| heard_at(service, node).is_none_or(|heard| heard < failed + PASSED_OVER_FOR))
+}
+
+fn request(service: &Service, log: &LogId, offset: u64) -> LogRequest {
+    let (namespace, queue) = &log.queue;
+    LogRequest {
+        cluster: service.cluster.network().cluster().to_owned(),
+        namespace: namespace.0,
+        queue: queue.to_string(),
+        job_id: log.job.to_string(),
+        run: log.run,
+        offset,
+        ..Default::default()
+    }
+}
+
+async fn ask(service: &Service, node: u64, request: LogRequest) -> Result<LogPiece, Problem> {
+    if !is_passed_over(service, node) {
+        let within = ANSWER_WITHIN + Duration::from_millis(request.wait_ms.into());
+        let answer = Box::pin(async {
+            match node == service.cluster.node_id() {
+                true => Some(local::serve(service, request).await),
+                false => forward::log(service, node, request).await,
+            }
+        });
+        if let Ok(Some(answer)) = timeout(within, answer).await {
+            return answer;
+        }
+        service.logs.failed.lock().insert(node, Instant::now());
+    }
+    Err(Problem::overloaded(format!("node {node} does not answer for the logs of jobs"), RETRY_AFTER))
+}
+
+/// Stores bytes on as many nodes as are wanted. Fails only if no node takes them.
+pub(in crate::server) async fn append(
+    service: &Service,
+    log: &LogId,
+    offset: u64,
+    chunks: Vec<LogChunk>,
+) -> Result<(), Problem> {
+    let request = LogRequest { append: chunks, ..request(service, log, offset) };
+    let mut nodes = ranked(service, log.job).into_iter();
+    let (mut stored, mut refusal) = (0, None);
+    loop {
+        let next = nodes.by_ref().take(service.logs.replicas - stored);
+        let asked: Vec<_> = next.map(|node| ask(service, node, request.clone())).collect();
+        if asked.is_empty() {
+            return refusal.filter(|_| stored == 0).map_or(Ok(()), Err);
+        }
+        for answer in join_all(asked).await {
+            match answer {
+                Ok(_) => stored += 1,
+                Err(problem) => refusal = Some(problem),
+            }
+        }
+    }
+}
+
+/// The first bytes that any node has at or behind `offset`, at most `limit`.
+pub(in crate::server) async fn read(
+    service: &Service,
+    log: &LogId,
+    offset: u64,
+    limit: usize,
+) -> Result<LogPiece, Problem> {
+    let request = LogRequest { limit_bytes: limit as u32, ..request(service, log, offset) };
+    let piece = search(service, log.job, &request).await?;
+    // What looks like a gap may have reached a node just after that node was asked.
+    if piece.offset > offset { search(service, log.job, &request).await } else { Ok(piece) }
+}
+
+async fn search(service: &Service, job: TaskId, request: &LogRequest) -> Result<LogPiece, Problem> {
+    let nodes = ranked(service, job);
+    let copies = service.logs.replicas.min(nodes.len());
+    let (mut best, mut unanswered, mut passing_problem) = (LogPiece::default(), 0, None);
+    for node in nodes {
+        match ask(service, node, request.clone()).await {
+            Ok(piece) if piece.chunks.is_empty() => best.known |= piece.known,
+            Ok(piece) if piece.offset == request.offset => return Ok(piece),
+            Ok(piece) if best.chunks.is_empty() || piece.offset < best.offset => best = piece,
+            Ok(_) => {}
+            Err(problem) => {
+                unanswered += 1;
+                if heard_at(service, node).is_some_and(|heard| heard.elapsed() < GIVEN_UP_AFTER) {
+                    passing_problem = Some(problem);
+                }
+            }
+        }
+    }
+    // All copies may be on nodes that will be back in a moment: that is neither a gap nor the end.
+    passing_problem.filter(|_| unanswered >= copies).map_or(Ok(best), Err)
+}
+
+/// Returns when the node that appends go to has bytes at or behind `offset`, or after `at_most`.
+pub(in crate::server) async fn wait(service: &Service, log: &LogId, offset: u64, at_most: Duration) {
+    let until = Instant::now() + at_most;
+    let first = ranked(service, log.job).into_iter().find(|node| !is_passed_over(service, *node));
+    if let Some(node) = first
+        && let Ok(_room) = service.logs.waiting.try_acquire_many((node != service.cluster.node_id()).into())
+    {
+        let wait_ms = at_most.as_millis() as u32;
+        let request = LogRequest { limit_bytes: 1, wait_ms, ..request(service, log, offset) };
+        if ask(service, node, request).await.is_ok_and(|piece| !piece.chunks.is_empty()) {
+            return;
+        }
+    }
+    sleep_until(until).await;
+}
