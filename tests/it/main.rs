@@ -20,6 +20,7 @@ mod forbidden;
 mod full_disk;
 mod http;
 mod job_logs;
+mod job_commands;
 mod legacy;
 mod life;
 mod liveness;

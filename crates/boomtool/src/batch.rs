@@ -153,11 +153,11 @@ impl Line {
         policy.ack = self.ack.unwrap_or(policy.ack);
         policy.http2 = self.http2.unwrap_or(policy.http2);
         policy.follow_redirects = self.follow_redirects.unwrap_or(policy.follow_redirects);
-        put(&mut policy.attempts, "attempts", self.attempts, Ok)?;
-        put(&mut policy.backoff, "backoff", self.backoff, |text| BackoffArg::from_str(&text, true))?;
-        put(&mut policy.retry_interval, "retry_interval", self.retry_interval, Time::span)?;
-        put(&mut policy.retry_max_interval, "retry_max_interval", self.retry_max_interval, Time::span)?;
-        put(&mut policy.jitter, "jitter", self.jitter, Ok)?;
+        put(&mut policy.retry.attempts, "attempts", self.attempts, Ok)?;
+        put(&mut policy.retry.backoff, "backoff", self.backoff, |text| BackoffArg::from_str(&text, true))?;
+        put(&mut policy.retry.retry_interval, "retry_interval", self.retry_interval, Time::span)?;
+        put(&mut policy.retry.retry_max_interval, "retry_max_interval", self.retry_max_interval, Time::span)?;
+        put(&mut policy.retry.jitter, "jitter", self.jitter, Ok)?;
         put(&mut policy.dead_letters, "dead_letters", self.dead_letters, Ok)?;
         spec.registration(Bytes::from(payload)).map_err(|error| error.to_string())
     }

@@ -140,7 +140,7 @@ async fn purge(args: DlqChoice, yes: bool, context: &Context) -> Result<(), Tool
     if named.is_none() && !yes {
         let is_everything = choice == DeadLetterChoice::Filter(Default::default());
         let which = if is_everything { "all dead letters" } else { "all dead letters that the filters name" };
-        context.confirm(&format!("{which} will be removed, for good"))?;
+        context.confirm("--all", &format!("{which} will be removed, for good"))?;
     }
     let client = context.connect().await?;
     let bar = progress("purging", named);

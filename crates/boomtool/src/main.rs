@@ -5,7 +5,7 @@
 //! standard error, and every error says what to do next where that is known.
 //!
 //! - [`args`]: flags, commands and their help
-//! - `task`, `batch`, `dlq`, `events`, `client`, `cluster`, `listen`, `shell`, `bench`: one file per family of commands
+//! - `task`, `batch`, `dlq`, `job`, `queue`, `worker`, `events`, `client`, `cluster`, `listen`, `shell`, `bench`: one file per family of commands
 //! - `output`: lines, tables and JSON; `show`: tasks and dead letters in them; `watch`: the same again and again
 
 mod args;
@@ -15,16 +15,19 @@ mod client;
 mod cluster;
 mod dlq;
 mod events;
+mod job;
 mod listen;
 mod many;
 mod output;
 mod pages;
 mod profile;
+mod queue;
 mod quota;
 mod shell;
 mod show;
 mod task;
 mod watch;
+mod worker;
 
 use std::error::Error;
 use std::io::{self, IsTerminal, Read, Write};
@@ -118,7 +121,9 @@ impl ToolError {
                 _ => "is a node running? start one with: boomerang dev",
             },
             ToolError::Client(ClientError::Timeout { .. }) => "is the node overloaded? a longer --timeout waits longer",
-            ToolError::Client(ClientError::ConnectionLost { .. }) => "'boomtool task list' shows what is stored",
+            ToolError::Client(ClientError::ConnectionLost { .. }) => {
+                "'boomtool task list' shows what is stored, and so does 'job list'"
+            }
             ToolError::Client(ClientError::TooLarge { .. }) => {
                 "store the data elsewhere, and register where it is to be found"
             }
@@ -169,10 +174,10 @@ impl Context {
         }
     }
 
-    /// Asks whether somebody means `what`, which cannot be taken back.
-    fn confirm(&self, what: &str) -> Result<(), ToolError> {
+    /// Asks whether somebody who wrote `typed` means `what`, which cannot be taken back.
+    fn confirm(&self, typed: &str, what: &str) -> Result<(), ToolError> {
         if !self.interactive {
-            return Err(Invalid::new("--all: needs --yes where nobody can be asked").into());
+            return Err(Invalid::new(format!("{typed}: needs --yes where nobody can be asked")).into());
         }
         let mut stderr = io::stderr();
         let mut answer = String::new();
@@ -259,6 +264,9 @@ async fn execute(command: Command, context: Context) -> Result<(), ToolError> {
         Command::Task(command) => task::run(command, &context).await,
         Command::Schedule(command) => task::run(command.into(), &context).await,
         Command::Dlq(command) => dlq::run(command, &context).await,
+        Command::Job(command) => Box::pin(job::run(command, &context)).await,
+        Command::Queue(command) => Box::pin(queue::run(command, &context)).await,
+        Command::Worker(command) => Box::pin(worker::run(command, &context)).await,
         Command::Client(command) => client::run(command, &context).await,
         Command::Namespace(command) => client::run_namespace(command, &context).await,
         Command::Quota(command) => quota::run(command, &context).await,

@@ -136,7 +136,7 @@ pub(super) async fn run(choice: TaskChoice, act: Act, context: &Context) -> Resu
     // What is paused can be resumed; these two cannot be taken back.
     if all && !dry_run && !yes && matches!(act, Act::Cancel | Act::Trigger) {
         let which = if is_everything { "all tasks" } else { "all tasks that the filters name" };
-        context.confirm(&format!("{which} will be {done}, for good"))?;
+        context.confirm("--all", &format!("{which} will be {done}, for good"))?;
     }
     let client = context.connect().await?;
     let tasks = if all { listed(&client, filter, dry_run.then_some(context)).await? } else { task_ids };

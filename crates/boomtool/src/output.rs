@@ -61,18 +61,35 @@ impl Output {
         row: impl Fn(&T) -> Vec<String>,
         object: impl Fn(&T) -> Value,
     ) -> Result<(), ToolError> {
+        self.page(head, true, found, row, object)
+    }
+
+    /// The same for one page of many; only the first shows its head.
+    pub fn page<T>(
+        &self,
+        head: &[&str],
+        is_first: bool,
+        found: &[T],
+        row: impl Fn(&T) -> Vec<String>,
+        object: impl Fn(&T) -> Value,
+    ) -> Result<(), ToolError> {
         if self.json {
             return found.iter().try_for_each(|one| self.line(String::new, || object(one)));
         }
         let head = head.iter().map(|name| (*name).to_owned()).collect();
         let rows: Vec<Vec<String>> = std::iter::once(head).chain(found.iter().map(row)).collect();
-        table(&rows).into_iter().try_for_each(|line| self.raw(&format!("{line}\n")))
+        table(&rows).into_iter().skip(usize::from(!is_first)).try_for_each(|line| self.raw(&format!("{line}\n")))
     }
 
     /// Text as it is.
     pub fn raw(&self, text: &str) -> Result<(), ToolError> {
+        self.bytes(text.as_bytes())
+    }
+
+    /// Bytes as they are.
+    pub fn bytes(&self, bytes: &[u8]) -> Result<(), ToolError> {
         let mut writer = self.writer.lock();
-        writer.write_all(text.as_bytes()).and_then(|()| writer.flush()).map_err(ToolError::Output)
+        writer.write_all(bytes).and_then(|()| writer.flush()).map_err(ToolError::Output)
     }
 }
 
@@ -169,10 +186,21 @@ fn shown_char(c: char) -> impl Iterator<Item = char> {
 
 /// A payload in JSON: `payload` when it is text, `payload_hex` when it is not. Never cut.
 pub fn payload_into(object: &mut Map<String, Value>, payload: &[u8]) {
-    match std::str::from_utf8(payload) {
-        Ok(text) => object.insert("payload".into(), text.into()),
-        Err(_) => object.insert("payload_hex".into(), HEXLOWER.encode(payload).into()),
-    };
+    object.extend([bytes_field("payload", payload)]);
+}
+
+/// The object with one more field, written as a payload is.
+pub fn with_bytes(mut object: Value, name: &str, bytes: &[u8]) -> Value {
+    let (name, value) = bytes_field(name, bytes);
+    object[name] = value;
+    object
+}
+
+fn bytes_field(name: &str, bytes: &[u8]) -> (String, Value) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => (name.to_owned(), text.into()),
+        Err(_) => (format!("{name}_hex"), HEXLOWER.encode(bytes).into()),
+    }
 }
 
 /// Rows as aligned columns, the last one as long as it likes. The first row is the head. What stands in a cell may be a

@@ -31,6 +31,9 @@ Every command of boomtool, without the word boomtool:
   task      register, get, list, update, pause, resume, cancel
   schedule  put, list, get, pause, resume, trigger, delete
   dlq       list, get, replay, purge
+  job       submit, list, status, logs, runs, cancel, retry
+  queue     list, set, pause, resume, purge, depth
+  worker    list, drain
   client    add, remove, key, revoke-key
   listen    receive callbacks
   bench     measure a node

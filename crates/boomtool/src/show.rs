@@ -274,7 +274,7 @@ fn callback_object(callback: Option<&Callback>) -> Value {
     callback.map_or(Value::Null, |callback| json!(callback_text(Some(callback))))
 }
 
-fn retry_text(retry: &Retry) -> String {
+pub fn retry_text(retry: &Retry) -> String {
     let backoff = match retry.backoff {
         Backoff::Fixed => format!("{} apart", format_duration(retry.interval_ms)),
         Backoff::Exponential => {
@@ -289,7 +289,7 @@ fn retry_text(retry: &Retry) -> String {
     }
 }
 
-fn retry_object(retry: &Retry) -> Value {
+pub fn retry_object(retry: &Retry) -> Value {
     json!({
         "attempts": retry.attempts_max,
         "backoff": match retry.backoff { Backoff::Fixed => "fixed", Backoff::Exponential => "exponential" },
@@ -363,7 +363,7 @@ fn tags_into(object: &mut Map<String, Value>, tags: &Tags) {
 }
 
 /// Names and values below each other.
-fn pairs(rows: Vec<(&'static str, String)>) -> String {
+pub fn pairs(rows: Vec<(&'static str, String)>) -> String {
     let rows: Vec<_> = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect();
     table(&rows).join("\n")
 }
@@ -377,16 +377,16 @@ fn instant_text(at_ms: u64) -> String {
 }
 
 /// A short span as it is, a long one to the second: it stands in a column.
-fn format_span(span_ms: u64) -> String {
+pub fn format_span(span_ms: u64) -> String {
     format_duration(if span_ms < 60_000 { span_ms } else { span_ms - span_ms % 1000 })
 }
 
 /// What a receiver said does not reach the terminal as it is.
-fn printable(text: &str) -> String {
+pub fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
-fn cut(text: &str, width: usize) -> String {
+pub fn cut(text: &str, width: usize) -> String {
     match text.char_indices().nth(width) {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text.to_owned(),

@@ -44,7 +44,7 @@ pub(super) async fn run(command: TaskCommand, context: &Context) -> Result<(), T
 }
 
 /// A payload from an argument or a file, if any of them was given.
-fn payload(text: Option<&str>, file: Option<&Path>, context: &Context) -> Result<Option<Bytes>, ToolError> {
+pub(super) fn payload(text: Option<&str>, file: Option<&Path>, context: &Context) -> Result<Option<Bytes>, ToolError> {
     let bytes = match (text, file) {
         (_, Some(path)) => context.read_input(path)?,
         (Some("-"), None) => context.read_input(Path::new("-"))?,

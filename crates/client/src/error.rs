@@ -73,6 +73,11 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// An error unless the verdict says that all is well: for parts of an answer that have a status of their own.
+    pub fn check(verdict: Verdict<'_>) -> Result<(), Self> {
+        check(verdict)
+    }
+
     /// What the node answered, if it answered.
     pub fn status(&self) -> Option<Status> {
         match self {

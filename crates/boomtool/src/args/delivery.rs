@@ -31,7 +31,18 @@ pub struct PolicyArgs {
     /// HTTP: follow redirects; without it, a redirect is a failed attempt
     #[arg(long)]
     pub follow_redirects: bool,
-    /// How often an occurrence is tried, the first time included
+    /// Attempts and pauses.
+    #[command(flatten)]
+    pub retry: RetryArgs,
+    /// Where a copy goes when every attempt has failed: a URL like that of --callback, or any text to keep with it
+    #[arg(long, value_name = "URL", alias = "dead-letter")]
+    pub dead_letters: Option<String>,
+}
+
+/// How often an occurrence of a task, or a job, is tried.
+#[derive(Debug, Clone, Default, Args)]
+pub struct RetryArgs {
+    /// How often it is tried, the first time included
     ///
     /// When one of the five retry flags is given, the others have these defaults: 5 attempts, exponential, 1s, 1m, 0.
     #[arg(long, value_name = "N")]
@@ -48,9 +59,6 @@ pub struct PolicyArgs {
     /// Make each pause longer by a random part of it, up to so many percent
     #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
     pub jitter: Option<u8>,
-    /// Where a copy goes when every attempt has failed: a URL like that of --callback, or any text to keep with it
-    #[arg(long, value_name = "URL", alias = "dead-letter")]
-    pub dead_letters: Option<String>,
 }
 
 /// The values of `--backoff`.
@@ -82,9 +90,20 @@ impl PolicyArgs {
         }
     }
 
+    /// All of them, as a task's own.
+    pub fn settings(&self) -> Result<OwnSettings, Invalid> {
+        Ok(OwnSettings {
+            callback: self.callback()?,
+            retry: self.retry.retry()?,
+            dead_letters: self.dead_letters.clone(),
+        })
+    }
+}
+
+impl RetryArgs {
     /// The retry settings, when any of them was given.
     pub fn retry(&self) -> Result<Option<Retry>, Invalid> {
-        let Self { attempts, backoff, retry_interval, retry_max_interval, jitter, .. } = self;
+        let Self { attempts, backoff, retry_interval, retry_max_interval, jitter } = self;
         if attempts.is_none()
             && backoff.is_none()
             && retry_interval.is_none()
@@ -108,11 +127,6 @@ impl PolicyArgs {
         };
         retry.validate()?;
         Ok(Some(retry))
-    }
-
-    /// All of them, as a task's own.
-    pub fn settings(&self) -> Result<OwnSettings, Invalid> {
-        Ok(OwnSettings { callback: self.callback()?, retry: self.retry()?, dead_letters: self.dead_letters.clone() })
     }
 }
 
@@ -177,14 +191,14 @@ mod tests {
 
     #[test]
     fn one_retry_flag_brings_the_defaults_of_the_others() {
-        assert_eq!(PolicyArgs::default().retry().unwrap(), None);
-        let args = PolicyArgs { attempts: Some(9), ..Default::default() };
+        assert_eq!(RetryArgs::default().retry().unwrap(), None);
+        let args = RetryArgs { attempts: Some(9), ..Default::default() };
         assert_eq!(args.retry().unwrap(), Some(Retry { attempts_max: 9, ..Retry::default() }));
-        let args = PolicyArgs { jitter: Some(9), ..Default::default() };
+        let args = RetryArgs { jitter: Some(9), ..Default::default() };
         assert_eq!(args.retry().unwrap(), Some(Retry { jitter_percent: 9, ..Retry::default() }));
-        let args = PolicyArgs { retry_interval: Some(Duration::from_secs(3600)), ..Default::default() };
+        let args = RetryArgs { retry_interval: Some(Duration::from_secs(3600)), ..Default::default() };
         assert_eq!(args.retry().unwrap().unwrap().interval_max_ms, 3_600_000, "the cap follows a longer pause");
-        let args = PolicyArgs { retry_max_interval: Some(Duration::from_millis(1)), ..Default::default() };
+        let args = RetryArgs { retry_max_interval: Some(Duration::from_millis(1)), ..Default::default() };
         assert!(args.retry().unwrap_err().to_string().contains("max_interval_ms"));
     }
 

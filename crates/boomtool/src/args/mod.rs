@@ -4,7 +4,7 @@
 //! what can only be judged together, or needs a file, is the business of the command. Defaults are those of
 //! [`Options`].
 //!
-//! - [`task`], [`schedule`], [`dlq`], [`client`], [`cluster`], [`listen`]: one file per family of commands; those of `bench` are with the benches
+//! - [`task`], [`schedule`], [`dlq`], [`job`], [`queue`], [`worker`], [`client`], [`cluster`], [`listen`]: one file per family of commands; those of `bench` are with the benches
 //! - [`delivery`]: where a task goes, for all commands that can say so
 
 pub mod client;
@@ -12,10 +12,13 @@ pub mod cluster;
 pub mod delivery;
 pub mod dlq;
 pub mod events;
+pub mod job;
 pub mod listen;
 pub mod profile;
+pub mod queue;
 pub mod schedule;
 pub mod task;
+pub mod worker;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -35,10 +38,13 @@ use client::{AuditArgs, ClientCommand, NamespaceCommand, QuotaCommand};
 use cluster::ClusterCommand;
 use dlq::DlqCommand;
 use events::Watch;
+use job::JobCommand;
 use listen::Listen;
 use profile::ProfileCommand;
+use queue::QueueCommand;
 use schedule::ScheduleCommand;
 use task::TaskCommand;
+use worker::WorkerCommand;
 
 const HEAD: &str = "Connection";
 
@@ -58,6 +64,7 @@ Examples:
   boomtool listen --tcp 127.0.0.1:9980                 # in one terminal: a receiver that prints what comes
   boomtool task register hello --in 5s --callback tcp://127.0.0.1:9980
   boomtool task list --watch
+  boomtool job submit --follow --shell 'echo hello'    # runs on a worker
   boomtool dlq list
   boomtool shell
   BOOMERANG_ADDR=10.0.0.7:9973 BOOMERANG_TOKEN=... boomtool task get 0190b2c4-...
@@ -188,6 +195,15 @@ pub enum Command {
     /// Dead letters: tasks of which every attempt has failed
     #[command(subcommand)]
     Dlq(DlqCommand),
+    /// Jobs, which workers run: submit them, and see their output and results
+    #[command(subcommand)]
+    Job(JobCommand),
+    /// Queues, in which jobs wait for workers
+    #[command(subcommand)]
+    Queue(QueueCommand),
+    /// Workers, which take jobs from queues
+    #[command(subcommand)]
+    Worker(WorkerCommand),
     /// Clients and their keys (for administrators)
     #[command(subcommand)]
     Client(ClientCommand),
@@ -497,6 +513,12 @@ mod tests {
             ("task register x --in 1s --jitter 101", "not a percentage"),
             ("task register x --in 1s --secret whsec_!", "not base64"),
             ("task register x --batch f", "cannot be used with"),
+            ("job submit", "--shell"),
+            ("job submit --shell x -- y", "cannot be used with"),
+            ("job submit --handler h --env a=b", "cannot be used with"),
+            ("job submit --shell x --every 1m --follow", "cannot be used with"),
+            ("job submit --shell x --cpu 500m", "like 2 or 0.5"),
+            ("queue pause a/b", "letters, digits"),
             ("dlq get 5", "<task id>@<milliseconds>"),
             ("dlq replay", "required"),
             ("dlq purge 018bcfe5-6800-7003-8000-000000000001@5 --all", "cannot be used with"),

@@ -1,0 +1,225 @@
+//! Jobs and their runs: as rows and lines for people, and as objects for programs.
+
+use std::collections::HashMap;
+
+use indicatif::HumanBytes;
+use serde_json::{Value, json};
+
+use crate::output::{payload_text, with_bytes};
+use crate::show::{cut, due_text, format_span, pairs, printable};
+use boomerang_task::when::{format_duration, format_instant};
+use boomerang_wire::proto::{Job, Resources, Run, Work, run::State};
+
+/// Characters of a command or an error that a table shows.
+const WIDTH: usize = 60;
+
+pub const JOB_TITLES: [&str; 9] = ["JOB", "QUEUE", "NAME", "STATE", "DUE", "ATTEMPT", "WORKER", "EXIT", "WORK"];
+pub const RUN_TITLES: [&str; 8] = ["RUN", "ATTEMPT", "STATE", "WORKER", "STARTED", "TOOK", "EXIT", "ERROR"];
+
+pub fn job_state(job: &Job) -> String {
+    if job.cancelling { "cancelling".into() } else { job.state().as_str_name().to_lowercase() }
+}
+
+pub fn run_state(run: &Run) -> String {
+    run.state().as_str_name().to_lowercase()
+}
+
+pub fn job_row(job: &Job) -> Vec<String> {
+    let last = job.runs.first();
+    vec![
+        job.job_id.clone(),
+        job.queue.clone(),
+        or_dash(&job.name),
+        job_state(job),
+        due_text(job.due_ms),
+        format!("{} of {}", job.attempt, job.max_attempts),
+        last.map_or("-".into(), |run| run.worker_id.clone()),
+        last.map_or("-".into(), exit_text),
+        job.work.as_ref().map_or("-".into(), |work| cut(&work_text(work), WIDTH)),
+    ]
+}
+
+/// One line for each thing that the job has.
+pub fn job_text(job: &Job) -> String {
+    let (work, headers) = (job.work.clone().unwrap_or_default(), job.headers.clone().unwrap_or_default());
+    let bytes = |bytes: &[u8]| if bytes.is_empty() { String::new() } else { payload_text(bytes, usize::MAX) };
+    let mut rows = vec![
+        ("job", job.job_id.clone()),
+        ("state", job_state(job)),
+        ("queue", format!("{}, partition {}, priority {}", job.queue, job.partition, job.priority)),
+        ("client", job.client_id.clone()),
+        ("task", job.task_id.clone()),
+        ("name", job.name.clone()),
+        ("labels", labels_text(&job.labels)),
+        ("work", work_text(&work)),
+        ("payload", bytes(&work.payload)),
+        ("needs", job.needs.as_ref().map(resources_text).unwrap_or_default()),
+        ("submitted", format_instant(job.submitted_ms)),
+        ("due", due_text(job.due_ms)),
+        ("ended", unless_zero(job.ended_ms).map(format_instant).unwrap_or_default()),
+        ("attempt", format!("{} of {}", job.attempt, job.max_attempts)),
+        ("lease", format_duration(job.lease_ms)),
+        ("time limit", unless_zero(job.timeout_ms).map(format_duration).unwrap_or_default()),
+        ("dedup key", job.dedup_key.clone()),
+        ("unique key", job.unique_key.clone()),
+        ("concurrency key", job.concurrency_key.clone()),
+        ("correlation id", headers.correlation_id),
+        ("traceparent", headers.traceparent),
+        ("progress", bytes(&job.progress)),
+    ];
+    if let Some(run) = job.runs.first() {
+        rows.extend([("last run", run_text(run)), ("result", bytes(&run.result)), ("log tail", bytes(&run.log_tail))]);
+    }
+    rows.retain(|(_, value)| !value.is_empty());
+    pairs(rows)
+}
+
+pub fn job_object(job: &Job) -> Value {
+    let headers = job.headers.clone().unwrap_or_default();
+    let object = json!({
+        "job_id": job.job_id,
+        "queue": job.queue,
+        "partition": job.partition,
+        "client_id": job.client_id,
+        "task_id": unless_empty(&job.task_id),
+        "state": job.state().as_str_name().to_lowercase(),
+        "cancelling": job.cancelling,
+        "name": unless_empty(&job.name),
+        "labels": job.labels,
+        "priority": job.priority,
+        "needs": job.needs.as_ref().map(resources_object),
+        "submitted_ms": job.submitted_ms,
+        "due_ms": job.due_ms,
+        "ended_ms": unless_zero(job.ended_ms),
+        "attempt": job.attempt,
+        "max_attempts": job.max_attempts,
+        "lease_ms": job.lease_ms,
+        "timeout_ms": unless_zero(job.timeout_ms),
+        "dedup_key": unless_empty(&job.dedup_key),
+        "unique_key": unless_empty(&job.unique_key),
+        "concurrency_key": unless_empty(&job.concurrency_key),
+        "correlation_id": headers.correlation_id,
+        "traceparent": unless_empty(&headers.traceparent),
+        "work": job.work.as_ref().map(work_object),
+        "last_run": job.runs.first().map(run_object),
+    });
+    with_bytes(object, "progress", &job.progress)
+}
+
+pub fn run_row(run: &Run) -> Vec<String> {
+    vec![
+        run.number.to_string(),
+        run.attempt.to_string(),
+        run_state(run),
+        run.worker_id.clone(),
+        format_instant(run.started_ms),
+        unless_zero(run.ended_ms).map_or("-".into(), |ended_ms| format_span(ended_ms.saturating_sub(run.started_ms))),
+        exit_text(run),
+        or_dash(&cut(&run.error, WIDTH)),
+    ]
+}
+
+/// A sentence such as `run 2 on worker b failed with exit code 3`.
+pub fn run_text(run: &Run) -> String {
+    let what = match run.state() {
+        State::Running => "is under way",
+        State::Succeeded => "succeeded",
+        State::Failed => "failed",
+        State::Released => "was handed back",
+        State::Expired => "fell silent",
+        State::TimedOut => "timed out",
+        State::Cancelled => "was cancelled",
+        State::Any => "is in an unknown state",
+    };
+    let mut text = format!("run {} on worker {} {what}", run.number, run.worker_id);
+    if let Some(code) = run.exit_code {
+        text.push_str(&format!(" with exit code {code}"));
+    }
+    if !text.ends_with(&run.error) {
+        text.push_str(&format!(" ({})", run.error));
+    }
+    printable(&text)
+}
+
+pub fn run_object(run: &Run) -> Value {
+    let object = json!({
+        "run": run.number,
+        "attempt": run.attempt,
+        "state": run_state(run),
+        "worker_id": run.worker_id,
+        "token": run.token,
+        "started_ms": run.started_ms,
+        "lease_until_ms": run.lease_until_ms,
+        "ended_ms": unless_zero(run.ended_ms),
+        "exit_code": run.exit_code,
+        "error": unless_empty(&run.error),
+    });
+    with_bytes(with_bytes(object, "result", &run.result), "log_tail", &run.log_tail)
+}
+
+fn exit_text(run: &Run) -> String {
+    run.exit_code.map_or("-".into(), |code| code.to_string())
+}
+
+fn work_text(work: &Work) -> String {
+    let mut words: Vec<String> = Vec::new();
+    words.extend(unless_empty(&work.handler).map(|handler| format!("{handler}()")));
+    words.extend(work.container.as_ref().map(|container| format!("[{}]", container.image)));
+    if let Some(command) = &work.command {
+        words.extend(unless_empty(&command.shell).map(str::to_owned));
+        words
+            .extend(command.argv.iter().map(|word| shlex::try_quote(word).map_or_else(|_| word.clone(), String::from)));
+    }
+    words.join(" ")
+}
+
+fn work_object(work: &Work) -> Value {
+    let (command, container) = (work.command.clone().unwrap_or_default(), work.container.as_ref());
+    let object = json!({
+        "handler": unless_empty(&work.handler),
+        "argv": command.argv,
+        "shell": unless_empty(&command.shell),
+        "env": command.env,
+        "working_dir": unless_empty(&command.working_dir),
+        "user": unless_empty(&command.user),
+        "image": container.map(|container| &container.image),
+        "pull": container.map(|container| container.pull().as_str_name().to_lowercase()),
+    });
+    with_bytes(object, "payload", &work.payload)
+}
+
+/// Empty when nothing is needed.
+pub fn resources_text(resources: &Resources) -> String {
+    let parts = [
+        (resources.cpu_millis > 0).then(|| format!("{} cores", cores(resources.cpu_millis))),
+        (resources.memory_bytes > 0).then(|| HumanBytes(resources.memory_bytes).to_string()),
+        (!resources.labels.is_empty()).then(|| labels_text(&resources.labels)),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+pub fn resources_object(resources: &Resources) -> Value {
+    json!({ "cpu_millis": resources.cpu_millis, "memory_bytes": resources.memory_bytes, "labels": resources.labels })
+}
+
+fn labels_text(labels: &HashMap<String, String>) -> String {
+    let mut labels: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    labels.sort();
+    labels.join("  ")
+}
+
+pub fn cores(cpu_millis: u32) -> f64 {
+    f64::from(cpu_millis) / 1000.0
+}
+
+pub fn or_dash(text: &str) -> String {
+    unless_empty(text).unwrap_or("-").to_owned()
+}
+
+fn unless_empty(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
+}
+
+pub fn unless_zero(number: u64) -> Option<u64> {
+    (number > 0).then_some(number)
+}

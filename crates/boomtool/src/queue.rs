@@ -1,0 +1,149 @@
+//! `boomtool queue`: list, set, pause, resume, purge, depth.
+
+use indicatif::HumanBytes;
+use serde_json::{Value, json};
+
+use super::args::queue::{Named, QueueCommand};
+use super::output::{Output, progress};
+use super::show::{pairs, retry_object, retry_text};
+use super::{Context, ToolError};
+use boomerang_client::{Client, ClientError};
+use boomerang_task::Retry;
+use boomerang_task::when::format_duration;
+use boomerang_wire::convert::retry_from;
+use boomerang_wire::proto::{self, Queue, QueueSettings};
+
+const TITLES: [&str; 8] = ["QUEUE", "STATE", "PARTITIONS", "WAITING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED"];
+
+pub(super) async fn run(command: QueueCommand, context: &Context) -> Result<(), ToolError> {
+    if let QueueCommand::Purge { name, everything, yes: false } = &command {
+        let which = if *everything { "all jobs" } else { "all waiting jobs" };
+        context.confirm("purge", &format!("{which} of the queue '{name}' will be removed, for good"))?;
+    }
+    let (client, output) = (context.connect().await?, &context.output);
+    match command {
+        QueueCommand::List => {
+            let queues = client.call(proto::ListQueuesRequest::default()).await?.queues;
+            output.rows(&TITLES, &queues, row, object)?;
+        }
+        QueueCommand::Set(args) => {
+            let settings = args.settings()?;
+            let queue = put(&client, args.name.as_str(), settings).await?;
+            output.line(|| text(&queue), || object(&queue))?;
+        }
+        QueueCommand::Pause(Named { name }) => pause(&client, name.as_str(), true, output).await?,
+        QueueCommand::Resume(Named { name }) => pause(&client, name.as_str(), false, output).await?,
+        QueueCommand::Purge { name, everything, .. } => {
+            let bar = progress("purging", None);
+            let purged = purge(&client, name.as_str(), everything, |count| bar.inc(count)).await?;
+            bar.finish_and_clear();
+            output.line(|| format!("{purged} jobs purged"), || json!({ "queue": name, "purged": purged }))?;
+        }
+        QueueCommand::Depth(Named { name }) => {
+            let queue = get(&client, name.as_str()).await?;
+            output.line(|| queue.counts.unwrap_or_default().waiting.to_string(), || object(&queue))?;
+        }
+    }
+    context.hang_up(client).await;
+    Ok(())
+}
+
+pub(super) async fn get(client: &Client, name: &str) -> Result<Queue, ClientError> {
+    client.call(proto::ListQueuesRequest { name: name.to_owned() }).await?.queues.pop().ok_or_else(no_queue)
+}
+
+pub(super) async fn put(client: &Client, name: &str, settings: QueueSettings) -> Result<Queue, ClientError> {
+    let request = proto::PutQueueRequest { name: name.to_owned(), settings: Some(settings) };
+    client.call(request).await?.queue.ok_or_else(no_queue)
+}
+
+fn no_queue() -> ClientError {
+    ClientError::Protocol("it holds no queue".into())
+}
+
+/// Asks until nothing is left, and tells `step` how many jobs went each time. The result is their sum.
+pub(super) async fn purge(
+    client: &Client,
+    name: &str,
+    everything: bool,
+    step: impl Fn(u64),
+) -> Result<u64, ClientError> {
+    let mut purged = 0;
+    loop {
+        let answer = client.call(proto::PurgeQueueRequest { name: name.to_owned(), everything }).await?;
+        purged += answer.purged;
+        step(answer.purged);
+        if !answer.more {
+            return Ok(purged);
+        }
+    }
+}
+
+async fn pause(client: &Client, name: &str, paused: bool, output: &Output) -> Result<(), ToolError> {
+    // Or a mistyped name would make a new queue, while the one that was meant goes on.
+    get(client, name).await?;
+    let queue = put(client, name, QueueSettings { paused: Some(paused), ..Default::default() }).await?;
+    output.line(|| format!("{name}  {}", state(&queue)), || object(&queue))
+}
+
+pub(super) fn is_paused(queue: &Queue) -> bool {
+    queue.settings.unwrap_or_default().paused()
+}
+
+fn state(queue: &Queue) -> &'static str {
+    if is_paused(queue) { "paused" } else { "active" }
+}
+
+fn retry(settings: &QueueSettings) -> Option<Retry> {
+    retry_from(settings.retry.as_ref()?).ok()
+}
+
+fn row(queue: &Queue) -> Vec<String> {
+    let proto::QueueCounts { waiting, running, succeeded, failed, cancelled } = queue.counts.unwrap_or_default();
+    let partitions = u64::from(queue.settings.unwrap_or_default().partitions());
+    let numbers = [partitions, waiting, running, succeeded, failed, cancelled].map(|number| number.to_string());
+    [queue.name.clone(), state(queue).to_owned()].into_iter().chain(numbers).collect()
+}
+
+fn text(queue: &Queue) -> String {
+    let settings = queue.settings.unwrap_or_default();
+    let limit = |most: u64, unit: &str| if most == 0 { "no limit".to_owned() } else { format!("{most} {unit}") };
+    let period = format!("in {}", format_duration(settings.rate_period_ms()));
+    let (jobs, logs) = (HumanBytes(settings.keep_bytes()), HumanBytes(settings.log_bytes()));
+    pairs(vec![
+        ("queue", queue.name.clone()),
+        ("state", state(queue).to_owned()),
+        ("partitions", settings.partitions().to_string()),
+        ("priorities", settings.priorities().to_string()),
+        ("lease", format_duration(settings.lease_ms())),
+        ("retries", retry(&settings).as_ref().map_or("-".into(), retry_text)),
+        ("rate", limit(settings.rate_limit().into(), &period)),
+        ("concurrency", limit(settings.concurrency_per_key().into(), "per key")),
+        ("length", limit(settings.max_length(), "jobs")),
+        ("kept", format!("{}, up to {jobs} of jobs and {logs} of logs", format_duration(settings.keep_ms()))),
+    ])
+}
+
+fn object(queue: &Queue) -> Value {
+    let (settings, counts) = (queue.settings.unwrap_or_default(), queue.counts.unwrap_or_default());
+    json!({
+        "queue": queue.name,
+        "waiting": counts.waiting,
+        "running": counts.running,
+        "succeeded": counts.succeeded,
+        "failed": counts.failed,
+        "cancelled": counts.cancelled,
+        "paused": settings.paused,
+        "partitions": settings.partitions,
+        "priorities": settings.priorities,
+        "lease_ms": settings.lease_ms,
+        "retry": retry(&settings).as_ref().map(retry_object),
+        "rate_limit": settings.rate_limit,
+        "rate_period_ms": settings.rate_period_ms,
+        "concurrency_per_key": settings.concurrency_per_key,
+        "max_length": settings.max_length,
+        "keep_ms": settings.keep_ms,
+        "keep_bytes": settings.keep_bytes,
+        "log_bytes": settings.log_bytes,
+    })
+}
