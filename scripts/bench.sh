@@ -1,7 +1,7 @@
 #!/bin/bash
 # The figures of README and release notes, one JSON object a line: what idling, memory and starting cost, lateness under load
-# and by protocol, registration one by one, by TLS, in batches and with keys, drain, lists, fairness, the wheel; and on three
-# nodes registration, lateness, drain, failover and the cost of idling. HTTP against TCP is in bench-rest.sh.
+# and by protocol, registration one by one, by TLS, in batches and with keys, drain, lists, fairness, jobs, the wheel; and on three
+# nodes registration, lateness, drain, failover and the cost of idling. HTTP against TCP is in bench-rest.sh, BullMQ in bench-bullmq.sh.
 # Each measurement has nodes of its own. Where tasks came twice the report
 # says so. Needs the release build (`make bench` makes it) and nothing else to do on the machine. BIN names the folder of the
 # binaries; RUNS repeats what varies.
@@ -72,6 +72,15 @@ one list || FAILED=1
 
 echo "== one client's lateness while 1,000,000 tasks of another are due at one instant" >&2
 one fair || FAILED=1
+
+echo "== jobs through claim and completion: 100 workers, with one slot each and with ten" >&2
+for _ in $(seq "$RUNS"); do
+    one work --jobs 200000 || FAILED=1
+    one work --jobs 200000 --slots 10 || FAILED=1
+done
+
+echo "== from due to claimed at 1,000 jobs a second, with 1,000,000 not yet due and 1,000,000 in a paused queue" >&2
+one work --rate 1000 --pending 1000000 --paused 1000000 || FAILED=1
 
 echo "== the wheel alone" >&2
 cargo bench --quiet -p boomerang --bench wheel -- --timers 1000000

@@ -59,6 +59,17 @@ fn a_client_is_served_while_the_burst_of_another_goes_out() {
 }
 
 #[test]
+fn workers_get_each_job_once_and_none_that_must_wait() {
+    let _alone = alone();
+    for (mode, is_paced) in [("--slots 4 --partitions 2", false), ("--rate 500 --lead 200ms", true)] {
+        let report = bench(&format!("work --nodes 1 --shards 2 --workers 3 --jobs 60 --pending 20 --paused 20 {mode}"));
+        assert_eq!((number(&report, "/fired"), number(&report, "/completed")), (60.0, 60.0), "{report}");
+        assert!(number(&report, "/per_second") > 0.0, "{report}");
+        assert_eq!(report["lateness_us"]["p99"].is_u64(), is_paced, "{report}");
+    }
+}
+
+#[test]
 fn every_kind_of_list_is_measured() {
     let _alone = alone();
     let report = bench("list --shards 2 --few 1000 --many 2000 --pages 10 --slower-max 100");

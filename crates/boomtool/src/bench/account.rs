@@ -76,6 +76,10 @@ impl Arrivals {
             fence: received.fence,
             arrived_us: u64::try_from(since.as_micros()).unwrap_or(u64::MAX),
         };
+        self.push(arrival);
+    }
+
+    pub fn push(&self, arrival: Arrival) {
         self.0.lock().push(arrival);
     }
 

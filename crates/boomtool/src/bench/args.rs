@@ -18,6 +18,23 @@ pub enum BenchCommand {
     Fire(FireBench),
     /// How fast tasks go out that are all due at one instant
     Drain(DrainBench),
+    /// How fast workers get through jobs, or how soon they have those that come due
+    #[command(
+        long_about = "How fast workers get through jobs, or how soon they have those that come due.\n\n\
+            Each worker has a connection of its own, claims up to --slots jobs, completes them, and polls again. Without \
+            --rate the queue is filled first, and 'per_second' is counted from the first poll to the answer to the last \
+            completion. With --rate the jobs are submitted ahead and come due evenly, and 'lateness_us' is the time from \
+            the due instant until a worker has the answer to its poll; both clocks must agree. 'fired' counts the jobs \
+            that workers got, and 'latency_us' is that of the submissions.\n\n\
+            The queues are boomtool-bench-PARTITIONS and boomtool-bench-PARTITIONS-paused, and are purged before and after.\n\n\
+            Exit code 1: a job reached no worker, came early, came twice, or could not be completed.",
+        after_help = "\
+Examples:
+  boomtool bench work --nodes 1 --jobs 200000 --json
+  boomtool bench work --nodes 3 --slots 10 --partitions 4
+  boomtool bench work --nodes 1 --rate 1000 --pending 1000000 --paused 1000000"
+    )]
+    Work(WorkBench),
     /// How much later a client's tasks come while all those of another are due at once; starts nodes of its own
     Fair(FairBench),
     /// Whether pages of lists take longer beside a million tasks than beside a thousand; starts nodes of its own
@@ -40,6 +57,7 @@ impl BenchCommand {
         match self {
             BenchCommand::Register(RegisterBench { own, .. })
             | BenchCommand::Fire(FireBench { own, .. })
+            | BenchCommand::Work(WorkBench { own, .. })
             | BenchCommand::Drain(DrainBench { own, .. }) => own.nodes.is_some(),
             BenchCommand::Fair(_)
             | BenchCommand::List(_)
@@ -296,6 +314,47 @@ pub struct DrainBench {
     /// The load.
     #[command(flatten)]
     pub load: LoadArgs,
+}
+
+/// `bench work`.
+#[derive(Debug, Args)]
+pub struct WorkBench {
+    /// How many jobs are worked on [default: 100000; with --rate, those of 20 seconds]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..=100_000_000))]
+    pub jobs: Option<u64>,
+    /// Jobs that come due each second [default: all are due from the start]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..=1_000_000))]
+    pub rate: Option<u64>,
+    /// How many workers
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u16).range(1..=1000))]
+    pub workers: u16,
+    /// Most jobs that a worker claims at a time
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=256))]
+    pub slots: u32,
+    /// Partitions of the queue
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=64))]
+    pub partitions: u32,
+    /// How many jobs wait meanwhile in the same queue, due in a day
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub pending: u64,
+    /// How many jobs are due meanwhile in another queue, which is paused
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub paused: u64,
+    /// Size of each payload; its bytes are random
+    #[arg(long, value_name = "BYTES", default_value_t = 100)]
+    pub payload: usize,
+    /// Time between the first submission and the first due instant [default: 2s, and 1s more for every 5,000 jobs]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "rate")]
+    pub lead: Option<Duration>,
+    /// When all are due and none was completed for so long, the rest is lost
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_timeout)]
+    pub wait: Duration,
+    /// No progress on standard error
+    #[arg(long)]
+    pub quiet: bool,
+    /// The nodes.
+    #[command(flatten)]
+    pub own: OwnArgs,
 }
 
 /// `bench fair`.

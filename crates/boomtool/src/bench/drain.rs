@@ -39,7 +39,7 @@ pub(super) async fn run(args: DrainBench, global: &Global) -> Result<Report, Too
     Ok(Report::of_deliveries("drain", configuration, registering, judgement, load.faults, own))
 }
 
-fn lead_for(tasks: u64) -> Duration {
+pub(super) fn lead_for(tasks: u64) -> Duration {
     Duration::from_millis(LEAD_MS_MIN + tasks / REGISTERED_PER_MS)
 }
 

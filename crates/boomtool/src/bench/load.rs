@@ -34,7 +34,7 @@ const CANCELLED_AT_ONCE: usize = 1_000;
 const CANCELS_UNDER_WAY: usize = 2;
 
 /// A node that has had no room for so long is not waited for any more.
-const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// After an answer that names no time to wait.
 const OVERLOADED_PAUSE: Duration = Duration::from_millis(10);
@@ -131,7 +131,13 @@ impl Registering {
     }
 
     /// Accounts for the answer to one registration.
-    fn take(&mut self, one: Result<Registered, ClientError>, latency: Duration, answered_us: u64, progress: &Progress) {
+    pub fn take(
+        &mut self,
+        one: Result<Registered, ClientError>,
+        latency: Duration,
+        answered_us: u64,
+        progress: &Progress,
+    ) {
         match one {
             Ok(registered) => {
                 self.acknowledge(registered, latency, answered_us);

@@ -4,7 +4,7 @@
 //! own, which on the same machine is the same. Every bench prints one [`report::Report`]. Exit code 1: something was
 //! not acknowledged, was lost, came early, or came twice without a fault.
 //!
-//! - `args`: flags and their help; `register`, `fire`, `drain`: one file per bench
+//! - `args`: flags and their help; `register`, `fire`, `drain`, `work`: one file per bench
 //! - `fair`: whether one client's load keeps another waiting; `list`: whether pages take longer beside many tasks
 //! - `idle`: looks at nodes of its own that have nothing to do; `failover`: kills nodes of a cluster of its own; `overload`: offers one more than it carries; `logins`: guesses at
 //!   passwords beside a load; `soak`: all of it for hours
@@ -30,6 +30,7 @@ mod progress;
 mod register;
 mod report;
 mod soak;
+mod work;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -59,6 +60,7 @@ pub(super) async fn run(command: BenchCommand, context: &Context) -> Result<(), 
             BenchCommand::Register(args) => register::run(args, &context.global).await,
             BenchCommand::Fire(args) => fire::run(args, &context.global).await,
             BenchCommand::Drain(args) => drain::run(args, &context.global).await,
+            BenchCommand::Work(args) => Box::pin(work::run(args, &context.global)).await,
             BenchCommand::Fair(args) => fair::run(args, &context.global).await,
             BenchCommand::List(args) => list::run(args, &context.global).await,
             BenchCommand::Idle(args) => idle::run(args, &context.global).await,

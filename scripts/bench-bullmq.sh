@@ -1,0 +1,59 @@
+#!/bin/bash
+# The two figures of `boomtool bench work` for BullMQ, one JSON object each: jobs a second through claim and completion, and the time
+# from due to claimed. Each has a fresh Redis, with its data below $TMPDIR, which must be on a real disk. Needs Node 20, Debian's
+# redis-server, 2 GiB of memory and nothing else to do on the machine.
+#
+# APPENDFSYNC=always answers only what is on disk, as Boomerang does; everysec is what most people run, and may lose a second.
+# HZ (default 10, as in Redis) is how often an idle Redis ends waits that have run out: up to 500, for less lateness.
+# The other variables below mean what the flags of `boomtool bench work` mean; RATE_JOBS is --jobs beside --rate.
+set -euo pipefail
+
+export APPENDFSYNC=${APPENDFSYNC:-always} WORKERS=${WORKERS:-100} SLOTS=${SLOTS:-1} PAYLOAD=${PAYLOAD:-100}
+: "${MODES:=throughput latency}" "${JOBS:=200000}"
+: "${RATE:=1000}" "${RATE_JOBS:=$((20 * RATE))}" "${PENDING:=1000000}" "${PAUSED:=1000000}"
+
+command -v redis-server >/dev/null || { echo "redis-server is not installed: apt-get install redis-server" >&2; exit 1; }
+BULLMQ=6.9.0
+IOREDIS=6.2.0
+PACKAGES=${CARGO_TARGET_DIR:-$HOME/.cache/boomerang/target}/bench/bullmq-$BULLMQ-$IOREDIS
+if [ ! -e "$PACKAGES/installed" ]; then
+    mkdir -p "$PACKAGES"
+    npm install --prefix "$PACKAGES" --ignore-scripts --no-audit --no-fund "bullmq@$BULLMQ" "ioredis@$IOREDIS" >&2
+    touch "$PACKAGES/installed"
+fi
+
+WORK=$(mktemp -d)
+redis=
+trap 'stop_redis; rm -rf "$WORK"' EXIT
+
+start_redis() {
+    PORT=$(node -e 'const s = net.createServer().listen(0, "127.0.0.1", () => { console.log(`${s.address().port}`); s.close() })')
+    mkdir "$WORK/data"
+    : >"$WORK/log"
+    redis-server --bind 127.0.0.1 --port "$PORT" --dir "$WORK/data" --save '' --appendonly yes --appendfsync "$APPENDFSYNC" \
+        --hz "${HZ:-10}" >"$WORK/log" 2>&1 &
+    redis=$!
+    until grep -q 'Ready to accept connections' "$WORK/log"; do
+        kill -0 "$redis" 2>/dev/null || { cat "$WORK/log" >&2; exit 1; }
+        sleep 0.1
+    done
+}
+
+stop_redis() {
+    [ -z "$redis" ] || { kill "$redis" && wait "$redis"; } 2>/dev/null || true
+    redis=
+    rm -rf "$WORK/data"
+}
+
+measure() { env NODE_PATH="$PACKAGES/node_modules" PORT="$PORT" "$@" node "$(dirname "$0")/bench-bullmq.cjs"; }
+
+for mode in $MODES; do
+    echo "== BullMQ, appendfsync $APPENDFSYNC: $mode" >&2
+    start_redis
+    case $mode in
+        throughput) measure JOBS="$JOBS" RATE=0 PENDING=0 PAUSED=0 ;;
+        latency) measure JOBS="$RATE_JOBS" RATE="$RATE" PENDING="$PENDING" PAUSED="$PAUSED" ;;
+        *) echo "MODES: '$mode' is neither throughput nor latency" >&2; exit 2 ;;
+    esac
+    stop_redis
+done
