@@ -134,7 +134,7 @@ struct Run {
     #[arg(long, value_name = "LOAD,LOAD", value_delimiter = ',', default_values = load::NAMES, hide_default_value = true)]
     #[arg(value_parser = PossibleValuesParser::new(load::NAMES))]
     loads: Vec<String>,
-    /// Operations per second of all loads together
+    /// Operations per second of all loads of timers together; 'workers' adds about a third
     #[arg(long, value_name = "N", default_value_t = 80, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
     /// Nodes of the cluster, from 3 to 99

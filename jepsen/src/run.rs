@@ -18,7 +18,7 @@ use crate::check::{self, Limits, Verdict, Violation};
 use crate::cluster::{Cluster, ClusterError, ClusterSettings};
 use crate::fault::{self, Kind};
 use crate::history::{End, History, Meta, Recorder, Stage, Watch, What};
-use crate::load::{Load, LoadError, LoadSettings, Target};
+use crate::load::{Load, LoadError, LoadSettings, Target, WORKERS};
 use crate::report;
 
 /// So many deliveries come before the first fault, to see that all is well.
@@ -80,7 +80,8 @@ impl Watch for RunWatch {
     }
 }
 
-fn recorder() -> Recorder {
+/// An empty history that begins now, on a clock that never steps.
+pub fn recorder() -> Recorder {
     let clock = SystemClock::new();
     // In whole milliseconds, as due instants are.
     let began_ms = clock.now_ms();
@@ -115,10 +116,16 @@ pub async fn run(settings: RunSettings, say: impl Fn(&str)) -> Result<Outcome, R
         password: cluster.password().to_owned(),
         receiver_host: cluster.receiver_host(),
     };
+    let wants_workers = load.loads.iter().any(|name| name == WORKERS);
+    let has_timers = load.loads.iter().any(|name| name != WORKERS);
     let mut load = Load::start(&target, &load, recorder.clone()).await?;
+    if wants_workers && !load.has_workers() {
+        say("the load 'workers' is left out: the cluster writes a format without queues");
+    }
+    let only_workers = load.has_workers() && !has_timers;
     // All goes well before anything is broken.
     let calm = recorder.until(|history| (history.deliveries().count() >= CALM).then_some(()));
-    if tokio::time::timeout(CALM_WITHIN, calm).await.is_err() {
+    if has_timers && tokio::time::timeout(CALM_WITHIN, calm).await.is_err() {
         say("not much is delivered, though nothing is broken yet");
     }
     say(&format!("faults for {time:?}"));
@@ -157,7 +164,7 @@ pub async fn run(settings: RunSettings, say: impl Fn(&str)) -> Result<Outcome, R
     say(&format!("checking {} events", history.events.len()));
     let late_us = u64::try_from(late.as_micros()).unwrap_or(u64::MAX);
     let mut verdicts = check::all(&history, &Limits { late_us, ..Limits::default() });
-    troubles.extend(nothing_seen(&verdicts));
+    troubles.extend(nothing_seen(&verdicts, only_workers));
     verdicts.push(no_trouble(troubles));
     let meta = Meta { seed: Some(seed), settings };
     report::write(&out, &history, &verdicts, &meta)
@@ -177,13 +184,15 @@ fn no_trouble(troubles: Vec<String>) -> Verdict {
     }
 }
 
-/// Verdicts about nothing are worth nothing.
-fn nothing_seen(verdicts: &[Verdict]) -> Vec<String> {
-    let needed = [("lost", "acknowledged"), ("lost", "deliveries"), ("digests", "groups_compared")];
-    let count = |checker: &str, name: &str| {
-        let verdict = verdicts.iter().find(|verdict| verdict.checker == checker)?;
-        verdict.counts.iter().find(|(counted, _)| *counted == name).map(|(_, count)| *count)
+/// Verdicts about nothing are worth nothing. The checkers of queues say so themselves.
+fn nothing_seen(verdicts: &[Verdict], only_workers: bool) -> Vec<String> {
+    let mut needed = vec![("digests", "groups_compared")];
+    if !only_workers {
+        needed.extend([("lost", "acknowledged"), ("lost", "deliveries")]);
+    }
+    let is_seen = |checker: &str, name: &str| {
+        verdicts.iter().any(|verdict| verdict.checker == checker && verdict.count(name) > 0)
     };
-    let missing = needed.into_iter().filter(|(checker, name)| count(checker, name).unwrap_or(0) == 0);
+    let missing = needed.into_iter().filter(|(checker, name)| !is_seen(checker, name));
     missing.map(|(checker, name)| format!("nothing was seen: {checker} counts no {name}")).collect()
 }

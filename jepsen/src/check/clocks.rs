@@ -69,7 +69,8 @@ impl WrongClocks {
         self.early_between_us(limits, due_us.saturating_sub(limits.early_clocks_us), due_us)
     }
 
-    fn early_between_us(&self, limits: &Limits, from_us: u64, to_us: u64) -> u64 {
+    /// The largest allowance at any instant of this span.
+    pub fn early_between_us(&self, limits: &Limits, from_us: u64, to_us: u64) -> u64 {
         let next = self.windows.partition_point(|(_, last_us)| *last_us < from_us);
         let wrong = self.windows.get(next).is_some_and(|(first_us, _)| *first_us <= to_us);
         if wrong { limits.early_us.max(limits.early_clocks_us) } else { limits.early_us }

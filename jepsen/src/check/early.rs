@@ -9,7 +9,7 @@ use super::{Findings, Limits, Verdict};
 use crate::history::{Answer, Due, FIRST_VERSION, History};
 
 /// The beginning of the run is known in whole milliseconds, rounded down: what comes on time can seem so much early.
-const ROUNDING_US: u64 = 1_000;
+pub(super) const ROUNDING_US: u64 = 1_000;
 
 pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
     let tasks = Tasks::of(history);

@@ -22,6 +22,7 @@ mod occurrences;
 mod reads;
 mod tasks;
 mod unique;
+pub(crate) mod work;
 
 pub use lateness::percentile;
 
@@ -80,11 +81,16 @@ impl Verdict {
     pub fn holds(&self) -> bool {
         self.violations.is_empty()
     }
+
+    /// What was counted under this name; 0 if there is no such count.
+    pub fn count(&self, name: &str) -> u64 {
+        self.counts.iter().find(|(counted, _)| *counted == name).map_or(0, |(_, count)| *count)
+    }
 }
 
 pub type Checker = fn(&History, &Limits) -> Verdict;
 
-/// Every promise, by the name of its checker.
+/// Every promise about timers, by the name of its checker.
 pub const ALL: [(&str, Checker); 11] = [
     ("lost", lost::check),
     ("early", early::check),
@@ -99,9 +105,9 @@ pub const ALL: [(&str, Checker); 11] = [
     ("reads", reads::check),
 ];
 
-/// What all of them say.
+/// What all of them say and, of a history with queues, the checkers in [`work`].
 pub fn all(history: &History, limits: &Limits) -> Vec<Verdict> {
-    ALL.iter().map(|(_, checker)| checker(history, limits)).collect()
+    ALL.iter().map(|(_, checker)| checker(history, limits)).chain(work::all(history, limits)).collect()
 }
 
 /// More violations than this are counted, not described: one broken promise can break for every task of a run.

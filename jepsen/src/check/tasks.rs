@@ -145,7 +145,8 @@ impl<'h> Tasks<'h> {
             by_token: HashMap::new(),
             by_id: HashMap::new(),
         };
-        let operations = history.operations();
+        let mut operations = history.operations();
+        operations.retain(|operation| !matches!(operation.call, Call::Work(_)));
         tasks.operations = operations.len() as u64;
         tasks.add_registrations(&operations);
         for operation in &operations {
@@ -240,7 +241,7 @@ impl<'h> Tasks<'h> {
 
     fn add_operation(&mut self, operation: Operation<'h>) {
         match operation.call {
-            Call::Register(_) => {}
+            Call::Register(_) | Call::Work(_) => {}
             Call::Cancel { token, .. } => {
                 let at = self.place(*token);
                 self.all[at].cancels.push(operation);

@@ -18,6 +18,8 @@ use std::fmt::Write as _;
 use std::io::{self, Write};
 
 use boomerang_task::Missed;
+use serde::Serialize;
+use serde_json::Value;
 
 use super::{
     Answer, Call, Delivery, Due, End, Event, FaultNote, History, Left, LeftAs, Process, Registration, Stage, What,
@@ -76,9 +78,40 @@ impl Map {
         self.put(key, &value.text());
     }
 
+    /// The fields of a stored form, in the order of their names; absent ones are left out.
+    fn fields(&mut self, stored: &Value) {
+        let fields: BTreeMap<&String, &Value> = stored.as_object().into_iter().flatten().collect();
+        for (key, value) in fields.into_iter().filter(|(_, value)| !value.is_null()) {
+            self.put(&key.replace('_', "-"), &of_stored(value));
+        }
+    }
+
     fn text(mut self) -> String {
         self.0.push('}');
         self.0
+    }
+}
+
+/// Name and fields of a variant, as it is stored.
+fn variant(of: &impl Serialize) -> (String, Value) {
+    match serde_json::to_value(of).expect("an event can be written") {
+        Value::Object(tagged) => tagged.into_iter().next().unwrap_or_default(),
+        name => (name.as_str().unwrap_or_default().to_owned(), Value::Null),
+    }
+}
+
+fn of_stored(value: &Value) -> String {
+    match value {
+        Value::Null => "nil".to_owned(),
+        Value::Number(number) if !number.is_i64() => format!("{number}N"),
+        Value::Bool(_) | Value::Number(_) => value.to_string(),
+        Value::String(text) => quoted(text),
+        Value::Array(items) => format!("[{}]", items.iter().map(of_stored).collect::<Vec<_>>().join(" ")),
+        Value::Object(_) => {
+            let mut map = Map::new();
+            map.fields(value);
+            map.text()
+        }
     }
 }
 
@@ -172,6 +205,10 @@ fn of_call(call: &Call) -> (&'static str, Map) {
             value.text_of("client", client);
             "list"
         }
+        Call::Work(ask) => {
+            value.fields(&variant(ask).1);
+            ask.name()
+        }
     };
     (f, value)
 }
@@ -238,6 +275,11 @@ fn of_answer(answer: &Answer) -> Map {
             value.word("answer", "listed");
             let tasks: Vec<String> = tasks.iter().map(|task| quoted(task)).collect();
             value.put("tasks", &format!("[{}]", tasks.join(" ")));
+        }
+        Answer::Work(told) => {
+            let (name, fields) = variant(told);
+            value.word("answer", &name.replace('_', "-"));
+            value.fields(&fields);
         }
     }
     value

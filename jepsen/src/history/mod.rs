@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 pub mod edn;
 pub mod stored;
+pub mod work;
 
 /// A task as the load knows it: given by the load, unique in a run.
 pub type Token = u64;
@@ -118,6 +119,8 @@ pub enum Call {
     List {
         client: String,
     },
+    /// Anything about queues and jobs.
+    Work(work::Ask),
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -188,6 +191,7 @@ pub enum Answer {
     Listed {
         tasks: Vec<TaskId>,
     },
+    Work(work::Told),
 }
 
 /// One delivery, as the receiver saw it.

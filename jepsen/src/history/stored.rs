@@ -8,7 +8,8 @@
 //! ```
 //!
 //! `what` is [`What`] and what is in it, by the names of types and fields; the process of a call or an
-//! end stands in front. Whoever changes those types so that histories look different raises [`VERSION`].
+//! end stands in front. Whoever changes those types so that an event looks different raises [`VERSION`]; a new kind of
+//! event leaves older histories readable, and does not.
 //!
 //! [`read`] takes back what [`write()`] wrote, and refuses anything else with the line it stands in. A history that is
 //! cut short is refused, too: what the cluster still knew stands at the end, and without it what was not yet due would

@@ -9,6 +9,7 @@ use boomerang_client::{
     Cancelled, Client, ClientError, Dedup, Registered, Registration as Request, TaskFilter, TaskUpdate, Updated,
 };
 use boomerang_task::{ClientId, TaskId};
+use futures::FutureExt;
 
 use crate::history::{Answer, Call, Due, End, Process, Recorder, Registration, What};
 use crate::payload::Payload;
@@ -29,6 +30,15 @@ impl Asker {
     pub fn new(processes: Arc<AtomicU32>, client: Client, client_id: ClientId, recorder: Recorder) -> Self {
         let process = AtomicU32::new(processes.fetch_add(1, Ordering::Relaxed));
         Self { process, processes, client, client_id, recorder }
+    }
+
+    /// One more process of the same client, which asks through `client`.
+    pub fn another(&self, client: Client) -> Self {
+        Self::new(self.processes.clone(), client, self.client_id.clone(), self.recorder.clone())
+    }
+
+    pub fn client(&self) -> &Client {
+        &self.client
     }
 
     pub fn client_id(&self) -> String {
@@ -103,12 +113,22 @@ impl Asker {
         self.asked(call, pages, |tasks| Answer::Listed { tasks: tasks.clone() }).await;
     }
 
-    async fn asked<T>(
+    fn asked<T>(
         &self,
         call: Call,
         asking: impl Future<Output = Result<T, ClientError>>,
         answer: impl FnOnce(&T) -> Answer,
-    ) -> Option<T> {
+    ) -> impl Future<Output = Option<T>> {
+        self.recorded(call, asking, answer).map(Result::ok)
+    }
+
+    /// Records `call`, awaits `asking`, and records its end.
+    pub async fn recorded<T>(
+        &self,
+        call: Call,
+        asking: impl Future<Output = Result<T, ClientError>>,
+        answer: impl FnOnce(&T) -> Answer,
+    ) -> Result<T, ClientError> {
         let process: Process = self.process.load(Ordering::Relaxed);
         self.recorder.record(What::Call(process, call));
         let result = asking.await;
@@ -121,6 +141,6 @@ impl Asker {
             self.process.store(self.processes.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
         }
         self.recorder.record(What::End(process, end));
-        result.ok()
+        result
     }
 }

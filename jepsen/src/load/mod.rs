@@ -9,7 +9,8 @@
 //! - [`dedup`]: the same registration again and again, until one is answered
 //! - [`dead_letters`]: receivers that refuse, some for ever
 //! - [`fenced`]: a receiver that remembers what it has done, and answers late or not at all
-//! - [`receiver`]: the other end of all of them; [`asker`]: from an answer of the client to an end in the history;
+//! - [`work`]: jobs in queues, and workers that die, pause and are cut off
+//! - [`receiver`]: the other end of all callbacks; [`asker`]: from an answer of the client to an end in the history;
 //!   [`left`]: what is there when all is over
 
 mod asker;
@@ -21,6 +22,7 @@ mod one_shot;
 mod races;
 mod receiver;
 mod recurring;
+mod work;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -40,9 +42,12 @@ use crate::history::{Due, Recorder, Registration, Token};
 use crate::payload::Payload;
 use asker::Asker;
 use receiver::Receivers;
+use work::Work;
 
 /// Which loads there are, by name.
-pub const NAMES: [&str; 6] = ["one-shot", "races", "recurring", "dedup", "dead-letters", "fenced"];
+pub const NAMES: [&str; 7] = ["one-shot", "races", "recurring", "dedup", "dead-letters", "fenced", WORKERS];
+/// The load of queues; all others are of timers.
+pub const WORKERS: &str = "workers";
 
 /// A request without an answer is unknown after this.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -81,7 +86,7 @@ pub struct LoadSettings {
     /// Names out of [`NAMES`].
     pub loads: Vec<String>,
     pub seed: u64,
-    /// Operations per second of all loads together, about, while all goes well.
+    /// Operations per second of all loads of timers together, about, while all goes well. [`WORKERS`] adds about a third.
     pub rate: u32,
 }
 
@@ -186,6 +191,7 @@ pub struct Load {
     shared: Arc<Shared>,
     admin: Client,
     workers: JoinSet<()>,
+    work: Option<Work>,
 }
 
 impl Load {
@@ -194,7 +200,9 @@ impl Load {
         let loads = settings.loads.iter().map(|name| {
             NAMES.into_iter().find(|known| known == name).ok_or_else(|| LoadError::Unknown { name: name.clone() })
         });
-        let loads = loads.collect::<Result<Vec<_>, _>>()?;
+        let mut loads = loads.collect::<Result<Vec<_>, _>>()?;
+        let wants_work = loads.contains(&WORKERS);
+        loads.retain(|load| *load != WORKERS);
         let receivers = Receivers::start(target.receiver_host, recorder.clone())
             .await
             .map_err(|source| LoadError::Listen { address: target.receiver_host, source })?;
@@ -217,7 +225,16 @@ impl Load {
                 workers.spawn(Worker { shared: shared.clone(), asker, rng, pause, load }.run());
             }
         }
-        Ok(Self { shared, admin, workers })
+        let work = match wants_work {
+            true => Box::pin(Work::start(target, settings, &admin, &shared, &processes, &mut workers)).await?,
+            false => None,
+        };
+        Ok(Self { shared, admin, workers, work })
+    }
+
+    /// Whether [`WORKERS`] runs: it is left out if the cluster writes a format without queues.
+    pub fn has_workers(&self) -> bool {
+        self.work.is_some()
     }
 
     /// No more is begun; what is under way ends.
@@ -230,8 +247,13 @@ impl Load {
 
     /// After [`Load::stop`] and healing: waits until nothing is left that is due within `patience`, or `patience` is
     /// over, and says what the cluster still has.
-    pub async fn account(&self, patience: Duration) -> Result<(), LoadError> {
-        left::account(&self.admin, &self.shared.recorder, patience).await
+    pub async fn account(&mut self, patience: Duration) -> Result<(), LoadError> {
+        // Tasks first: some of them still make jobs.
+        let tasks = left::account(&self.admin, &self.shared.recorder, patience).await;
+        if let Some(work) = self.work.take() {
+            Box::pin(work.account(patience)).await?;
+        }
+        tasks
     }
 }
 

@@ -36,6 +36,7 @@ pub fn of_call(call: &Call) -> &'static str {
         Call::Edit { .. } => "edit",
         Call::Get { .. } => "get",
         Call::List { .. } => "list",
+        Call::Work(ask) => ask.name(),
     }
 }
 

@@ -235,3 +235,12 @@ fn what_never_ended_ended_with_the_healing() {
     let found: Vec<(u64, u64, bool)> = spans.iter().map(|span| (span.from_us, span.to_us, span.note)).collect();
     assert_eq!(found, [(1, 9, false), (2, 4, false), (3, 3, true), (10, 12, false)]);
 }
+
+#[test]
+fn a_page_shows_jobs_and_their_checkers() {
+    let history = check::work::hand_made::example();
+    let (page, ..) = written(&history, &check::all(&history, &Limits::default()));
+    for text in ["All 17 promises were kept", "<td>hand_over</td>", "<td>poll</td><td>4</td>"] {
+        assert!(page.contains(text), "{text}");
+    }
+}

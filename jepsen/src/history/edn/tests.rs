@@ -102,3 +102,22 @@ fn whatever_else_was_seen_is_info_of_who_saw_it() {
 "#;
     assert_eq!(exported(events), expected);
 }
+
+#[test]
+fn jobs_are_operations_too() {
+    use crate::check::work::hand_made::{answered, complete, view};
+    use crate::history::work::{Ask, Told};
+
+    let events = vec![
+        What::Call(1, Call::Work(complete(7, 2))),
+        What::End(1, answered(Told::Stale)),
+        What::Call(1, Call::Work(Ask::GetJob { job: text("j7") })),
+        What::End(1, answered(Told::Found(Box::new(view(7, &[3]))))),
+    ];
+    let expected = r#"{:index 0, :time 1000, :type :invoke, :process 1, :f :finish, :value {:job "j7", :lease {:seq 2, :term 1}, :outcome {:complete "1.2"}}}
+{:index 1, :time 2000, :type :ok, :process 1, :f :finish, :value {:answer :stale}}
+{:index 2, :time 3000, :type :invoke, :process 1, :f :get-job, :value {:job "j7"}}
+{:index 3, :time 4000, :type :ok, :process 1, :f :get-job, :value {:answer :found, :id "j7", :last-attempt false, :partition 0, :runs [{:lease {:seq 3, :term 1}, :number 1, :result ""}], :state "running", :token 7}}
+"#;
+    assert_eq!(exported(events), expected);
+}

@@ -280,3 +280,9 @@ fn any_damage_is_survived() {
     }
     assert!(refused > 1_000, "only {refused} of 3000 were noticed");
 }
+
+#[test]
+fn jobs_are_read_back() {
+    let history = crate::check::work::hand_made::example();
+    assert_eq!(read(written(&history, &Meta::default()).as_bytes()).unwrap().0, history);
+}
