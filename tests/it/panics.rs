@@ -8,7 +8,7 @@ use crate::common::etcd::Etcd;
 use crate::common::node::{free_address, serve_until_panic};
 
 /// Of every node.
-const ALWAYS: [&str; 17] = [
+const ALWAYS: [&str; 18] = [
     "who answers over HTTP",
     "who beats for all groups",
     "who begins new shards",

@@ -328,10 +328,9 @@ impl Rig {
         let (made, attempts) = watch::channel(0);
         let callbacks = Callbacks::carried(CallbackSettings::default(), Arc::new(Delivered(theirs, made)));
         let (disk, state) = watch::channel(DiskState::Fine);
-        let rooms = foundation.build(state, callbacks.clone(), Handle::current());
         let folder = tempfile::tempdir().unwrap();
         let logs = Logs::open(folder.path(), LogSettings::default(), state.clone()).unwrap();
-        let rooms = foundation.build(state, callbacks, Handle::current());
+        let rooms = foundation.build(state, callbacks.clone(), Handle::current());
         let service = Arc::new(Service {
             readers: Readers::new(Handle::current(), 1),
             logs,
