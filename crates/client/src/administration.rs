@@ -5,11 +5,9 @@
 
 use std::time::Duration;
 
-use super::error::unexpected;
 use super::{Client, ClientError};
 use boomerang_task::{Callback, ClientId, ClientLimits, ClientNumber, NamespaceName, Quota, Retry, RoleIn};
 use boomerang_wire::convert;
-use boomerang_wire::operations::Request;
 use boomerang_wire::proto::client_deregistration_request::Tasks;
 use boomerang_wire::proto::{
     self, ApiKeyDetails, ClientDetails, ListApiKeysRequest, ListAuditRequest, ListAuditResponse, ListClientsRequest,
@@ -94,11 +92,6 @@ fn millis(duration: Duration) -> u64 {
 }
 
 impl Client {
-    pub(super) async fn answer_to<R: Request>(&self, request: R) -> Result<R::Answer, ClientError> {
-        let answer = self.request(request.into()).await?;
-        R::answer_in(answer).ok_or_else(|| unexpected("the wrong kind of answer to a request of an administrator"))
-    }
-
     /// Registers a client, or changes one, with the settings its tasks have unless a session says otherwise.
     pub async fn register_client(&self, settings: ClientSettings) -> Result<(), ClientError> {
         let limits = settings.limits;
@@ -116,7 +109,7 @@ impl Client {
             }),
             roles: settings.roles.iter().map(RoleIn::to_string).collect(),
         };
-        self.answer_to(request).await.map(drop)
+        self.call(request).await.map(drop)
     }
 
     /// Removes a client and its keys.
@@ -127,7 +120,7 @@ impl Client {
             TasksOfRemoved::Cancel => Tasks::Cancel,
         };
         let request = proto::ClientDeregistrationRequest { client_id: client_id.to_string(), tasks: tasks.into() };
-        let answer = self.answer_to(request).await?;
+        let answer = self.call(request).await?;
         Ok(Removed { tasks: answer.tasks, more: answer.more, number: ClientNumber(answer.client_number) })
     }
 
@@ -135,7 +128,7 @@ impl Client {
     /// end. The first page has an empty token.
     pub async fn clients(&self, next_token: &str) -> Result<(Vec<ClientDetails>, String), ClientError> {
         let request = ListClientsRequest { limit: 0, next_token: next_token.to_owned() };
-        let answer = self.answer_to(request).await?;
+        let answer = self.call(request).await?;
         Ok((answer.clients, answer.next_token))
     }
 
@@ -165,7 +158,7 @@ impl Client {
 
     async fn new_key(&self, request: proto::ApiKeyRequest, valid_for: Option<Duration>) -> Result<ApiKey, ClientError> {
         let valid_for_ms = valid_for.map(millis).unwrap_or_default();
-        let answer = self.answer_to(proto::ApiKeyRequest { valid_for_ms, ..request }).await?;
+        let answer = self.call(proto::ApiKeyRequest { valid_for_ms, ..request }).await?;
         let expires_at_ms = (answer.expires_at_ms > 0).then_some(answer.expires_at_ms);
         Ok(ApiKey { key_id: answer.key_id, key: answer.key, expires_at_ms })
     }
@@ -178,20 +171,18 @@ impl Client {
     ) -> Result<(Vec<ApiKeyDetails>, String), ClientError> {
         let client_id = client_id.map(ClientId::to_string).unwrap_or_default();
         let request = ListApiKeysRequest { client_id, limit: 0, next_token: next_token.to_owned() };
-        let answer = self.answer_to(request).await?;
+        let answer = self.call(request).await?;
         Ok((answer.keys, answer.next_token))
     }
 
     /// Makes an API key worthless.
     pub async fn revoke_api_key(&self, key_id: &str) -> Result<(), ClientError> {
-        self.answer_to(proto::ApiKeyRevocation { key_id: key_id.to_owned() }).await.map(drop)
+        self.call(proto::ApiKeyRevocation { key_id: key_id.to_owned() }).await.map(drop)
     }
 
     /// Makes a namespace, or changes its note.
     pub async fn put_namespace(&self, name: &NamespaceName, note: &str) -> Result<(), ClientError> {
-        self.answer_to(NamespaceRequest { name: name.to_string(), note: note.to_owned(), notices: None })
-            .await
-            .map(drop)
+        self.call(NamespaceRequest { name: name.to_string(), note: note.to_owned(), notices: None }).await.map(drop)
     }
 
     /// Has the operators of a namespace told of dead letters and missed occurrences, by a callback of JSON; `None` is no more. Its
@@ -203,7 +194,7 @@ impl Client {
         callback: Option<&Callback>,
     ) -> Result<(), ClientError> {
         let notices = Some(proto::Notices { callback: callback.map(convert::callback_to), retry: None });
-        self.answer_to(NamespaceRequest { name: name.to_string(), note: note.to_owned(), notices }).await.map(drop)
+        self.call(NamespaceRequest { name: name.to_string(), note: note.to_owned(), notices }).await.map(drop)
     }
 
     /// Says how much a client may have in this client's namespace, in place of what was said before; `None` is all clients of the
@@ -217,24 +208,24 @@ impl Client {
         };
         let client_id = client_id.map(ClientId::to_string).unwrap_or_default();
         let request = proto::QuotaRequest { client_id, namespace: String::new(), quota: Some(quota) };
-        self.answer_to(request).await.map(drop)
+        self.call(request).await.map(drop)
     }
 
     /// How much there is of this client, or of another one, and how much there may be; with `each`, also of every client of the
     /// namespace.
     pub async fn usage(&self, client_id: Option<&ClientId>, each: bool) -> Result<proto::UsageResponse, ClientError> {
         let client_id = client_id.map(ClientId::to_string).unwrap_or_default();
-        self.answer_to(proto::UsageRequest { client_id, each }).await
+        self.call(proto::UsageRequest { client_id, each }).await
     }
 
     /// The namespaces that this client has a role in.
     pub async fn namespaces(&self) -> Result<Vec<NamespaceDetails>, ClientError> {
-        Ok(self.answer_to(ListNamespacesRequest {}).await?.namespaces)
+        Ok(self.call(ListNamespacesRequest {}).await?.namespaces)
     }
 
     /// A page of the audit log, the latest entries first: those before this number, or with 0 from the latest on.
     pub async fn audit(&self, before: u64, limit: u32) -> Result<ListAuditResponse, ClientError> {
-        self.answer_to(ListAuditRequest { before, limit }).await
+        self.call(ListAuditRequest { before, limit }).await
     }
 }
 

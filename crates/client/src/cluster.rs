@@ -77,7 +77,7 @@ impl Client {
     /// With `dry_run` it is only asked what would happen. Nobody waits for what `lost_nodes` know, which do not come back. Returns the formats before and after, which are the same when there is
     /// nothing newer.
     pub async fn upgrade_cluster(&self, dry_run: bool, lost_nodes: Vec<u64>) -> Result<(u32, u32), ClientError> {
-        let answer = self.answer_to(UpgradeRequest { dry_run, lost_nodes }).await?;
+        let answer = self.call(UpgradeRequest { dry_run, lost_nodes }).await?;
         Ok((answer.from_format, answer.to_format))
     }
 

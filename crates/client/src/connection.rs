@@ -5,7 +5,8 @@
 //! accepted by [`Connection::send`] gets exactly one result; after the end nothing is accepted.
 //!
 //! Request ids grow, and all requests have the same timeout, so the first entry of `pending` is also the first to run
-//! out: one timer serves all of them. A caller encodes straight into the buffer the writer sends next; there is no
+//! out, apart from the few that ask the node to wait: one timer serves all of them.
+//! A caller encodes straight into the buffer the writer sends next; there is no
 //! channel, and no allocation per request other than the one-shot its answer comes through.
 
 use std::collections::BTreeMap;
@@ -21,8 +22,8 @@ use tokio::time::Instant;
 use tokio_util::codec::{Decoder, LengthDelimitedCodec};
 use tokio_util::sync::CancellationToken;
 
-use super::ClientError;
 use super::session::Session;
+use super::{ClientError, waits};
 use boomerang_wire::proto::{BoomerangEnvelope, boomerang_envelope::Payload};
 use boomerang_wire::{decode_envelope, encode_frame, frame_codec};
 
@@ -72,6 +73,8 @@ struct State {
 struct Waiter {
     answer: oneshot::Sender<Answered>,
     deadline: Instant,
+    /// Time that the node may hold the request back; it is added to the deadline.
+    wait: Duration,
     /// Given back with the answer, whether or not anybody still waits for it.
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -129,6 +132,7 @@ impl Connection {
         }
         let State { out, pending, request_id_last, session, .. } = &mut *state;
         *request_id_last += 1;
+        let wait = waits::of(&payload);
         let mut envelope = BoomerangEnvelope {
             // Borrowed for the moment of encoding: a copy for each request would be its largest cost.
             session_id: mem::take(&mut session.id),
@@ -139,7 +143,7 @@ impl Connection {
         session.id = mem::take(&mut envelope.session_id);
         let (sender, receiver) = oneshot::channel();
         let deadline = Instant::now() + self.request_timeout;
-        pending.insert(*request_id_last, Waiter { answer: sender, deadline, _permit: permit });
+        pending.insert(*request_id_last, Waiter { answer: sender, deadline, wait, _permit: permit });
         let session_number = session.number;
         drop(state);
         self.filled.notify_one();
@@ -288,6 +292,7 @@ impl Connection {
     /// Gives each answer to the request with its number, all under one lock.
     fn hand_out(&self, answers: &mut Vec<(u64, Payload)>) -> Result<(), ClientError> {
         let mut found = Vec::with_capacity(answers.len());
+        let mut unwanted = Vec::new();
         let mut result = Ok(());
         {
             let mut state = self.state();
@@ -297,14 +302,21 @@ impl Connection {
                     break;
                 }
                 // One that is missing has run out of time before.
-                if let Some(waiter) = state.pending.remove(&request_id) {
-                    found.push((waiter, payload));
+                match state.pending.remove(&request_id) {
+                    Some(waiter) => found.push((waiter, payload)),
+                    None => unwanted.extend(waits::releases(payload)),
                 }
             }
         }
         let now = Instant::now();
         for (waiter, payload) in found {
-            let _ = waiter.answer.send((Ok(payload), now));
+            if let Err((Ok(payload), _)) = waiter.answer.send((Ok(payload), now)) {
+                unwanted.extend(waits::releases(payload));
+            }
+        }
+        for release in unwanted {
+            // If it fails, the lease runs out.
+            let _ = self.send(release, None);
         }
         result
     }
@@ -315,15 +327,23 @@ impl Connection {
                 let now = Instant::now();
                 let mut state = self.state();
                 let mut late = Vec::new();
-                while let Some(entry) = state.pending.first_entry().filter(|entry| entry.get().deadline <= now) {
-                    late.push(entry.remove());
-                }
                 // A request sent from now on cannot run out earlier than this.
-                let next = state.pending.first_key_value().map_or(now + self.request_timeout, |(_, w)| w.deadline);
+                let mut next = now + self.request_timeout;
+                for (request_id, waiter) in &state.pending {
+                    if waiter.deadline > now {
+                        next = next.min(waiter.deadline);
+                        break;
+                    }
+                    match waiter.deadline + waiter.wait {
+                        end if end <= now => late.push(*request_id),
+                        end => next = next.min(end),
+                    }
+                }
+                let late: Vec<Waiter> = late.iter().filter_map(|id| state.pending.remove(id)).collect();
                 (late, next)
             };
             for waiter in late {
-                let timed_out = ClientError::Timeout { after: self.request_timeout };
+                let timed_out = ClientError::Timeout { after: self.request_timeout + waiter.wait };
                 let _ = waiter.answer.send((Err(timed_out), Instant::now()));
             }
             tokio::select! {

@@ -53,7 +53,7 @@ impl Client {
             labels: filter.labels,
             until_ms: 0,
         };
-        let ListEventsResponse { events, next_token, .. } = self.answer_to(request).await?;
+        let ListEventsResponse { events, next_token, .. } = self.call(request).await?;
         Ok(EventPage { events, heard: Heard::Until(next_token) })
     }
 }

@@ -14,9 +14,11 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::connection::{AnswerResult, Connection, Sent, closed};
+use super::error::unexpected;
 use super::hub::Hub;
-use super::{ClientError, Options, session};
+use super::{ClientError, Options, session, waits};
 use boomerang_task::InstantMs;
+use boomerang_wire::operations::Request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 
 /// Session id, request id and the tags around the payload of an envelope, generously.
@@ -48,9 +50,14 @@ impl Client {
             let (answer, found) = oneshot::channel();
             // Apart, or the future of whoever asks would be as large as all that may become of a request.
             let following = Box::pin(self.hub.clone().begin(payload)).await?;
+            let hub = self.hub.clone();
             tokio::spawn(async move {
                 // Whoever asked may have stopped waiting.
-                let _ = answer.send(following.await);
+                if let Err(Ok(unwanted)) = answer.send(following.await) {
+                    for release in waits::releases(unwanted) {
+                        let _ = Box::pin(async { hub.clone().begin(release).await?.await }).await;
+                    }
+                }
                 drop(permit);
             });
             return Ok(InFlight(State::Followed(found)));
@@ -77,6 +84,16 @@ impl Client {
         Ok(answer)
     }
 
+    /// Sends any request of the protocol and waits for its answer; a refusal is an error. The timeout grows by the
+    /// request's `wait_ms`.
+    ///
+    /// Jobs that arrive for a poll after this future was dropped are handed back. A node lets only three requests of one
+    /// connection wait at a time, so a poller should have a client of its own.
+    pub async fn call<R: Request>(&self, request: R) -> Result<R::Answer, ClientError> {
+        let answer = self.request(request.into()).await?;
+        R::answer_in(answer).ok_or_else(|| unexpected("the answer to another kind of request"))
+    }
+
     /// Asks for a longer life of the session. The client does this by itself, so there is rarely a need to call it.
     /// Returns when the session ends, in milliseconds by the node's clock.
     pub async fn refresh(&self) -> Result<InstantMs, ClientError> {
@@ -98,6 +115,11 @@ impl Client {
         let all = u32::try_from(self.hub.options().inflight_max).expect("bounded by validate()");
         // An error means that another clone has closed it already.
         let _idle = self.hub.inflight().acquire_many(all).await;
+        self.disconnect();
+    }
+
+    /// The same without waiting: polls end at the node, and what is under way fails with [`ClientError::ConnectionLost`].
+    pub fn disconnect(&self) {
         self.hub.inflight().close();
         self.hub.end();
     }

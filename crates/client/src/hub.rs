@@ -27,7 +27,7 @@ use super::connection::{AnswerResult, Answered, Connection, Sent, closed};
 use super::link::Link;
 use super::senders::{Numbers, Senders};
 use super::session::{self, Seen};
-use super::{ClientError, Options};
+use super::{ClientError, Options, waits};
 use boomerang_task::{GroupId, Pauses, SHARDS_MAX, ShardId, Slot, SlotRange, Slots, TaskId};
 use boomerang_wire::answers::{Proof, Refused, Verdict};
 use boomerang_wire::operations::{effect, target};
@@ -322,9 +322,10 @@ impl Hub {
                 Ok(Some(next)) => next,
                 Ok(None) | Err(_) => return answer,
             };
-            (answer, came_at) = match timeout_at(deadline, &mut sent.answer).await {
+            let wait = waits::of(&sent.payload);
+            (answer, came_at) = match timeout_at(deadline + wait, &mut sent.answer).await {
                 Ok(answered) => answered.unwrap_or_else(|_| closed()),
-                Err(_) => return Err(ClientError::Timeout { after: self.options.request_timeout }),
+                Err(_) => return Err(ClientError::Timeout { after: self.options.request_timeout + wait }),
             };
         }
         answer
@@ -380,18 +381,22 @@ impl Hub {
     async fn pursue(
         self: &Arc<Self>,
         first: (Arc<Connection>, Sent),
-        deadline: Instant,
+        mut deadline: Instant,
         mut unknown: Option<AnswerResult>,
     ) -> (AnswerResult, Option<AnswerResult>) {
         let (mut connection, mut sent) = first;
+        let wait = waits::of(&sent.payload);
+        let latest = deadline + wait;
         let mut pauses = pauses();
         let mut redirected = false;
         let mut sessions = 0;
         loop {
             let sent_at = Instant::now();
-            let Ok(answer) = timeout_at(deadline, &mut sent.answer).await else {
-                return (Err(ClientError::Timeout { after: self.options.request_timeout }), unknown);
+            let Ok(answer) = timeout_at(deadline + wait, &mut sent.answer).await else {
+                return (Err(ClientError::Timeout { after: self.options.request_timeout + wait }), unknown);
             };
+            // A failover late in a long wait leaves as much time for another try as one at its start.
+            deadline = latest.min(deadline + sent_at.elapsed());
             let (answer, came_at) = answer.unwrap_or_else(|_| closed());
             match Judgement::of(&sent.payload, &answer) {
                 Judgement::Final => return (answer, unknown),

@@ -24,7 +24,7 @@
 //! [`Options::request_timeout`].
 //!
 //! - `handle`: sending and answers; `hub`: which node, and what is sent again
-//! - `link`, `connection`, `session`: how a request travels; `error`: how it can fail
+//! - `link`, `connection`, `session`: how a request travels; `waits`: those that a node holds back; `error`: how it can fail
 //! - `registration`, `requests`, `dead_letters`, `administration`, `cluster`: what can be asked for; `views`: what a node shows
 //!
 //! ```no_run
@@ -63,6 +63,7 @@ mod session;
 #[cfg(feature = "tls")]
 mod tls;
 mod views;
+mod waits;
 
 #[cfg(any(test, feature = "fake"))]
 #[allow(missing_docs, reason = "for the tests of this workspace")]

@@ -257,7 +257,7 @@ impl Client {
         let LabelFilter { client_id, prefix, limit, token } = filter;
         let client_id = client_id.map(|client| client.to_string()).unwrap_or_default();
         let request = proto::ListLabelsRequest { client_id, prefix, limit, next_token: token };
-        let answer = self.answer_to(request).await?;
+        let answer = self.call(request).await?;
         Ok(LabelPage { labels: answer.labels, next_token: Some(answer.next_token).filter(|token| !token.is_empty()) })
     }
 
