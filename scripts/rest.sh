@@ -42,6 +42,7 @@ END
 # What it remembers of a run goes with the rest.
 cd "$data"
 status=0
+export SCHEMATHESIS_HOOKS="$ROOT/scripts/rest-hooks.py" PYTHONDONTWRITEBYTECODE=1
 # With the password: a key it would find in the list of keys, and revoke.
 # Not its own --max-time, which repeats the tests until the time is spent.
 timeout --foreground --kill-after 10 "$SECONDS_MAX" \

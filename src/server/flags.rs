@@ -99,6 +99,12 @@ pub struct ServerFlags {
     /// Answers the panel of the original Boomerang over HTTP, too, under /api
     #[arg(long, env = "BOOMERANG_COMPAT_ORIGINAL_WEB", value_parser = clap::builder::FalseyValueParser::new())]
     pub compat_original_web: bool,
+    /// Answers the clients and workers of a simple job scheduler over HTTP, too, under /jobs and /workers
+    #[arg(long, env = "BOOMERANG_COMPAT_JOBS", value_parser = clap::builder::FalseyValueParser::new())]
+    pub compat_jobs: bool,
+    /// Longest run of a job of --compat-jobs; then its report is taken for lost, and it is tried again [default: 1h]
+    #[arg(long, value_name = "DURATION", env = "BOOMERANG_COMPAT_JOBS_TIMEOUT")]
+    pub compat_jobs_timeout: Option<String>,
     /// Pages that may ask over HTTP from a browser, by their origins: scheme and host, and port unless it is the usual one
     #[arg(long, value_name = "ORIGIN,ORIGIN", env = "BOOMERANG_CORS_ORIGINS", value_delimiter = ',')]
     pub cors_origins: Vec<String>,
@@ -189,6 +195,8 @@ impl ServerFlags {
         if let Some(mib) = self.job_logs_max {
             logs.bytes_max = Some(within("--job-logs-max", mib, 1, 200_000)? * 1024 * 1024);
         }
+        let run_ms = duration_ms("--compat-jobs-timeout", self.compat_jobs_timeout.as_deref())?.unwrap_or(3_600_000);
+        let run_ms = within("--compat-jobs-timeout", run_ms, 100, 30 * 24 * 3_600_000)?;
         let keyring = keyring(self.secrets_key_file, self.secrets_key.filter(|text| !text.is_empty()))?;
         Ok(ServerSettings {
             admin_password,
@@ -202,6 +210,7 @@ impl ServerFlags {
             rest: RestSettings {
                 open: false,
                 original_web: self.compat_original_web,
+                compat_jobs_timeout_ms: self.compat_jobs.then_some(run_ms),
                 origins: self.cors_origins.iter().map(|text| origin(text)).collect::<Result<Vec<_>, _>>()?.into(),
             },
             audit,

@@ -2,6 +2,8 @@
 //! silently lack what lies before it. So a cursor is the token behind a hash of the filter. That guards against mistakes, not against
 //! forgery: no place shows anybody more than they may see.
 
+use std::collections::{BTreeMap, HashMap};
+
 use data_encoding::HEXLOWER;
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -15,8 +17,8 @@ const HASH_BYTES: usize = 4;
 
 /// A request for one page of what a filter names.
 pub(super) trait Paged: Operation + Message {
-    /// The request without its token and its page size, which may differ from page to page.
-    fn filter(&self) -> Self;
+    /// The encoded request without its token and its page size, which may differ from page to page.
+    fn filter(&self) -> Vec<u8>;
     fn token(&mut self) -> &mut String;
     fn next_token(answer: &mut Self::Answer) -> &mut String;
 }
@@ -24,8 +26,8 @@ pub(super) trait Paged: Operation + Message {
 macro_rules! paged {
     ($($request:ident),+) => {$(
         impl Paged for proto::$request {
-            fn filter(&self) -> Self {
-                Self { limit: 0, next_token: String::new(), ..self.clone() }
+            fn filter(&self) -> Vec<u8> {
+                Self { limit: 0, next_token: String::new(), ..self.clone() }.encode_to_vec()
             }
 
             fn token(&mut self) -> &mut String {
@@ -39,14 +41,30 @@ macro_rules! paged {
     )+};
 }
 
-paged!(ListTasksRequest, ListLabelsRequest, ListApiKeysRequest);
+paged!(ListTasksRequest, ListLabelsRequest, ListApiKeysRequest, ListWorkersRequest);
 paged!(ListDeadLettersRequest, ReplayDeadLettersRequest, PurgeDeadLettersRequest);
+
+impl Paged for proto::ListJobsRequest {
+    fn filter(&self) -> Vec<u8> {
+        // A hash map is encoded in another order each time.
+        let labels: BTreeMap<_, _> = self.labels.iter().collect();
+        let rest = Self { limit: 0, next_token: String::new(), labels: HashMap::new(), ..self.clone() };
+        [rest.encode_to_vec(), serde_json::to_vec(&labels).expect("it is made of texts")].concat()
+    }
+
+    fn token(&mut self) -> &mut String {
+        &mut self.next_token
+    }
+
+    fn next_token(answer: &mut Self::Answer) -> &mut String {
+        &mut answer.next_token
+    }
+}
 
 impl Asker {
     /// Like [`Asker::ask`], with cursors in place of the tokens of request and answer.
     pub async fn ask_for_page<P: Paged>(&self, mut request: P) -> Result<P::Answer, Failure> {
-        let digest =
-            Sha256::new().chain_update(self.namespace().0.to_be_bytes()).chain_update(request.filter().encode_to_vec());
+        let digest = Sha256::new().chain_update(self.namespace().0.to_be_bytes()).chain_update(request.filter());
         let hash = HEXLOWER.encode(&digest.finalize()[..HASH_BYTES]);
         let cursor = request.token();
         if !cursor.is_empty() {

@@ -25,8 +25,8 @@ use super::watchers::Watcher;
 use crate::wire::problems::Code;
 use crate::wire::proto::{self, ListEventsRequest, event};
 
-const LAST_EVENT_ID: &str = "last-event-id";
-const STREAM: &str = "text/event-stream";
+pub(super) const LAST_EVENT_ID: &str = "last-event-id";
+pub(super) const STREAM: &str = "text/event-stream";
 /// Then a stream ends, and whoever listens asks again, and shows anew who it is.
 const STREAM_WITHIN: Duration = Duration::from_secs(60);
 /// After so long without an event something is sent, so that nobody takes the connection for dead.

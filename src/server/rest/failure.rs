@@ -65,7 +65,7 @@ pub(super) struct Failure {
 }
 
 /// What fields are called in messages, and here. Longer names first, where one holds another.
-const NAMES: [(&str, &str); 25] = [
+const NAMES: [(&str, &str); 32] = [
     ("dead_letter_id", "id"),
     ("task_id", "id"),
     ("key_id", "id"),
@@ -92,6 +92,13 @@ const NAMES: [(&str, &str); 25] = [
     ("delay_ms", "delay"),
     ("due_ms", "due"),
     ("interval_ms", "interval"),
+    ("job_ids", "jobs"),
+    ("job_id", "id"),
+    ("needs.labels", "resources.labels"),
+    ("lease_ms", "lease"),
+    ("timeout_ms", "timeout"),
+    ("rate_period_ms", "rate_period"),
+    ("keep_ms", "keep"),
 ];
 
 impl From<Problem> for Failure {
@@ -126,6 +133,11 @@ impl Failure {
         Problem::invalid(text).into()
     }
 
+    /// An answer says that all is well, and lacks what it should hold.
+    pub fn incomplete() -> Self {
+        Problem::new(Code::Failed, "the node's answer lacks what was asked for").into()
+    }
+
     /// The same, told by another status.
     pub fn with_status(self, status: StatusCode) -> Self {
         Self { status, ..self }
@@ -141,8 +153,25 @@ impl Failure {
         self.problem.code
     }
 
+    pub fn text(&self) -> &str {
+        &self.problem.text
+    }
+
+    /// Whether the cluster was only busy or electing, so that a request that is safe to repeat may soon succeed.
+    pub fn is_transient(&self) -> bool {
+        matches!(self.code(), Code::NotLeader | Code::Overloaded | Code::MaybeDone)
+    }
+
     pub fn into_problem(self) -> Problem {
         self.problem
+    }
+
+    /// Of a body that is only the part of its message at `path`.
+    pub fn outside(mut self, path: &str) -> Self {
+        if let Some(rest) = self.problem.text.strip_prefix(path).and_then(|rest| rest.strip_prefix(['.', ':'])) {
+            self.problem.text = rest.trim_start().to_owned();
+        }
+        self
     }
 
     /// Of a part of what was sent.
@@ -224,7 +253,7 @@ pub(super) enum Refusals {
     /// There is no such thing, or none within reach of whoever asks
     #[response(status = 404, content_type = "application/problem+json")]
     NotFound(ProblemShown),
-    /// An attempt may be out, or it was changed since
+    /// An attempt may be out, it was changed since, or a lease is stale
     #[response(status = 409, content_type = "application/problem+json")]
     Conflict(ProblemShown),
     /// The body is too large

@@ -1,5 +1,6 @@
 //! The same operations over gRPC: `proto/api.proto`, at the same port.
 
+use std::future::ready;
 use std::pin::Pin;
 
 use axum::Router;
@@ -19,11 +20,13 @@ use super::asker::Asker;
 use super::events::Watching;
 use super::failure::Failure;
 use super::json::whole;
+use super::{logs, waiting};
 use crate::server::api::operation::Operation;
 use crate::server::problem::Problem;
 use crate::wire::answers::Answer;
 use crate::wire::problems::Code;
 use crate::wire::proto::v1::boomerang_server::{Boomerang, BoomerangServer};
+use crate::wire::proto::v1::workers_server::{Workers, WorkersServer};
 use crate::wire::proto::{
     self, ApiKeyRequest, ApiKeyResponse, ApiKeyRevocation, ApiKeyRevocationResponse, BackfillTaskRequest,
     BackfillTaskResponse, CancellationBatch, CancellationBatchResponse, CancellationRequest, CancellationResponse,
@@ -48,7 +51,7 @@ const QUESTION_BYTES_MAX: usize = 8 * 1024;
 /// In front of each message: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
 /// What comes as a stream of messages, and is read while it is answered.
-const STREAMED: &str = "/RegisterStream";
+const STREAMED: [&str; 2] = ["/RegisterStream", "/PollStream"];
 const CODE: &str = "boomerang-code";
 const DETAIL: &str = "boomerang-detail-bin";
 
@@ -60,7 +63,8 @@ async fn known(State(rest): State<Rest>, request: extract::Request, next: Next) 
         let (mut parts, body) = request.into_parts();
         let asker = Asker::from_request_parts(&mut parts, &rest).await.map_err(|failure| refused(failure, true))?;
         parts.extensions.insert(asker);
-        let body = match parts.uri.path().ends_with(STREAMED) {
+        let is_streamed = STREAMED.iter().any(|method| parts.uri.path().ends_with(method));
+        let body = match is_streamed {
             true => body,
             false => whole(body, rest.service.frame_bytes_max + PREFIX_BYTES)
                 .await
@@ -123,6 +127,13 @@ fn refused(failure: Failure, is_unknown: bool) -> Status {
 
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
+/// What follows the last answer to a stream of requests: an error if the connection has ended it, nothing if the client has.
+fn end_if_closing<T: Send + 'static>(asker: &Asker) -> Answers<T> {
+    let mut ended = Box::pin(asker.closing());
+    let end = stream::once(async move { futures::poll!(&mut ended).is_ready().then(|| Err(closing())) });
+    Box::pin(end.filter_map(ready))
+}
+
 macro_rules! serve {
     ($($method:ident: $request:ident => $answer:ident;)*) => {
         #[tonic::async_trait]
@@ -139,9 +150,7 @@ macro_rules! serve {
                 request: Request<Streaming<Task>>,
             ) -> Result<Response<Self::RegisterStreamStream>, Status> {
                 let asker = asker(&request);
-                // Only one that ends for this reason ends so.
-                let mut ended = Box::pin(asker.closing());
-                let end = stream::once(async move { futures::poll!(&mut ended).is_ready().then(|| Err(closing())) });
+                let end = end_if_closing(&asker);
                 let tasks = request.into_inner().take_until(asker.closing());
                 let stored = tasks.map(move |task| {
                     let asker = asker.clone();
@@ -152,7 +161,6 @@ macro_rules! serve {
                         Ok(answer.unwrap_or_else(|failure| RegistrationResponse::refusing(failure.into_problem())))
                     }
                 });
-                let end = end.filter_map(|end| async { end });
                 Ok(Response::new(Box::pin(stored.buffered(REGISTERED_AT_ONCE).chain(end))))
             }
 
@@ -219,6 +227,83 @@ serve! {
     cluster: ClusterRequest => ClusterResponse;
 }
 
+macro_rules! serve_workers {
+    (
+        at_once { $($method:ident: $request:ident => $answer:ident;)* }
+        waiting { $($waits:ident: $waiting_request:ident => $waiting_answer:ident;)* }
+    ) => {
+        #[tonic::async_trait]
+        impl Workers for Grpc {
+            type PollStreamStream = Answers<proto::PollResponse>;
+            type FollowLogStream = Answers<proto::ReadLogResponse>;
+
+            $(async fn $method(&self, request: Request<proto::$request>) -> Result<Response<proto::$answer>, Status> {
+                answer(request).await
+            })*
+
+            $(async fn $waits(
+                &self,
+                request: Request<proto::$waiting_request>,
+            ) -> Result<Response<proto::$waiting_answer>, Status> {
+                let asker = asker(&request);
+                let answer = waiting::$waits(&asker, request.into_inner()).await;
+                answer.map(Response::new).map_err(|failure| refused(failure, false))
+            })*
+
+            async fn poll_stream(
+                &self,
+                request: Request<Streaming<proto::PollRequest>>,
+            ) -> Result<Response<Self::PollStreamStream>, Status> {
+                let asker = asker(&request);
+                let (polls, end) = (request.into_inner().take_until(asker.closing()), end_if_closing(&asker));
+                let answers = polls.then(move |poll| poll_of_stream(asker.clone(), poll));
+                Ok(Response::new(Box::pin(answers.chain(end))))
+            }
+
+            async fn follow_log(
+                &self,
+                request: Request<proto::ReadLogRequest>,
+            ) -> Result<Response<Self::FollowLogStream>, Status> {
+                let asker = asker(&request);
+                let parts = logs::follow(asker, request.into_inner()).await.map_err(|failure| refused(failure, false))?;
+                let parts = parts.filter(|part| ready(!part.as_ref().is_ok_and(logs::is_silence)));
+                Ok(Response::new(Box::pin(parts.map(|part| part.map_err(|failure| refused(failure, false))))))
+            }
+        }
+    };
+}
+
+serve_workers! {
+    at_once {
+        submit_jobs: SubmitJobsRequest => SubmitJobsResponse;
+        list_jobs: ListJobsRequest => ListJobsResponse;
+        cancel_job: CancelJobRequest => CancelJobResponse;
+        retry_job: RetryJobRequest => RetryJobResponse;
+        heartbeat: HeartbeatRequest => HeartbeatResponse;
+        finish_job: FinishJobRequest => FinishJobResponse;
+        append_log: AppendLogRequest => AppendLogResponse;
+        put_queue: PutQueueRequest => PutQueueResponse;
+        list_queues: ListQueuesRequest => ListQueuesResponse;
+        purge_queue: PurgeQueueRequest => PurgeQueueResponse;
+        worker_beat: WorkerBeatRequest => WorkerBeatResponse;
+        drain_worker: DrainWorkerRequest => DrainWorkerResponse;
+        list_workers: ListWorkersRequest => ListWorkersResponse;
+    }
+    waiting {
+        poll: PollRequest => PollResponse;
+        get_job: GetJobRequest => GetJobResponse;
+        read_log: ReadLogRequest => ReadLogResponse;
+    }
+}
+
+/// A poll that is refused has its answer like any other, and the stream goes on.
+async fn poll_of_stream(asker: Asker, poll: Result<proto::PollRequest, Status>) -> Result<proto::PollResponse, Status> {
+    let poll = poll?;
+    asker.is_still_known().map_err(|failure| refused(failure, true))?;
+    let answer = waiting::poll(&asker, poll).await;
+    Ok(answer.unwrap_or_else(|failure| proto::PollResponse::refusing(failure.into_problem())))
+}
+
 /// Besides the operations: what there is, for `grpcurl` and its like.
 pub(super) fn routes(rest: Rest) -> Router {
     let bytes_max = rest.service.frame_bytes_max;
@@ -227,6 +312,7 @@ pub(super) fn routes(rest: Rest) -> Router {
         || tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(proto::DESCRIPTION);
     Router::new()
         .route_service("/boomerang.v1.Boomerang/{method}", service)
+        .route_service("/boomerang.v1.Workers/{method}", WorkersServer::new(Grpc).max_decoding_message_size(bytes_max))
         .layer(middleware::from_fn_with_state(rest, known))
         .route_service(
             "/grpc.reflection.v1.ServerReflection/{method}",

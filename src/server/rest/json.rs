@@ -10,6 +10,8 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
@@ -80,6 +82,20 @@ pub(super) fn object_if_any<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     Option::<Object<T>>::deserialize(deserializer).map(|given| given.map(|Object(value)| value))
+}
+
+/// The bytes that are given as `field`, or as the field of that name with `_base64`.
+pub(super) fn text_or_base64(
+    field: &str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<Option<Bytes>, Failure> {
+    match (text, base64.map(|encoded| BASE64.decode(encoded))) {
+        (text, None) => Ok(text.map(Bytes::from)),
+        (None, Some(Ok(bytes))) => Ok(Some(bytes.into())),
+        (None, Some(Err(error))) => Err(Failure::invalid(format!("{field}_base64: {error}"))),
+        (Some(_), Some(_)) => Err(Failure::invalid(format!("{field}, {field}_base64: only one of them can be given"))),
+    }
 }
 
 /// A body of any type, as it is.

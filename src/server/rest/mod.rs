@@ -3,13 +3,15 @@
 //! A translation onto [`api`](super::api) and back: a request becomes the message of `proto/client.proto` that says the same,
 //! and its answer, or the problem, becomes JSON. No rule of scheduling is here.
 //!
-//! [`grpc`] is the same for those who would rather speak that, and [`original_web`] for the panel of the original.
+//! [`grpc`] is the same for those who would rather speak that, [`original_web`] for the panel of the original, and [`compat_jobs`]
+//! for the clients and workers of a simple job scheduler.
 //!
 //! - [`asker`]: who asks, by the header `Authorization`; [`failure`]: what is answered when something is wrong
 //! - [`layers`]: what all of it has around it; [`reader`]: the description as a page
 //! - [`json`]: bodies and queries; [`times`]: spans and instants as people write them; [`cursors`]: from page to page
 //! - [`tasks`], [`new_task`], [`task`], [`labels`], [`bulk`], [`occurrences`], [`schedules`], [`publish`], [`policy`], [`dead_letters`],
 //!   [`events`] with [`watchers`], [`administration`], [`roles`], [`quotas`], [`cluster`]: what there is
+//! - [`jobs`], [`new_job`], [`job`], [`logs`], [`queues`], [`leases`], [`workers`]: the same for work; [`waiting`]: long polls
 //!
 //! Each handler carries its description, from which `docs/openapi.json` is made; a node shows it at `/v1/openapi.json`.
 
@@ -17,19 +19,26 @@ mod administration;
 pub(super) mod asker;
 mod bulk;
 mod cluster;
+mod compat_jobs;
 mod cursors;
 mod dead_letters;
 mod events;
 mod failure;
 mod grpc;
+mod job;
+mod jobs;
 mod json;
 mod labels;
 pub(super) mod layers;
+mod leases;
+mod logs;
+mod new_job;
 mod new_task;
 mod occurrences;
 mod original_web;
 mod policy;
 mod publish;
+mod queues;
 mod quotas;
 mod reader;
 mod roles;
@@ -39,7 +48,9 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod times;
+mod waiting;
 mod watchers;
+mod workers;
 
 use std::sync::Arc;
 
@@ -68,6 +79,8 @@ pub struct RestSettings {
     pub open: bool,
     /// It answers the original's panel.
     pub original_web: bool,
+    /// With `--compat-jobs`: the longest run of a job of that API, in milliseconds.
+    pub compat_jobs_timeout_ms: Option<u64>,
     /// Of pages that may ask from a browser.
     pub origins: Arc<[HeaderValue]>,
 }
@@ -95,6 +108,10 @@ pub(super) struct Rest {
         (name = "bulk", description = "One action on all tasks that a filter names; it goes on when the client or a node dies"),
         (name = "schedules", description = "Tasks that their client knows by a name, of which there is one"),
         (name = "dead letters", description = "Occurrences whose every attempt has failed"),
+        (name = "jobs", description = "Work that waits in a queue until a worker takes it"),
+        (name = "queues", description = "Where jobs wait, and by which rules"),
+        (name = "leases", description = "What a worker does with a job, from the claim to the end of the run"),
+        (name = "workers", description = "Who takes jobs, and whether they are alive"),
         (name = "events", description = "What has happened lately, for those who watch"),
         (name = "access", description = "Who may do what; for administrators"),
         (name = "cluster", description = "Nodes, and what they hold; for administrators of all namespaces"),
@@ -133,6 +150,31 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(dead_letters::show, dead_letters::remove))
         .routes(routes!(dead_letters::replay))
         .routes(routes!(dead_letters::purge))
+        .routes(routes!(jobs::submit, jobs::list))
+        .routes(routes!(jobs::submit_batch))
+        .routes(routes!(jobs::show))
+        .routes(routes!(jobs::show_result))
+        .routes(routes!(jobs::runs))
+        .routes(routes!(jobs::cancel))
+        .routes(routes!(jobs::retry))
+        .routes(routes!(logs::read, logs::append))
+        .routes(routes!(queues::list))
+        .routes(routes!(queues::put, queues::show))
+        .routes(routes!(queues::pause))
+        .routes(routes!(queues::resume))
+        .routes(routes!(queues::purge))
+        .routes(routes!(leases::poll_queue))
+        .routes(routes!(leases::poll_queues))
+        .routes(routes!(leases::heartbeat))
+        .routes(routes!(leases::complete))
+        .routes(routes!(leases::fail))
+        .routes(routes!(leases::release))
+        .routes(routes!(workers::list))
+        .routes(routes!(workers::register, workers::show))
+        .routes(routes!(workers::heartbeat))
+        .routes(routes!(workers::drain))
+        .routes(routes!(workers::resume))
+        .routes(routes!(workers::leave))
         .routes(routes!(events::list))
         .routes(routes!(administration::clients))
         .routes(routes!(administration::put_client, administration::remove_client))
@@ -181,7 +223,7 @@ pub(super) async fn nothing(uri: Uri) -> Response {
 
 /// All of `/v1`, what tells about it, and the same over gRPC.
 pub(super) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
-    let RestSettings { open, original_web, origins } = settings;
+    let RestSettings { open, original_web, compat_jobs_timeout_ms, origins } = settings;
     let (routes, _) = described().split_for_parts();
     let description = Bytes::from(description());
     let shown = move || {
@@ -193,6 +235,7 @@ pub(super) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
     let routes = routes.route("/v1/openapi.json", get(shown)).route("/docs/errors/{code}", get(error_page));
     let routes = layers::open_to(routes, &origins).merge(reader::routes());
     let routes = if original_web { routes.merge(original_web::routes()) } else { routes };
+    let routes = routes.merge(compat_jobs_timeout_ms.map(compat_jobs::routes).unwrap_or_default());
     let rest = Rest { service, askers: Arc::new(Askers::new(open)), origins, watchers: Arc::default() };
     routes.with_state(rest.clone()).merge(grpc::routes(rest))
 }

@@ -20,15 +20,19 @@ pub(super) struct Roles {
 struct Role {
     #[schema(example = "producer")]
     name: String,
-    /// It may register tasks
+    /// It may register tasks and submit jobs
     register: bool,
     see: Extent,
     change: Extent,
+    /// It may claim jobs from any queue, and report on them
+    work: bool,
+    /// It may change and purge queues, and drain workers
+    operate: bool,
     /// It may say who else may do what
     administer: bool,
 }
 
-/// Which tasks and dead letters: none, those of the client itself, or all in the namespace
+/// Which tasks, jobs and dead letters: none, those of the client itself, or all in the namespace
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum Extent {
@@ -49,6 +53,8 @@ impl From<task::Role> for Role {
             register: role.gives(Right::Register).is_some(),
             see: extent(Right::See),
             change: extent(Right::Change),
+            work: role.gives(Right::Work).is_some(),
+            operate: role.gives(Right::Operate).is_some(),
             administer: role.gives(Right::Administer).is_some(),
         }
     }

@@ -53,6 +53,15 @@ pub(super) fn traceparent(headers: &HeaderMap) -> String {
     if task::Headers::new("", "", said).is_ok() { said.to_owned() } else { String::new() }
 }
 
+/// Puts the header `Idempotency-Key` into the body's field, which must not say otherwise.
+pub(super) fn take_idempotency_key(headers: &HeaderMap, field: &mut Option<String>) -> Result<(), Failure> {
+    let key = header(headers, IDEMPOTENCY_KEY)?;
+    if !key.is_empty() && field.replace(key.to_owned()).is_some_and(|other| other != key) {
+        return Err(Failure::invalid("idempotency_key: differs from the header Idempotency-Key"));
+    }
+    Ok(())
+}
+
 pub(super) async fn register(asker: &Asker, task: proto::Task) -> Result<Response, Failure> {
     let registered = Registered::from(asker.ask(task).await.inspect_err(|_| asker.count_refused(1))?);
     let status = if registered.duplicate { StatusCode::OK } else { StatusCode::CREATED };
@@ -79,10 +88,7 @@ pub(super) async fn create(
     headers: HeaderMap,
     Json(mut task): Json<NewTask>,
 ) -> Result<Response, Failure> {
-    let key = header(&headers, IDEMPOTENCY_KEY)?;
-    if !key.is_empty() && task.idempotency_key.replace(key.to_owned()).is_some_and(|other| other != key) {
-        return Err(Failure::invalid("idempotency_key: differs from the header Idempotency-Key"));
-    }
+    take_idempotency_key(&headers, &mut task.idempotency_key)?;
     register(&asker, task.into_message(traceparent(&headers))?).await
 }
 

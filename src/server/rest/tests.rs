@@ -620,10 +620,14 @@ async fn who_asks_has_to_show_it_and_may_do_what_its_roles_say() {
 async fn any_client_sees_the_roles() {
     let world = World::start().await;
     let shown = world.get("/v1/roles").await.body;
-    let producer = json!({"name": "producer", "register": true, "see": "own", "change": "own", "administer": false});
-    let viewer = json!({"name": "viewer", "register": false, "see": "all", "change": "none", "administer": false});
+    let producer = json!({"name": "producer", "register": true, "see": "own", "change": "own",
+        "work": false, "operate": false, "administer": false});
+    let worker = json!({"name": "worker", "register": false, "see": "none", "change": "none",
+        "work": true, "operate": false, "administer": false});
+    let operator = json!({"name": "operator", "register": false, "see": "all", "change": "all",
+        "work": false, "operate": true, "administer": false});
     let roles = shown["roles"].as_array().unwrap();
-    assert!(roles.contains(&producer) && roles.contains(&viewer), "{shown}");
+    assert!([producer, worker, operator].iter().all(|role| roles.contains(role)), "{shown}");
     assert_eq!(world.send(Request::get("/v1/roles").body(Body::empty()).unwrap()).await.problem().0, 401);
 }
 

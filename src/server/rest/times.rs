@@ -19,6 +19,13 @@ pub(super) struct Span(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Instant(pub InstantMs);
 
+impl Instant {
+    /// The instant of a message's field, in which 0 is none.
+    pub fn unless_zero(ms: InstantMs) -> Option<Self> {
+        (ms > 0).then_some(Self(ms))
+    }
+}
+
 /// Reads a text, or a whole number as it is; in a query, both are texts.
 struct TextOrNumber<F> {
     expected: &'static str,

@@ -1,4 +1,4 @@
-//! How many streams of events there may be at a time: each looks again and again whether there is something new.
+//! How many streams of events and logs there may be at a time: each looks again and again whether there is something new.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ impl Watcher {
             [(counts.of(&client), EACH_MAX, "of one client"), (counts.all(), ALL_MAX, "of all clients")]
         {
             if count >= max {
-                let text = format!("{count} streams of events are open at this node, the limit {whose}");
+                let text = format!("{count} streams of events or logs are open at this node, the limit {whose}");
                 return Err(Problem::new(Code::LimitReached, text).into());
             }
         }

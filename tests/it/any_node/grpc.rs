@@ -4,10 +4,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_wire::proto::client_deregistration_request::Tasks;
 use boomerang_wire::proto::event::What;
+use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::v1::boomerang_client::BoomerangClient;
+use boomerang_wire::proto::v1::workers_client::WorkersClient;
 use boomerang_wire::proto::{
-    CallbackConfig, CancellationRequest, ClientDeregistrationRequest, ClientRegistrationRequest, GetTaskRequest,
-    ListEventsRequest, Status, Task,
+    AppendLogRequest, CallbackConfig, CancellationRequest, ClientDeregistrationRequest, ClientRegistrationRequest,
+    FinishJobRequest, GetJobRequest, GetTaskRequest, ListEventsRequest, LogChunk, NewJob, PollRequest, ReadLogRequest,
+    Status, SubmitJobsRequest, Task, Work,
 };
 use futures::StreamExt;
 use tonic::transport::Channel;
@@ -49,8 +52,11 @@ fn code_of(status: &tonic::Status) -> Option<&str> {
 /// The answer to a method, from the next node that has room for it.
 macro_rules! call {
     ($nodes:ident, $method:ident, $message:expr) => {
+        call!($nodes, BoomerangClient, $method, $message)
+    };
+    ($nodes:ident, $client:ident, $method:ident, $message:expr) => {
         until(stringify!($method), || async {
-            let mut client = BoomerangClient::new(connected($nodes).await);
+            let mut client = $client::new(connected($nodes).await);
             match client.$method(known($nodes, $message)).await {
                 Err(status) if matches!(code_of(&status), Some("overloaded" | "not_leader")) => None,
                 answer => Some(answer.map(tonic::Response::into_inner)),
@@ -136,10 +142,51 @@ pub async fn each_task_of_a_stream_is_answered_in_its_turn(nodes: &Nodes<'_>) {
     nodes.get_when("/v1/stats", |stats| stats["namespace"]["tasks"] == stored).await;
 }
 
+pub async fn a_worker_polls_and_a_log_is_followed(nodes: &Nodes<'_>) {
+    let poll =
+        PollRequest { queues: vec!["mail".into()], worker_id: "w".into(), wait_ms: 20_000, ..Default::default() };
+    let mut client = WorkersClient::new(connected(nodes).await);
+    assert_eq!(client.poll(poll.clone()).await.unwrap_err().code(), Code::Unauthenticated);
+    let (sender, polls) = futures::channel::mpsc::unbounded::<PollRequest>();
+    let mut answers = client.poll_stream(known(nodes, polls)).await.unwrap().into_inner();
+    sender.unbounded_send(PollRequest::default()).unwrap();
+    assert_eq!(answers.next().await.unwrap().unwrap().status(), Status::InvalidRequest);
+    sender.unbounded_send(poll).unwrap();
+    let job = NewJob { work: Some(Work { handler: "send".into(), ..Default::default() }), ..Default::default() };
+    let submit = SubmitJobsRequest { queue: "mail".into(), jobs: vec![job] };
+    let job_id = call!(nodes, WorkersClient, submit_jobs, submit.clone()).unwrap().jobs[0].job_id.clone();
+    let token = answers.next().await.unwrap().unwrap().leases.pop().expect("the stream goes on after a refusal").token;
+    drop(sender);
+    assert!(answers.next().await.is_none(), "the answers end with the polls");
+
+    let read = ReadLogRequest { job_id: job_id.clone(), ..Default::default() };
+    let mut log = call!(nodes, WorkersClient, follow_log, read.clone()).unwrap();
+    let chunks = vec![LogChunk { data: "hello".into(), stderr: false }];
+    let append = AppendLogRequest { job_id: job_id.clone(), token: token.clone(), offset: 0, chunks };
+    call!(nodes, WorkersClient, append_log, append.clone()).unwrap();
+    assert_eq!(log.next().await.unwrap().unwrap().chunks, append.chunks);
+    let get = GetJobRequest { job_id: job_id.clone(), all_runs: false, wait_ms: 20_000 };
+    let finish = FinishJobRequest {
+        job_id,
+        token,
+        outcome: Outcome::Complete.into(),
+        result: "sent".into(),
+        ..Default::default()
+    };
+    let stale = FinishJobRequest { token: "0.0".into(), ..finish.clone() };
+    let refusal = call!(nodes, WorkersClient, finish_job, stale.clone()).unwrap_err();
+    assert_eq!((refusal.code(), code_of(&refusal)), (Code::Aborted, Some("stale_lease")), "{refusal:?}");
+    call!(nodes, WorkersClient, finish_job, finish.clone()).unwrap();
+    assert!(log.next().await.unwrap().unwrap().ended && log.next().await.is_none(), "the log ends with its run");
+    assert_eq!(call!(nodes, WorkersClient, get_job, get.clone()).unwrap().job.unwrap().runs[0].result, "sent");
+}
+
 pub async fn tools_find_out_what_there_is(nodes: &Nodes<'_>) {
     let channel = connected(nodes).await;
     let health = HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await.unwrap();
     assert_eq!(health.into_inner().status, 1, "it serves");
+    let workers = HealthCheckRequest { service: "boomerang.v1.Workers".to_owned() };
+    assert_eq!(HealthClient::new(channel.clone()).check(workers).await.unwrap().into_inner().status, 1);
     let service = "boomerang.v1.Boomerang".to_owned();
     let watched = HealthClient::new(channel.clone()).watch(HealthCheckRequest { service }).await.unwrap();
     assert_eq!(watched.into_inner().next().await.unwrap().unwrap().status, 1);
@@ -152,5 +199,6 @@ pub async fn tools_find_out_what_there_is(nodes: &Nodes<'_>) {
     let answer = answers.get_mut().next().await.unwrap().unwrap().message_response;
     let Some(MessageResponse::ListServicesResponse(found)) = answer else { panic!("{answer:?}") };
     let names: Vec<String> = found.service.into_iter().map(|service| service.name).collect();
+    assert!(names.iter().any(|name| name == "boomerang.v1.Workers"), "{names:?}");
     assert!(names.iter().any(|name| name == "boomerang.v1.Boomerang"), "{names:?}");
 }

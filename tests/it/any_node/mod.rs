@@ -3,8 +3,10 @@
 //! A cluster is expensive, so the checks share one, each in a namespace of its own. Each request goes to the next node, so most
 //! find their leader elsewhere. A check that fails is named, and the others run all the same.
 
+mod compat_jobs;
 mod events;
 mod grpc;
+mod jobs;
 mod operators;
 mod original;
 mod tasks;
@@ -30,7 +32,7 @@ use crate::common::{PATIENCE, now_ms, until};
 use crate::rest::client;
 
 const PANEL: &str = "https://panel.example";
-const FLAGS: [&str; 4] = ["--insecure-plaintext", "--compat-original-web", "--cors-origins", PANEL];
+const FLAGS: [&str; 5] = ["--insecure-plaintext", "--compat-jobs", "--compat-original-web", "--cors-origins", PANEL];
 const SECRET: &str = "whsec_c2VjcmV0IG9mIHRoZSBzaG9w";
 /// The payload that an [`Inbox`] refuses.
 const UNWANTED: &str = "unwanted";
@@ -90,6 +92,17 @@ async fn failed_on(all: &[NodeProcess]) -> Vec<&'static str> {
         grpc::a_task_lives,
         grpc::a_stream_ends_with_its_client,
         grpc::tools_find_out_what_there_is,
+        grpc::a_worker_polls_and_a_log_is_followed,
+        jobs::a_job_reaches_its_worker_and_its_result_comes_back,
+        jobs::runs_are_released_failed_and_retried,
+        jobs::a_log_is_read_followed_and_resumed,
+        jobs::a_queue_is_filled_paged_paused_and_purged,
+        jobs::a_worker_registers_drains_and_leaves,
+        jobs::a_schedule_submits_its_job_again,
+        jobs::wrong_work_is_refused_by_its_field,
+        compat_jobs::a_simple_worker_runs_a_job,
+        compat_jobs::the_job_of_a_lost_worker_reaches_another,
+        compat_jobs::simple_clients_get_simple_errors,
         // These keep the nodes busy.
         grpc::each_task_of_a_stream_is_answered_in_its_turn,
         events::a_flood_is_counted,
@@ -153,6 +166,10 @@ impl<'a> Nodes<'a> {
     /// The body of the answer, which must have `status`.
     async fn ask(&self, method: Method, path: &str, body: Value, status: u16) -> Value {
         answer(with_json(self.request(method, path), &body), status).await
+    }
+
+    async fn post(&self, path: &str, body: Value, status: u16) -> Value {
+        self.ask(Method::POST, path, body, status).await
     }
 
     async fn get(&self, path: &str) -> Value {

@@ -1,0 +1,40 @@
+//! The API of a simple job scheduler, under `/jobs` and `/workers`, so that its clients and workers run against a node as they are.
+//! Only with `--compat-jobs`; `docs/COMPAT-JOBS.md` describes it.
+//!
+//! The node remembers nothing between requests. The jobs are ordinary ones in a queue of their own, the integer id of each is its
+//! deduplication key, and the token that a worker never sees is looked up among the running jobs.
+//!
+//! - [`jobs`]: what clients ask for; [`workers`]: what workers do
+//! - [`requests`]: what both need; [`shown`]: jobs and runs in this API's words
+
+mod jobs;
+mod requests;
+mod shown;
+mod workers;
+
+use axum::http::StatusCode;
+use axum::routing::{get, post};
+use axum::{Extension, Router};
+
+use super::Rest;
+use super::failure::Failure;
+use requests::Wrong;
+
+async fn wrong_method() -> Wrong {
+    Failure::invalid("method not allowed").with_status(StatusCode::METHOD_NOT_ALLOWED).into()
+}
+
+/// `timeout_ms`: the longest time of one run.
+pub(super) fn routes(timeout_ms: u64) -> Router<Rest> {
+    Router::new()
+        .route("/jobs", get(jobs::list).post(jobs::create))
+        .route("/jobs/{id}", get(jobs::show))
+        .route("/jobs/{id}/runs", get(jobs::runs))
+        .route("/jobs/{id}/log", post(workers::report))
+        .route("/workers/register", post(workers::register))
+        .route("/workers/heartbeat", post(workers::heartbeat))
+        // HEAD would claim a job, and show it to nobody.
+        .route("/workers/{id}/next", get(workers::next).head(wrong_method))
+        .method_not_allowed_fallback(wrong_method)
+        .layer(Extension(jobs::RunTimeout(timeout_ms)))
+}

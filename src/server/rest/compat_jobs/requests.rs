@@ -1,0 +1,133 @@
+//! What the requests of clients and workers have in common: who asks, bodies, ids, errors, and finding jobs.
+
+use std::time::Duration;
+
+use axum::extract::{FromRequest, FromRequestParts, Request};
+use axum::http::HeaderValue;
+use axum::http::header::CONTENT_TYPE;
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::server::api::operation::Operation;
+use crate::server::problem::Problem;
+use crate::server::rest::Rest;
+use crate::server::rest::asker::Asker;
+use crate::server::rest::failure::Failure;
+use crate::server::rest::json::{Json, Path};
+use crate::wire::problems::Code;
+use crate::wire::proto::{Job, ListJobsRequest};
+
+/// The queue of all jobs of this API.
+pub(super) const QUEUE: &str = "compat-jobs";
+/// Time for which a request is repeated: enough for an election, and less than that between two heartbeats.
+const INSIST_FOR: Duration = Duration::from_secs(8);
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
+/// Most jobs on one page.
+pub(super) const PAGE_MAX: usize = 1_000;
+/// Size at which a list is cut short, so that huge commands cannot fill the memory.
+const LIST_BYTES_MAX: usize = 4 << 20;
+const JSON: &str = "application/json";
+
+/// A failure with its usual status and headers, and `{"error": "..."}` for a body.
+pub(super) struct Wrong(Failure);
+
+impl From<Failure> for Wrong {
+    fn from(failure: Failure) -> Self {
+        Self(failure)
+    }
+}
+
+impl IntoResponse for Wrong {
+    fn into_response(self) -> Response {
+        let body = json!({"error": self.0.text()}).to_string();
+        let (mut parts, _) = self.0.into_response().into_parts();
+        parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
+        Response::from_parts(parts, body.into())
+    }
+}
+
+/// A body of JSON, whatever its header says.
+pub(super) struct Body<T>(pub T);
+
+impl<T: DeserializeOwned> FromRequest<Rest> for Body<T> {
+    type Rejection = Wrong;
+
+    async fn from_request(mut request: Request, rest: &Rest) -> Result<Self, Wrong> {
+        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
+        Ok(Self(Json::<T>::from_request(request, rest).await?.0))
+    }
+}
+
+/// The id of the job that a path names.
+pub(super) struct Id(pub i64);
+
+impl FromRequestParts<Rest> for Id {
+    type Rejection = Wrong;
+
+    async fn from_request_parts(parts: &mut Parts, rest: &Rest) -> Result<Self, Wrong> {
+        let Path(text) = Path::<String>::from_request_parts(parts, rest).await?;
+        Ok(Self(text.parse().map_err(|_| Failure::invalid("id: must be an integer"))?))
+    }
+}
+
+pub(super) fn required(field: &str, given: Option<String>) -> Result<String, Failure> {
+    given.filter(|text| !text.trim().is_empty()).ok_or_else(|| Failure::invalid(format!("{field}: is required")))
+}
+
+/// A client or a worker, known as it is under `/v1`.
+pub(super) struct Caller(pub Asker);
+
+impl FromRequestParts<Rest> for Caller {
+    type Rejection = Wrong;
+
+    async fn from_request_parts(parts: &mut Parts, rest: &Rest) -> Result<Self, Wrong> {
+        Ok(Self(Asker::from_request_parts(parts, rest).await?.of_many()))
+    }
+}
+
+impl Caller {
+    /// Asks again while the cluster is busy or electing, because these callers never do. Only for what is safe to repeat.
+    pub async fn insist<O: Operation>(&self, request: O) -> Result<O::Answer, Failure> {
+        let deadline = Instant::now() + INSIST_FOR;
+        loop {
+            let asked = Box::pin(self.0.ask(request.clone()));
+            match asked.await {
+                Err(failure) if failure.is_transient() && Instant::now() < deadline => {}
+                answer => return answer,
+            }
+            sleep(ASK_AGAIN_AFTER).await;
+        }
+    }
+
+    /// Up to `limit` jobs of [`QUEUE`] that the filter names, newest first, behind the first `skip`.
+    pub async fn jobs(&self, filter: ListJobsRequest, mut skip: usize, limit: usize) -> Result<Vec<Job>, Failure> {
+        let mut request = ListJobsRequest { queue: QUEUE.to_owned(), ..filter };
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        while found.len() < limit && bytes < LIST_BYTES_MAX {
+            request.limit = skip.saturating_add(limit - found.len()).min(PAGE_MAX) as u32;
+            let page = self.insist(request.clone()).await?;
+            let skipped = skip.min(page.jobs.len());
+            skip -= skipped;
+            bytes += page.jobs[skipped..].iter().map(prost::Message::encoded_len).sum::<usize>();
+            found.extend(page.jobs.into_iter().skip(skipped));
+            if page.next_token.is_empty() {
+                break;
+            }
+            request.next_token = page.next_token;
+        }
+        Ok(found)
+    }
+
+    /// The job with this id, as lists show it.
+    pub async fn job(&self, id: i64) -> Result<Job, Failure> {
+        let filter = ListJobsRequest { dedup_key: id.to_string(), ..Default::default() };
+        self.jobs(filter, 0, 1).await?.pop().ok_or_else(|| not_found(id))
+    }
+}
+
+pub(super) fn not_found(id: i64) -> Failure {
+    Problem::new(Code::NotFound, format!("job {id} not found")).into()
+}

@@ -1,0 +1,140 @@
+//! Jobs and runs as this API shows them, and how its fields are stored in ours.
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use crate::server::rest::times::Instant;
+use crate::wire::proto::{self, job, run};
+
+/// The label that holds a job's `schedule`.
+pub(super) const SCHEDULE: &str = "schedule";
+
+/// `None` for a job that came into the queue in another way.
+pub(super) fn id_of(job: &proto::Job) -> Option<i64> {
+    job.dedup_key.parse::<i64>().ok().filter(|id| id.to_string() == job.dedup_key)
+}
+
+/// The last whole characters of a text that fit into so many bytes.
+pub(super) fn tail(text: &str, bytes_max: usize) -> &str {
+    (text.len().saturating_sub(bytes_max)..).find_map(|start| text.get(start..)).unwrap_or_default()
+}
+
+/// A short first line, and as much of the end of `logs` as fits. A result begins with the worker's own word for its status; progress
+/// begins with the token of its run, because it outlives that run.
+pub(super) fn packed(first: &str, logs: &str, bytes_max: usize) -> Bytes {
+    format!("{first}\n{}", tail(logs, bytes_max - first.len() - 1)).into()
+}
+
+fn unpacked(bytes: &[u8]) -> Option<(&str, &str)> {
+    std::str::from_utf8(bytes).ok()?.split_once('\n')
+}
+
+/// What a word for a status means.
+pub(super) fn meaning(status: &str) -> Option<run::State> {
+    match status.to_ascii_lowercase().as_str() {
+        "running" | "started" => Some(run::State::Running),
+        "success" | "succeeded" | "completed" | "done" => Some(run::State::Succeeded),
+        "failed" | "failure" | "error" | "timeout" => Some(run::State::Failed),
+        _ => None,
+    }
+}
+
+#[derive(Serialize)]
+pub(super) struct Job {
+    id: i64,
+    name: String,
+    command: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    schedule: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<&'static str>,
+    status: &'static str,
+    created_at: Instant,
+    correlation_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_run: Option<Run>,
+}
+
+impl Job {
+    /// Without its last run. `None` for a job without an integer id or a line for the shell.
+    pub fn of(job: &proto::Job) -> Option<Self> {
+        let schedule = job.labels.get(SCHEDULE).cloned();
+        let command = job.work.as_ref()?.command.as_ref().filter(|command| !command.shell.is_empty())?;
+        Some(Self {
+            id: id_of(job)?,
+            name: job.name.clone(),
+            command: command.shell.clone(),
+            warning: schedule.is_some().then_some("the schedule is kept but not followed: the job runs once"),
+            schedule,
+            status: match job.state() {
+                job::State::Any | job::State::Waiting => "pending",
+                job::State::Running => "running",
+                job::State::Succeeded => "success",
+                job::State::Failed | job::State::Cancelled => "failed",
+            },
+            created_at: Instant(job.submitted_ms),
+            correlation_id: job.headers.clone().unwrap_or_default().correlation_id,
+            last_run: None,
+        })
+    }
+
+    pub fn with_last_run(job: &proto::Job) -> Option<Self> {
+        let shown = Self::of(job)?;
+        Some(Self { last_run: job.runs.first().map(|run| Run::of(shown.id, run, &job.progress)), ..shown })
+    }
+}
+
+#[derive(Serialize)]
+pub(super) struct Run {
+    /// Counted from 1 within its job.
+    id: u32,
+    job_id: i64,
+    worker_id: String,
+    pub status: String,
+    logs: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exit_code: Option<i32>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    error: String,
+    started_at: Instant,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    finished_at: Option<Instant>,
+}
+
+impl Run {
+    /// `progress`: that of the job.
+    pub fn of(job_id: i64, run: &proto::Run, progress: &[u8]) -> Self {
+        let status = match run.state() {
+            run::State::Running => "running",
+            run::State::Succeeded => "success",
+            _ => "failed",
+        };
+        let log_tail = String::from_utf8_lossy(&run.log_tail);
+        let so_far = unpacked(progress).filter(|(token, _)| *token == run.token).map(|(_, logs)| logs);
+        let reported = unpacked(&run.result).filter(|(word, _)| meaning(word) == meaning(status));
+        let (status, logs) = reported.unwrap_or((status, &*log_tail));
+        let logs = if logs.is_empty() { so_far.unwrap_or_default() } else { logs };
+        Self {
+            id: run.number,
+            job_id,
+            worker_id: run.worker_id.clone(),
+            status: status.to_owned(),
+            logs: logs.to_owned(),
+            exit_code: run.exit_code,
+            error: run.error.clone(),
+            started_at: Instant(run.started_ms),
+            finished_at: Instant::unless_zero(run.ended_ms),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_logs_lose_their_beginning_and_no_half_character() {
+        assert_eq!(unpacked(&packed("done", "aéé\n", 9)), Some(("done", "é\n")));
+        assert_eq!(unpacked(&packed("done", "", 9)), Some(("done", "")));
+    }
+}

@@ -1,0 +1,199 @@
+//! What workers do. They know neither leases nor tokens, and take nothing but `200` for success.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::http::header::CACHE_CONTROL;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures::future::join_all;
+use serde::Deserialize;
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::requests::{Body, Caller, Id, QUEUE, Wrong, required};
+use super::shown::{Job, Run, id_of, meaning, packed, tail};
+use crate::server::problem::Problem;
+use crate::server::rest::Rest;
+use crate::server::rest::failure::Failure;
+use crate::server::rest::json::{Path, ok};
+use crate::task::WorkerId;
+use crate::wire::problems::Code;
+use crate::wire::proto::finish_job_request::Outcome;
+use crate::wire::proto::{
+    self, AppendLogRequest, FinishJobRequest, HeartbeatRequest, ListJobsRequest, PollRequest, WorkerBeatRequest, job,
+    run,
+};
+
+/// Most open runs of one worker that are looked up; the leases of others run out.
+const OPEN_RUNS_MAX: usize = 256;
+/// These four are the limits of the messages.
+const RESULT_BYTES_MAX: usize = 64 * 1024;
+const PROGRESS_BYTES_MAX: usize = 4 * 1024;
+const TAIL_BYTES_MAX: usize = 4 * 1024;
+const APPEND_BYTES_MAX: usize = 256 * 1024;
+/// Longest time for which storing the whole log holds up a report.
+const APPEND_WITHIN: Duration = Duration::from_secs(3);
+
+/// Checked here, because in a filter an empty id would name the jobs of all workers.
+fn worker_id(given: Option<String>) -> Result<String, Failure> {
+    Ok(required("worker_id", given)?.parse::<WorkerId>().map_err(Problem::from)?.to_string())
+}
+
+/// The jobs that a worker has, each with its open run.
+async fn open_runs(caller: &Caller, worker_id: &str) -> Result<Vec<(proto::Run, proto::Job)>, Failure> {
+    let filter =
+        ListJobsRequest { state: job::State::Running.into(), worker_id: worker_id.to_owned(), ..Default::default() };
+    let jobs = caller.jobs(filter, 0, OPEN_RUNS_MAX).await?;
+    Ok(jobs.into_iter().filter_map(|job| Some((job.runs.first()?.clone(), job))).collect())
+}
+
+/// A run that has ended since it was looked up needs nothing more.
+fn unless_stale<T>(answer: Result<T, Failure>) -> Result<(), Failure> {
+    match answer {
+        Err(failure) if failure.code() != Code::StaleLease => Err(failure),
+        _ => Ok(()),
+    }
+}
+
+fn failing(job_id: String, token: String, error: &str) -> FinishJobRequest {
+    FinishJobRequest { job_id, token, outcome: Outcome::Fail.into(), error: error.to_owned(), ..Default::default() }
+}
+
+#[derive(Deserialize)]
+pub(super) struct Member {
+    worker_id: Option<String>,
+    /// Another name for `worker_id`.
+    id: Option<String>,
+    hostname: Option<String>,
+}
+
+impl Member {
+    fn registration(self) -> Result<WorkerBeatRequest, Failure> {
+        let (host, queues) = (self.hostname.unwrap_or_default(), vec![QUEUE.to_owned()]);
+        let profile = Some(proto::WorkerProfile { host, queues, slots: 1, ..Default::default() });
+        Ok(WorkerBeatRequest { worker_id: worker_id(self.worker_id.or(self.id))?, profile, ..Default::default() })
+    }
+}
+
+pub(super) async fn register(caller: Caller, Body(member): Body<Member>) -> Result<Response, Wrong> {
+    let registration = member.registration()?;
+    let worker_id = registration.worker_id.clone();
+    caller.insist(registration).await?;
+    // The new process knows nothing of these, and its heartbeats would keep them open.
+    for (run, job) in open_runs(&caller, &worker_id).await? {
+        unless_stale(caller.insist(failing(job.job_id, run.token, "the worker has started anew")).await)?;
+    }
+    Ok(ok(&json!({"status": "registered", "worker_id": worker_id})))
+}
+
+pub(super) async fn heartbeat(caller: Caller, Body(member): Body<Member>) -> Result<Response, Wrong> {
+    let registration = member.registration()?;
+    let worker_id = registration.worker_id.clone();
+    let (mut load, mut beats) = (proto::WorkerLoad::default(), Vec::new());
+    for (run, job) in open_runs(&caller, &worker_id).await? {
+        load.job_ids.push(job.job_id.clone());
+        beats.push(caller.insist(HeartbeatRequest { job_id: job.job_id, token: run.token, progress: None }));
+    }
+    join_all(beats).await.into_iter().try_for_each(unless_stale)?;
+    let registration = WorkerBeatRequest { load: Some(load), ..registration };
+    match caller.insist(WorkerBeatRequest { profile: None, ..registration.clone() }).await {
+        // It was forgotten, and would not register again by itself.
+        Err(failure) if failure.code() == Code::NotFound => caller.insist(registration).await?,
+        beaten => beaten?,
+    };
+    Ok(ok(&json!({"status": "ok", "worker_id": worker_id})))
+}
+
+pub(super) async fn next(
+    caller: Caller,
+    headers: HeaderMap,
+    worker: Result<Path<String>, Failure>,
+) -> Result<Response, Wrong> {
+    // This GET changes something, so an image on a foreign page must not send it with credentials that the browser knows.
+    if headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site" || site == "same-site") {
+        return Err(Failure::from(Problem::unauthorized("a page of another site has sent this")).into());
+    }
+    let poll = PollRequest { queues: vec![QUEUE.to_owned()], worker_id: worker?.0, slots: 1, ..Default::default() };
+    let lease = caller.0.ask(poll).await?.leases.pop();
+    let mut shown = json!({"job": null});
+    if let Some(proto::Lease { job: Some(job), token, .. }) = lease {
+        match Job::of(&job) {
+            Some(claimed) => shown = json!(claimed),
+            None => {
+                let why = "a worker of --compat-jobs cannot run a job without an integer id and a line for the shell";
+                unless_stale(caller.insist(failing(job.job_id, token, why)).await)?;
+            }
+        }
+    }
+    Ok(([(CACHE_CONTROL, "no-store")], ok(&shown)).into_response())
+}
+
+#[derive(Deserialize)]
+pub(super) struct Report {
+    worker_id: Option<String>,
+    status: Option<String>,
+    logs: Option<String>,
+    exit_code: Option<i32>,
+}
+
+/// The open run that a report is about, and its job.
+async fn reported_run(caller: &Caller, id: i64, worker_id: &str) -> Result<(proto::Run, proto::Job), Failure> {
+    let found = open_runs(caller, worker_id).await?.into_iter().find(|(_, job)| id_of(job) == Some(id));
+    if let Some(found) = found {
+        return Ok(found);
+    }
+    caller.job(id).await?;
+    Err(Problem::stale_lease(format!("worker '{worker_id}' has no open run of job {id}")).into())
+}
+
+async fn append_log(caller: &Caller, job_id: &str, token: &str, logs: &str) -> Result<(), Failure> {
+    for (number, data) in logs.as_bytes().chunks(APPEND_BYTES_MAX).enumerate() {
+        let chunks = vec![proto::LogChunk { data: Bytes::copy_from_slice(data), stderr: false }];
+        let offset = (number * APPEND_BYTES_MAX) as u64;
+        caller.insist(AppendLogRequest { job_id: job_id.to_owned(), token: token.to_owned(), offset, chunks }).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn report(
+    caller: Caller,
+    State(rest): State<Rest>,
+    Id(id): Id,
+    Body(report): Body<Report>,
+) -> Result<Response, Wrong> {
+    let (worker_id, status) = (worker_id(report.worker_id)?, required("status", report.status)?);
+    let state = meaning(&status).ok_or_else(|| Failure::invalid("status: must be running, success or failed"))?;
+    let (logs, exit_code) = (report.logs.unwrap_or_default(), report.exit_code);
+    let (run, job) = reported_run(&caller, id, &worker_id).await?;
+    let (job_id, token) = (job.job_id, run.token.clone());
+    if state == run::State::Running {
+        let progress = (!logs.is_empty()).then(|| packed(&token, &logs, PROGRESS_BYTES_MAX));
+        caller.insist(HeartbeatRequest { job_id, token, progress: progress.clone() }).await?;
+        return Ok(ok(&Run::of(id, &run, &progress.unwrap_or(job.progress))));
+    }
+    // The report matters more than the whole log, whose end it carries anyway.
+    let appended = timeout(APPEND_WITHIN, append_log(&caller, &job_id, &token, &logs)).await;
+    if !matches!(appended, Ok(Ok(()))) {
+        tracing::warn!(%job_id, ?appended, "only the end of a reported log is kept");
+    }
+    let outcome = if state == run::State::Succeeded { Outcome::Complete } else { Outcome::Fail };
+    let result = packed(&status, &logs, RESULT_BYTES_MAX);
+    let request = FinishJobRequest {
+        job_id,
+        token,
+        outcome: outcome.into(),
+        result: result.clone(),
+        exit_code,
+        log_tail: tail(&logs, TAIL_BYTES_MAX).to_owned().into(),
+        // Attempts are for workers that are lost: these clients do not expect a failed command to run again.
+        permanent: outcome == Outcome::Fail,
+        ..Default::default()
+    };
+    // A job that was cancelled or has timed out may not count as a success.
+    let succeeded = caller.insist(request).await?.state() == job::State::Succeeded;
+    let state = if succeeded { run::State::Succeeded } else { run::State::Failed };
+    let ended = proto::Run { state: state.into(), ended_ms: rest.service.clock.now_ms(), exit_code, result, ..run };
+    Ok(ok(&Run::of(id, &ended, &job.progress)))
+}

@@ -1,0 +1,54 @@
+//! Requests that wait for something to happen. When their connection is about to end, they are answered as if the wait were over.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::asker::Asker;
+use super::failure::Failure;
+use super::times::Span;
+use crate::server::api::operation::Operation;
+use crate::wire::proto::{GetJobRequest, GetJobResponse, PollRequest, PollResponse, ReadLogRequest, ReadLogResponse};
+
+const WAIT_MS_MAX: u64 = 50_000;
+/// Time for a claim that is being replicated: dropping it would cost its job an attempt. A stopping listener waits longer than this.
+const GRACE: Duration = Duration::from_millis(500);
+
+/// The field `wait` in milliseconds; 0 unless it is given.
+pub(super) fn wait_ms(wait: Option<Span>) -> Result<u64, Failure> {
+    match wait.map_or(0, |wait| wait.0) {
+        ms @ 0..=WAIT_MS_MAX => Ok(ms),
+        _ => Err(Failure::invalid("wait: must be 50s at most")),
+    }
+}
+
+/// `None`: the wait was cut short.
+async fn unless_closing<O: Operation>(asker: &Asker, wait_ms: u64, request: O) -> Result<Option<O::Answer>, Failure> {
+    let closed = async {
+        asker.closing().await;
+        sleep(GRACE).await;
+    };
+    tokio::select! {
+        biased;
+        answer = Box::pin(asker.ask(request)) => answer.map(Some),
+        () = closed, if wait_ms > 0 => Ok(None),
+    }
+}
+
+pub(super) async fn poll(asker: &Asker, request: PollRequest) -> Result<PollResponse, Failure> {
+    Ok(unless_closing(asker, request.wait_ms, request).await?.unwrap_or_default())
+}
+
+pub(super) async fn get_job(asker: &Asker, request: GetJobRequest) -> Result<GetJobResponse, Failure> {
+    if let Some(answer) = unless_closing(asker, request.wait_ms, request.clone()).await? {
+        return Ok(answer);
+    }
+    asker.ask(GetJobRequest { wait_ms: 0, ..request }).await
+}
+
+pub(super) async fn read_log(asker: &Asker, request: ReadLogRequest) -> Result<ReadLogResponse, Failure> {
+    if let Some(answer) = unless_closing(asker, request.wait_ms, request.clone()).await? {
+        return Ok(answer);
+    }
+    asker.ask(ReadLogRequest { wait_ms: 0, ..request }).await
+}

@@ -1,0 +1,118 @@
+//! The API behind `--compat-jobs`.
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::{Nodes, answer, answer_when, list, read, send, text, with_json};
+use crate::common::node::NodeProcess;
+use crate::common::until;
+use crate::rest::client;
+
+async fn create(nodes: &Nodes<'_>) -> u64 {
+    let made = nodes.post("/jobs", json!({"name": "greeting", "command": "echo hello"}), 201).await;
+    made["id"].as_u64().filter(|id| *id < 1 << 53).unwrap_or_else(|| panic!("no id that a double holds: {made}"))
+}
+
+async fn claim(nodes: &Nodes<'_>, worker: &str, id: u64) {
+    answer_when(nodes.request(Method::GET, &format!("/workers/{worker}/next")), |_, job| job["id"] == id).await;
+}
+
+pub async fn a_simple_worker_runs_a_job(nodes: &Nodes<'_>) {
+    let runner = json!({"password": "runners-own", "roles": [format!("worker@{}", nodes.namespace)]});
+    nodes.ask(Method::PUT, "/v1/clients/runner", runner, 204).await;
+    nodes.get_when("/v1/clients", |page| list(&page["clients"]).iter().any(|one| one["name"] == "runner")).await;
+    let url = |path: &str| nodes.url(path).replace("://", "://runner:runners-own@");
+    let post = |path: &str, body: Value| nodes.client.post(url(path)).body(body.to_string());
+    assert_eq!(nodes.get("/jobs").await, Value::Null);
+    answer(post("/workers/register", json!({"worker_id": "w"})), 200).await;
+    assert_eq!(answer(nodes.client.get(url("/workers/w/next")), 200).await, json!({"job": null}));
+
+    let id = create(nodes).await;
+    let (job, log) = (format!("/jobs/{id}"), format!("/jobs/{id}/log"));
+    assert_eq!(nodes.get(&job).await.get("last_run"), None);
+    let next = answer_when(nodes.client.get(url("/workers/w/next")), |_, next| next["id"] == id).await;
+    assert_eq!(next["command"], "echo hello", "{next}");
+    let ours = nodes.get("/v1/jobs").await["jobs"][0].clone();
+    let path = format!("/v1/jobs/{}", text(&ours["id"]));
+    Box::pin(until("the worker's heartbeat extends the lease", || async {
+        answer(post("/workers/heartbeat", json!({"worker_id": "w"})), 200).await;
+        (nodes.get(&path).await["last_run"]["lease_until"] != ours["last_run"]["lease_until"]).then_some(())
+    }))
+    .await;
+    answer(post(&log, json!({"worker_id": "w", "status": "running", "logs": "hel"})), 200).await;
+    assert_eq!(nodes.get(&job).await["last_run"]["logs"], "hel");
+    nodes.post(&log, json!({"worker_id": "another", "status": "success"}), 409).await;
+    let report = json!({"worker_id": "w", "status": "completed", "logs": "hello\n", "exit_code": 0});
+    let answered = answer(post(&log, report.clone()), 200).await;
+    let runs = nodes.get(&format!("{job}/runs?status=success")).await;
+    for (field, value) in report.as_object().unwrap() {
+        assert_eq!((&answered[field], &runs[0][field]), (value, value), "{answered}, {runs}");
+    }
+    assert_eq!(nodes.get(&format!("{job}/runs?status=failed")).await, Value::Null);
+    assert_eq!(nodes.get(&format!("{path}/logs")).await["chunks"][0]["text"], "hello\n");
+
+    let newer = create(nodes).await;
+    for (query, id) in [("limit=1", newer), ("offset=1", id)] {
+        let page = nodes.get(&format!("/jobs?{query}")).await;
+        assert!(list(&page).len() == 1 && page[0]["id"] == id, "newest first, with {query}: {page}");
+    }
+}
+
+pub async fn the_job_of_a_lost_worker_reaches_another(nodes: &Nodes<'_>) {
+    let queue = "/v1/queues/compat-jobs";
+    nodes.ask(Method::PUT, queue, json!({"lease": "1h", "retry": {"attempts": 9, "interval": "10ms"}}), 200).await;
+    let id = create(nodes).await;
+    claim(nodes, "restarted", id).await;
+    nodes.post("/workers/register", json!({"worker_id": "restarted"}), 200).await;
+    claim(nodes, "heir", id).await;
+    nodes.post(&format!("/jobs/{id}/log"), json!({"worker_id": "heir", "status": "failed"}), 200).await;
+    assert_eq!(nodes.get(&format!("/jobs/{id}")).await["status"], "failed", "a reported failure is final");
+
+    nodes.ask(Method::PUT, queue, json!({"lease": "200ms"}), 200).await;
+    let id = create(nodes).await;
+    claim(nodes, "silent", id).await;
+    claim(nodes, "heir", id).await;
+    let failed = nodes.get(&format!("/jobs/{id}/runs?status=failed")).await;
+    assert!(list(&failed).iter().any(|run| run["worker_id"] == "silent"), "{failed}");
+}
+
+pub async fn simple_clients_get_simple_errors(nodes: &Nodes<'_>) {
+    let mut wrong = Vec::new();
+    for (method, path, body, expected) in [
+        (Method::POST, "/jobs", json!({"name": "n"}), 400),
+        (Method::POST, "/jobs", json!({"name": "", "command": "c"}), 400),
+        (Method::POST, "/jobs", json!("text"), 400),
+        (Method::GET, "/jobs?limit=many", json!({}), 400),
+        (Method::GET, "/jobs/seven", json!({}), 400),
+        (Method::GET, "/jobs/7", json!({}), 404),
+        (Method::GET, "/jobs/7/runs", json!({}), 404),
+        (Method::POST, "/jobs/7/log", json!({"worker_id": "w", "status": "failed"}), 404),
+        (Method::POST, "/jobs/7/log", json!({"worker_id": "w", "status": "purple"}), 400),
+        (Method::POST, "/workers/heartbeat", json!({"worker_id": ""}), 400),
+        (Method::DELETE, "/jobs", json!({}), 405),
+        (Method::GET, "/workers/register", json!({}), 405),
+    ] {
+        let (status, told) = read(send(with_json(nodes.request(method, path), &body)).await).await;
+        if status != expected || !told["error"].is_string() {
+            wrong.push(format!("{expected}: {path} with {body} gets {status}, {told}"));
+        }
+    }
+    assert!(wrong.is_empty(), "not refused as expected: {wrong:#?}");
+    assert!(answer(nodes.client.get(nodes.url("/jobs")), 401).await["error"].is_string());
+    answer(nodes.request(Method::GET, "/workers/w/next").header("sec-fetch-site", "cross-site"), 403).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn heartbeats_do_not_hold_a_job_whose_report_was_lost() {
+    let node = NodeProcess::start_dev_with(&["--compat-jobs", "--compat-jobs-timeout", "200ms"]);
+    let (client, url) = (client(), |path: &str| format!("http://{}{path}", node.started.http));
+    let settings = json!({"lease": "500ms", "retry": {"attempts": 9, "interval": "10ms"}});
+    answer_when(with_json(client.put(url("/v1/queues/compat-jobs")), &settings), |status, _| status == 200).await;
+    let made = answer(with_json(client.post(url("/jobs")), &json!({"name": "n", "command": "true"})), 201).await;
+    answer_when(client.get(url("/workers/w/next")), |_, job| job["id"] == made["id"]).await;
+    until("another worker gets the job", || async {
+        answer(with_json(client.post(url("/workers/heartbeat")), &json!({"worker_id": "w"})), 200).await;
+        (answer(client.get(url("/workers/heir/next")), 200).await["id"] == made["id"]).then_some(())
+    })
+    .await;
+}
