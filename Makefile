@@ -11,7 +11,7 @@ BENCH_BIN := $(CARGO_TARGET_DIR)/release
 
 .DEFAULT_GOAL := help
 .PHONY: help setup build run cluster cluster-down test test-random verify fix bench overload release logins strangers rest sdk fuzz soak \
-        clean-data jepsen jepsen-smoke jepsen-hour sim fresh coverage upgrade-test
+        clean-data jepsen jepsen-smoke jepsen-hour sim fresh coverage upgrade-test faktory
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -121,6 +121,9 @@ rest: build ## Ask a node over HTTP what its description allows, and much that i
 
 sdk: build ## Check the SDKs of Python and TypeScript against a node, for a minute (needs Python and Node.js)
 	@scripts/sdk.sh
+
+faktory: build ## Run public clients of Faktory, unchanged, against a node (needs Python and Node.js; Ruby if it is there)
+	@BIN=$(BIN) scripts/faktory.sh
 
 soak: release ## An hour under load and faults; again, and the next hour follows (ARGS='--time 4h'). Its folder has a page with pictures
 	@$(BENCH_BIN)/boomtool bench soak $(ARGS)

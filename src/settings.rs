@@ -25,6 +25,7 @@ use crate::placement::Placement;
 use crate::placement::flags::PlacementFlags;
 use crate::raft::flags::{CatchUpFlags, PeerFlags, PeerSettings};
 use crate::raft::log_kept::LogKept;
+use crate::server::faktory::flags::{FaktoryFlags, FaktorySettings};
 use crate::server::flags::{ServerFlags, ServerSettings};
 use crate::server::tls::TlsSettings;
 use crate::store::flags::{StoreFlags, StoreSettings};
@@ -69,6 +70,8 @@ pub struct Given {
     pub catch_up: CatchUpFlags,
     #[command(flatten)]
     pub server: ServerFlags,
+    #[command(flatten)]
+    pub faktory: FaktoryFlags,
     #[command(flatten)]
     pub firing: FiringFlags,
     #[command(flatten)]
@@ -164,6 +167,9 @@ pub struct Settings {
     pub tcp_addr: SocketAddr,
     pub http_addr: SocketAddr,
     pub peer_addr: SocketAddr,
+    /// `None`: Faktory's protocol is not spoken.
+    pub faktory_addr: Option<SocketAddr>,
+    pub faktory: FaktorySettings,
     pub cluster: String,
     pub advertise_host: Option<String>,
     pub placement: Placement,
@@ -224,6 +230,13 @@ impl Settings {
             tcp_addr: address("--tcp-addr", given.tcp_addr.as_deref().unwrap_or("127.0.0.1:9973"))?,
             http_addr: address("--http-addr", given.http_addr.as_deref().unwrap_or("127.0.0.1:9974"))?,
             peer_addr,
+            faktory_addr: given
+                .faktory
+                .faktory_addr
+                .as_deref()
+                .map(|text| address("--faktory-addr", text))
+                .transpose()?,
+            faktory: given.faktory.check(open)?,
             cluster,
             placement,
             zone: given.placement.zone.unwrap_or_default(),
@@ -243,11 +256,12 @@ impl Settings {
             test_format: given.test_format,
             shown: Arc::new([]),
         };
-        for (flag, address) in [
+        let listeners = [
             ("--tcp-addr", settings.tcp_addr),
             ("--http-addr", settings.http_addr),
             ("--peer-addr", settings.peer_addr),
-        ] {
+        ];
+        for (flag, address) in listeners.into_iter().chain(settings.faktory_addr.map(|at| ("--faktory-addr", at))) {
             if open && !address.ip().is_loopback() {
                 return Err(wrong(flag, "a node that lets everybody in must stay on loopback; use 'boomerang serve'"));
             }
@@ -260,7 +274,7 @@ impl Settings {
                 return Err(wrong(flag, why));
             }
             let known = settings.advertise_host.is_some() || !address.ip().is_unspecified();
-            if settings.placement != Placement::Alone && !known {
+            if settings.placement != Placement::Alone && !known && flag != "--faktory-addr" {
                 let why = format!("is needed: {flag} listens on all addresses, and the others must know one");
                 return Err(wrong("--advertise-host", why));
             }

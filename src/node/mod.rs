@@ -48,6 +48,7 @@ use crate::server::access::sessions::{Ending, Sessions};
 use crate::server::access::sightings::{self, Sightings};
 use crate::server::access::tokens::Tokens;
 use crate::server::bulk;
+use crate::server::guests::Guests;
 use crate::server::http::HttpSettings;
 use crate::server::logs::local::{Logs, rotate};
 use crate::server::notices::{self, Notices};
@@ -60,6 +61,7 @@ use crate::server::task_jobs::TaskJobs;
 use crate::server::tls::Tls;
 use crate::server::work::{Work, upkeep};
 use crate::server::{Service, http, liveness, tcp};
+use crate::server::{Service, faktory, http, liveness, tcp};
 use crate::settings::Settings;
 use crate::shard::{Act, Administer, PutClient, Reply, Request};
 use crate::store::folder::{DataFolder, FolderError, Identity};
@@ -145,6 +147,9 @@ pub struct StartLine {
     pub http: SocketAddr,
     /// `None` on a node that is alone: it has nobody to listen to.
     pub peer: Option<SocketAddr>,
+    /// Only with `--faktory-addr`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub faktory: Option<SocketAddr>,
 }
 
 /// A running node.
@@ -213,11 +218,16 @@ impl Node {
             Placement::Alone => None,
             _ => Some(listen("--peer-addr", settings.peer_addr).await?),
         };
+        let faktory_listener = match settings.faktory_addr {
+            None => None,
+            Some(address) => Some(listen("--faktory-addr", address).await?),
+        };
         let start_line = StartLine {
             node_id: settings.node_id,
             tcp: bound(&tcp_listener, settings.tcp_addr),
             http: bound(&http_listener, settings.http_addr),
             peer: peer_listener.as_ref().map(|listener| bound(listener, settings.peer_addr)),
+            faktory: faktory_listener.as_ref().zip(settings.faktory_addr).map(|(listener, at)| bound(listener, at)),
         };
 
         let damage::Opened { store, damaged } = damage::open(&settings, &folder, files.tables).await?;
@@ -382,16 +392,25 @@ impl Node {
         });
         let tcp_listener = front.take_over(tcp_listener).map_err(NodeError::Threads)?;
         let http_listener = front.take_over(http_listener).map_err(NodeError::Threads)?;
-        let clients = tcp::serve(tcp_listener, service.clone(), settings.server.tcp, tls.clone(), stop.clone());
+        let guests = Guests::new(settings.server.tcp.connections);
+        let faktory_listener = faktory_listener.map(|listener| front.take_over(listener)).transpose();
+        let faktory = faktory_listener.map_err(NodeError::Threads)?.map(|listener| {
+            let (own, limits) = (settings.faktory.clone(), settings.server.tcp);
+            let served =
+                faktory::serve(listener, guests.clone(), service.clone(), own, limits, tls.clone(), stop.clone());
+            front.handle().spawn(groups.alarmed("who hears clients of Faktory", served))
+        });
+        let clients = tcp::serve(tcp_listener, guests, service.clone(), settings.server.tcp, tls.clone(), stop.clone());
         let http = HttpSettings {
             connections: files.http,
             rest: RestSettings { open: settings.open, ..settings.server.rest.clone() },
         };
         let pages = http::serve(http_listener, watched, service.clone(), http, tls, stop.clone());
-        let listeners = vec![
+        let mut listeners = vec![
             front.handle().spawn(groups.alarmed("who hears clients", clients)),
             front.handle().spawn(groups.alarmed("who answers over HTTP", pages)),
         ];
+        listeners.extend(faktory);
         let listeners = Listening { stop, running: listeners };
         let peers = Listening { stop: stop_peers, running: peers.into_iter().collect() };
         helpers.spawn(groups.alarmed("who moves slots", rebalance::run(leaders)));

@@ -17,7 +17,10 @@ pub struct OurPlaces {
 
 impl OurPlaces {
     pub fn new(settings: &Settings, listeners: &StartLine, cluster: &Cluster) -> Self {
-        let here = [Some(listeners.tcp), Some(listeners.http), listeners.peer].into_iter().flatten().collect();
+        let here = [Some(listeners.tcp), Some(listeners.http), listeners.peer, listeners.faktory]
+            .into_iter()
+            .flatten()
+            .collect();
         let etcd = match &settings.placement {
             Placement::Etcd { endpoints, .. } => endpoints.iter().filter_map(|url| of_url(url)).collect(),
             _ => Vec::new(),

@@ -10,7 +10,7 @@
 //!   peer: from other nodes --+                            +--> routing: to whoever leads --> other nodes
 //! ```
 //!
-//! - [`tcp`], [`peer`], [`http`] with [`rest`] and [`health`]: listeners; what they read becomes a request of [`api`], what it answers goes back
+//! - [`tcp`], [`faktory`], [`peer`], [`http`] with [`rest`] and [`health`]: listeners; what they read becomes a request of [`api`], what it answers goes back
 //! - [`api`]: what can be asked for; [`problem`]: what can go wrong with it
 //! - [`routing`]: which node leads what, and how a request gets there
 //! - [`bulk`]: carries out changes of all tasks that a filter names
@@ -25,6 +25,7 @@
 pub mod access;
 mod api;
 pub mod bulk;
+pub mod faktory;
 pub mod flags;
 pub mod guests;
 mod health;

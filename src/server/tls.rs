@@ -11,6 +11,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use rustls::ServerConfig;
 use rustls::crypto::ring;
@@ -27,6 +28,8 @@ use crate::flags::WrongFlag;
 use crate::metrics::Metrics;
 
 const TLS_HANDSHAKE: u8 = 0x16;
+/// Silence after which a client of Faktory is taken to wait for a greeting in clear, where both are allowed.
+const TLS_BEGINS_WITHIN: Duration = Duration::from_millis(500);
 
 /// What a listener for clients takes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,6 +44,8 @@ pub struct TlsSettings {
 pub enum Inside {
     Frames,
     Http,
+    /// The server speaks first.
+    Faktory,
 }
 
 /// Takes connections in. Cheap to clone.
@@ -71,6 +76,10 @@ impl Tls {
     pub async fn accept(&self, stream: TcpStream, inside: Inside) -> io::Result<Stream> {
         let Some(configs) = &self.configs else { return Ok(Stream::Plain(stream)) };
         let mut first = [0];
+        let may_be_silent = self.plaintext && inside == Inside::Faktory;
+        if may_be_silent && tokio::time::timeout(TLS_BEGINS_WITHIN, stream.peek(&mut first)).await.is_err() {
+            return Ok(Stream::Plain(stream));
+        }
         if stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -82,7 +91,7 @@ impl Tls {
         }
         let configs = configs.get();
         let config = match inside {
-            Inside::Frames => &configs.frames,
+            Inside::Frames | Inside::Faktory => &configs.frames,
             Inside::Http => &configs.http,
         };
         Ok(Stream::Tls(Box::new(TlsAcceptor::from(config.clone()).accept(stream).await?)))

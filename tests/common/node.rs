@@ -100,7 +100,7 @@ impl NodeProcess {
         let home = Home::new(owned(&[&["--admin-password", ADMIN_PASSWORD], flags].concat()));
         let process = spawn(&home);
         let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
-        let started = Started { node_id: 0, tcp: nowhere, http: nowhere, peer: None };
+        let started = Started { node_id: 0, tcp: nowhere, http: nowhere, peer: None, faktory: None };
         Self { started, took: Duration::ZERO, process, home }
     }
 

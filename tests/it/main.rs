@@ -14,6 +14,7 @@ mod bulk;
 mod clock;
 mod crowds;
 mod etcd_access;
+mod faktory;
 mod firing;
 mod folder;
 mod forbidden;

@@ -41,6 +41,8 @@ pub struct Started {
     pub http: SocketAddr,
     /// `None` on a node that is alone.
     pub peer: Option<SocketAddr>,
+    /// Only with `--faktory-addr`.
+    pub faktory: Option<SocketAddr>,
 }
 
 /// Why a process is of no use to whoever waited for it.
@@ -340,7 +342,7 @@ mod tests {
     async fn a_start_line_is_understood_and_nothing_else() {
         let (process, _folder) = sh(&format!("echo '{LINE}'; exec tail -f /dev/null"));
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        let expected = Started { node_id: 1, tcp: address(1), http: address(2), peer: Some(address(3)) };
+        let expected = Started { node_id: 1, tcp: address(1), http: address(2), peer: Some(address(3)), faktory: None };
         assert_eq!(process.started(WITHIN).await.unwrap(), expected);
         let (process, _folder) = sh(r#"echo '{"node_id":1,"tcp":"127.0.0.1:1","http":"127.0.0.1:2","peer":null}'"#);
         assert_eq!(process.started(WITHIN).await.unwrap(), Started { peer: None, ..expected });

@@ -288,6 +288,18 @@ impl Auth {
         Ok(self.client(&client)?.map(|row| Stored { client, row, key }))
     }
 
+    /// Checks a secret that is no client's own, unless this address has been wrong too often.
+    pub fn throttled(&self, from: IpAddr, now_ms: InstantMs, is_right: impl FnOnce() -> bool) -> Result<(), AuthError> {
+        if let Some(wait) = self.failures.lock().wait(whose(from), None, now_ms) {
+            return Err(AuthError::TooManyFailures(wait));
+        }
+        if is_right() {
+            return Ok(());
+        }
+        self.failures.lock().note(whose(from), None, now_ms);
+        Err(AuthError::WrongPassword)
+    }
+
     /// A try of somebody at this address, unless there have been too many.
     fn count(&self, from: IpAddr, who: &Who, now_ms: InstantMs) -> Result<(), AuthError> {
         let mut failures = self.failures.lock();
@@ -588,7 +600,7 @@ fn check_key(key: &str, stored: Option<Stored>, now_ms: InstantMs) -> Result<Ide
 }
 
 /// Compares in a time that does not depend on where the difference is.
-fn same(a: &[u8; 32], b: &[u8; 32]) -> bool {
+pub fn same(a: &[u8; 32], b: &[u8; 32]) -> bool {
     a.iter().zip(b).fold(0, |difference, (a, b)| difference | (a ^ b)) == 0
 }
 

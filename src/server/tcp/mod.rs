@@ -89,13 +89,13 @@ impl Default for TcpSettings {
 /// Serves until `stop`; then no request is read any more, and the answers under way still leave.
 pub async fn serve(
     listener: TcpListener,
+    guests: Guests,
     service: Arc<Service>,
     settings: TcpSettings,
     tls: Tls,
     stop: CancellationToken,
 ) {
     let connections = TaskTracker::new();
-    let guests = Guests::new(settings.connections);
     while let Some((stream, peer, guest)) = stop.run_until_cancelled(guests.accept(&listener)).await {
         let (service, tls, stop) = (service.clone(), tls.clone(), stop.clone());
         connections.spawn(async move {
@@ -123,6 +123,15 @@ struct Answer {
     room: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
 }
 
+/// Sets the options of a client's socket.
+pub(super) fn tune(stream: &TcpStream) {
+    // An answer leaves when it is written.
+    let _ = stream.set_nodelay(true);
+    // Whoever has gone without a word is found out, also when nothing is to be said to it.
+    let _ = sockopt::set_socket_keepalive(stream, true);
+    let _ = sockopt::set_tcp_keepidle(stream, KEEPALIVE_AFTER);
+}
+
 async fn connection(
     stream: TcpStream,
     peer: SocketAddr,
@@ -132,11 +141,7 @@ async fn connection(
     tls: Tls,
     stop: CancellationToken,
 ) {
-    // An answer leaves when it is written.
-    let _ = stream.set_nodelay(true);
-    // Whoever has gone without a word is found out, also when nothing is to be said to it.
-    let _ = sockopt::set_socket_keepalive(&stream, true);
-    let _ = sockopt::set_tcp_keepidle(&stream, KEEPALIVE_AFTER);
+    tune(&stream);
     let handshake_until = Instant::now() + settings.handshake_timeout;
     let accepted = tokio::select! {
         accepted = tokio::time::timeout_at(handshake_until, tls.accept(stream, Inside::Frames)) => accepted,

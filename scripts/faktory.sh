@@ -1,0 +1,77 @@
+#!/bin/sh
+# Runs public clients of Faktory, unchanged, against a node of its own that asks for a secret. Each program in scripts/faktory pushes four jobs
+# (one scheduled, two in bulk, one that fails), works them off, and compares the totals of INFO. BIN names another folder of binaries than
+# the one that 'make build' fills. With 'install' it only installs the clients.
+set -eu
+cd "$(dirname "$0")/.."
+TARGET=${CARGO_TARGET_DIR:-$HOME/.cache/boomerang/target}
+BIN=${BIN:-$TARGET/debug}
+CLIENTS=$TARGET/faktory
+# With their versions, so that another one is installed anew.
+NODE=$CLIENTS/node-4.7.1
+PYTHON=$CLIENTS/python-0.2.13
+RUBY=$CLIENTS/ruby-2.2.0
+RUST=$CLIENTS/rust-0.13.1
+mkdir -p "$NODE" "$RUST/src"
+
+[ -d "$NODE/node_modules/faktory-worker" ] ||
+    npm install --prefix "$NODE" --ignore-scripts --no-audit --no-fund --silent "faktory-worker@${NODE##*-}"
+if ! "$PYTHON/bin/python" -c 'import pyfaktory' 2>/dev/null; then
+    python3 -m venv --clear "$PYTHON"
+    "$PYTHON/bin/pip" install --quiet "pyfaktory==${PYTHON##*-}"
+fi
+export GEM_HOME="$RUBY"
+has_gem() { ruby -e 'require "faktory"' 2>/dev/null; }
+has_gem || gem install --no-document --silent faktory_worker_ruby --version "${RUBY##*-}" || true
+cat >"$RUST/Cargo.toml" <<END
+[package]
+name = "check"
+edition = "2024"
+
+[dependencies]
+faktory = "=${RUST##*-}"
+tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+
+[profile.dev]
+debug = false
+
+[workspace]
+END
+cmp -s scripts/faktory/check.rs "$RUST/src/main.rs" || cp scripts/faktory/check.rs "$RUST/src/main.rs"
+nice cargo build --quiet --jobs 1 --manifest-path "$RUST/Cargo.toml" --target-dir "$RUST/target"
+[ "${1:-}" != install ] || exit 0
+
+data=$(mktemp -d)
+mkfifo "$data/started"
+secret=$(od -An -N16 -tx1 /dev/urandom | tr -d ' ')
+echo "$secret" >"$data/secret"
+"$BIN/boomerang" serve --data-dir "$data/node" --admin-password "$secret" --tcp-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 \
+    --faktory-addr 127.0.0.1:0 --faktory-secret-file "$data/secret" >"$data/started" 2>"$data/log" &
+node=$!
+trap 'kill $node 2>/dev/null || true; wait $node 2>/dev/null || true; rm -rf "$data"' EXIT
+trap 'exit 1' INT TERM
+# Its start line, when it is ready; nothing, when it has ended instead.
+exec 3<"$data/started"
+read -r started <&3 || { cat "$data/log" >&2; exit 1; }
+address() { echo "$started" | sed "s/.*\"$1\":\"\([^\"]*\)\".*/\1/"; }
+"$BIN/boomtool" client add faktory --new-password "$secret" --role producer --role worker --role operator \
+    --addr "$(address tcp)" --password "$secret" >/dev/null
+FAKTORY_URL=tcp://:$secret@$(address faktory)
+export FAKTORY_URL NODE_PATH="$NODE/node_modules"
+unset FAKTORY_PROVIDER
+
+check() {
+    name=$(basename "$1")
+    shift
+    timeout --kill-after 5 60 "$@" || { echo "FAILED: $name" >&2; tail -n 20 "$data/log" >&2; exit 1; }
+    echo "passed: $name"
+}
+check "$NODE" node scripts/faktory/check.cjs
+check "$PYTHON" "$PYTHON/bin/python" scripts/faktory/check.py
+if has_gem; then
+    check "$RUBY" ruby scripts/faktory/check.rb
+else
+    echo "SKIPPED: Ruby, because it or the gem faktory_worker_ruby is not to be had; RUBYLIB may name the gem's lib folder" >&2
+fi
+# Last, because it has no FLUSH to clear the totals with.
+check "$RUST" "$RUST/target/debug/check"

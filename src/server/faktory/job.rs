@@ -1,0 +1,254 @@
+//! A job in both vocabularies. Arguments are passed on as they were written, so that no number is rounded.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::{Deserialize, Serialize};
+use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{Value, json};
+
+use crate::server::problem::Problem;
+use crate::task::when::{format_instant, parse_instant};
+use crate::task::{Headers, InstantMs};
+use crate::wire::proto;
+
+pub(super) const DEFAULT_QUEUE: &str = "default";
+/// Content type of a payload that is a [`Body`].
+const CONTENT_TYPE: &str = "application/vnd.faktory+json";
+const DAY_SECONDS: u64 = 24 * 3_600;
+const RESERVE_DEFAULT_SECONDS: u64 = 1_800;
+const RETRIES_DEFAULT: i64 = 25;
+const RETRIES_MAX: i64 = 999;
+const PRIORITY_DEFAULT: u32 = 5;
+/// Keys of `custom` that ask for a promise which would silently not be kept.
+const COMMERCIAL_KEYS: [&str; 3] = ["bid", "unique_for", "expires_at"];
+
+type Custom = BTreeMap<String, Box<RawValue>>;
+
+/// A job as a producer sends it.
+#[derive(Debug, Deserialize)]
+pub(super) struct Pushed {
+    pub jid: String,
+    jobtype: Option<String>,
+    args: Option<Box<RawValue>>,
+    queue: Option<String>,
+    priority: Option<u32>,
+    reserve_for: Option<u64>,
+    at: Option<String>,
+    retry: Option<i64>,
+    backtrace: Option<u32>,
+    custom: Option<Custom>,
+}
+
+/// The payload of a pushed job: the fields that only its worker reads.
+#[derive(Serialize, Deserialize)]
+struct Body {
+    args: Box<RawValue>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    custom: Custom,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backtrace: Option<u32>,
+}
+
+/// A job as a worker gets it.
+#[derive(Serialize)]
+struct Fetched<'a> {
+    jid: &'a str,
+    jobtype: &'a str,
+    queue: &'a str,
+    priority: u32,
+    reserve_for: u64,
+    retry: u32,
+    created_at: String,
+    enqueued_at: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failure: Option<Value>,
+    #[serde(flatten)]
+    body: Body,
+}
+
+/// The refusal of a feature of the commercial edition.
+pub(super) fn commercial(what: &str) -> Problem {
+    Problem::invalid(format!("{what} belongs to Faktory Enterprise, and is not supported"))
+}
+
+impl Pushed {
+    pub fn queue(&self) -> &str {
+        self.queue.as_deref().filter(|queue| !queue.is_empty()).unwrap_or(DEFAULT_QUEUE)
+    }
+
+    /// The same job, for a queue with this number of priorities.
+    pub fn translate(self, priorities: u8, now_ms: InstantMs) -> Result<proto::NewJob, Problem> {
+        let jobtype = self.jobtype.unwrap_or_default();
+        if self.jid.is_empty() || jobtype.is_empty() {
+            return Err(Problem::invalid("jid, jobtype: both are needed"));
+        }
+        let args = self.args.filter(|args| is_array(args)).ok_or_else(|| Problem::invalid("args: must be an array"))?;
+        let custom = self.custom.unwrap_or_default();
+        if let Some(key) =
+            COMMERCIAL_KEYS.iter().find(|key| custom.get(**key).is_some_and(|value| value.get() != "null"))
+        {
+            return Err(commercial(&format!("custom.{key}")));
+        }
+        let at = self.at.as_deref().filter(|at| !at.is_empty()).map(parse_instant).transpose();
+        let at_ms = at.map_err(|why| Problem::invalid(format!("at: {why}")))?;
+        let reserve_for = self.reserve_for.filter(|seconds| *seconds > 0).unwrap_or(RESERVE_DEFAULT_SECONDS);
+        let priority = self.priority.filter(|priority| *priority > 0).unwrap_or(PRIORITY_DEFAULT);
+        let headers = headers(&custom);
+        let payload =
+            serde_json::to_vec(&Body { args, custom, backtrace: self.backtrace }).expect("all keys are texts");
+        Ok(proto::NewJob {
+            name: jobtype.clone(),
+            work: Some(proto::Work { payload: payload.into(), handler: jobtype, ..Default::default() }),
+            due_ms: at_ms.filter(|at_ms| *at_ms > now_ms).unwrap_or(0),
+            priority: priority.min(u32::from(priorities) - 1),
+            retry: Some(proto::RetryPolicy {
+                max_attempts: self.retry.unwrap_or(RETRIES_DEFAULT).clamp(0, RETRIES_MAX) as u32 + 1,
+                strategy: proto::retry_policy::Strategy::Exponential.into(),
+                interval_ms: 15_000,
+                max_interval_ms: DAY_SECONDS * 1_000,
+                jitter_percent: 50,
+            }),
+            lease_ms: reserve_for.min(DAY_SECONDS) * 1_000,
+            dedup_key: self.jid,
+            headers: Some(headers),
+            ..Default::default()
+        })
+    }
+}
+
+/// `custom` is the producer's own, so a value that makes no header is no error.
+fn headers(custom: &Custom) -> proto::Headers {
+    let text = |key: &str| serde_json::from_str::<String>(custom.get(key)?.get()).ok();
+    proto::Headers {
+        content_type: CONTENT_TYPE.to_owned(),
+        correlation_id: text("correlation_id").filter(|id| Headers::new("", id, "").is_ok()).unwrap_or_default(),
+        traceparent: text("traceparent").filter(|parent| Headers::new("", "", parent).is_ok()).unwrap_or_default(),
+    }
+}
+
+fn is_array(json: &RawValue) -> bool {
+    json.get().starts_with('[')
+}
+
+fn was_pushed(job: &proto::Job) -> bool {
+    job.headers.as_ref().is_some_and(|headers| headers.content_type == CONTENT_TYPE)
+}
+
+/// The id by which workers know a job. The deduplication key of a job that was not pushed is unique in its queue only.
+pub(super) fn jid(job: &proto::Job) -> &str {
+    if was_pushed(job) && !job.dedup_key.is_empty() { &job.dedup_key } else { &job.job_id }
+}
+
+/// The JSON of a claimed job; `None` if it has no handler, for then no worker of Faktory can run it.
+pub(super) fn fetched(job: &proto::Job) -> Option<String> {
+    let work = job.work.as_ref().filter(|work| !work.handler.is_empty())?;
+    let pushed = if was_pushed(job) { serde_json::from_slice::<Body>(&work.payload).ok() } else { None };
+    let fetched = Fetched {
+        jid: jid(job),
+        jobtype: &work.handler,
+        queue: &job.queue,
+        priority: job.priority.clamp(1, 9),
+        reserve_for: job.lease_ms / 1_000,
+        retry: job.max_attempts.saturating_sub(1),
+        created_at: format_instant(job.submitted_ms),
+        enqueued_at: format_instant(job.due_ms),
+        failure: failure(job),
+        body: pushed.filter(|body| is_array(&body.args)).unwrap_or_else(|| native_body(job, &work.payload)),
+    };
+    Some(serde_json::to_string(&fetched).expect("all keys are texts"))
+}
+
+/// A payload that is a JSON array is the arguments; any other is the only argument.
+fn native_body(job: &proto::Job, payload: &[u8]) -> Body {
+    let args = match (serde_json::from_slice::<Box<RawValue>>(payload), std::str::from_utf8(payload)) {
+        (Ok(json), _) if is_array(&json) => json,
+        (Ok(json), _) => raw(&[json]),
+        (_, Ok("")) => raw(&json!([])),
+        (_, Ok(text)) => raw(&[text]),
+        _ => raw(&[BASE64.encode(payload)]),
+    };
+    let proto::Headers { correlation_id, traceparent, .. } = job.headers.clone().unwrap_or_default();
+    let custom = [("correlation_id", correlation_id), ("traceparent", traceparent)].into_iter();
+    let custom = custom.filter(|(_, text)| !text.is_empty()).map(|(key, text)| (key.to_owned(), raw(&text)));
+    Body { args, custom: custom.collect(), backtrace: None }
+}
+
+fn raw(value: &impl Serialize) -> Box<RawValue> {
+    to_raw_value(value).expect("texts and arrays are JSON")
+}
+
+/// How the attempt before this one ended, if there was one.
+fn failure(job: &proto::Job) -> Option<Value> {
+    let retry_count = job.attempt.checked_sub(2)?;
+    let run = job.runs.iter().find(|run| run.attempt < job.attempt);
+    let error = run.map_or("", |run| run.error.as_str());
+    let (errtype, message) = error.split_once(": ").unwrap_or(("unknown", error));
+    Some(json!({
+        "retry_count": retry_count,
+        "remaining": job.max_attempts.saturating_sub(job.attempt - 1),
+        "failed_at": format_instant(run.map_or(job.due_ms, |run| run.ended_ms)),
+        "errtype": errtype,
+        "message": message,
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn translated(fields: &str) -> Result<proto::NewJob, Problem> {
+        let json = format!(r#"{{"jid":"j","jobtype":"Mail",{fields}}}"#);
+        serde_json::from_str::<Pushed>(&json).unwrap().translate(8, 5_000)
+    }
+
+    #[test]
+    fn options_become_ours() {
+        for (options, expected) in [
+            // Due, lease, attempts, priority.
+            (r#""at":"","custom":null,"reserve_for":0"#, (0, 1_800_000, 26, 5)),
+            (r#""at":"1970-01-01T00:00:06Z","reserve_for":60,"retry":0,"priority":1"#, (6_000, 60_000, 1, 1)),
+            (r#""at":"1970-01-01T00:00:04Z","retry":-1"#, (0, 1_800_000, 1, 5)),
+            (r#""reserve_for":18446744073709551615,"retry":5000,"priority":9"#, (0, 86_400_000, 1_000, 7)),
+        ] {
+            let job = translated(&format!(r#""args":[],{options}"#)).unwrap();
+            assert_eq!(
+                (job.due_ms, job.lease_ms, job.retry.unwrap().max_attempts, job.priority),
+                expected,
+                "{options}"
+            );
+        }
+        for (fields, expected) in [
+            (r#""args":{}"#, "args:"),
+            (r#""args":[],"at":"soon""#, "at:"),
+            (r#""args":[],"custom":{"unique_for":60}"#, "custom.unique_for belongs to Faktory Enterprise"),
+        ] {
+            let text = translated(fields).unwrap_err().text;
+            assert!(text.starts_with(expected), "{fields}: {text}");
+        }
+    }
+
+    #[test]
+    fn what_was_pushed_is_fetched_to_the_digit() {
+        let fields =
+            r#""args":[123456789012345678901234567890,1.0],"custom":{"correlation_id":"c","traceparent":"no"}"#;
+        let proto::NewJob { work, headers, dedup_key, .. } = translated(fields).unwrap();
+        assert_eq!(headers.as_ref().map(|kept| (&*kept.correlation_id, &*kept.traceparent)), Some(("c", "")));
+        let json = fetched(&proto::Job { work, headers, dedup_key, ..Default::default() }).unwrap();
+        assert!(json.starts_with(r#"{"jid":"j","jobtype":"Mail""#) && json.contains(fields), "{json}");
+    }
+
+    #[test]
+    fn any_payload_makes_arguments() {
+        for (payload, args) in [
+            (&b" [1,2]"[..], "[1,2]"),
+            (b"{\"a\":1}", "[{\"a\":1}]"),
+            (b"", "[]"),
+            (b"hello", "[\"hello\"]"),
+            (b"\xff", "[\"/w==\"]"),
+        ] {
+            assert_eq!(native_body(&proto::Job::default(), payload).args.get(), args);
+        }
+    }
+}
