@@ -60,7 +60,6 @@ use crate::server::routing::Router;
 use crate::server::task_jobs::TaskJobs;
 use crate::server::tls::Tls;
 use crate::server::work::{Work, upkeep};
-use crate::server::{Service, http, liveness, tcp};
 use crate::server::{Service, faktory, http, liveness, tcp};
 use crate::settings::Settings;
 use crate::shard::{Act, Administer, PutClient, Reply, Request};
