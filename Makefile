@@ -99,7 +99,7 @@ fix: ## Format, and apply what clippy can mend by itself
 	cargo fmt --all
 
 release: setup ## Build what is shipped (not jepsen, whose simulation wants another tokio)
-	cargo build --release -p boomerang -p boomtool --bins
+	cargo build --release -p boomerang -p boomtool -p boomerang-worker --bins
 	@mkdir -p $(BENCH_BIN)/completions
 	@$(BENCH_BIN)/boomtool manual $(BENCH_BIN)/man1
 	@for shell in bash zsh fish; do $(BENCH_BIN)/boomtool completions $$shell >$(BENCH_BIN)/completions/boomtool.$$shell; done

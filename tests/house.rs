@@ -24,7 +24,9 @@ fn compiled_for(package: &str) -> BTreeSet<String> {
 
 #[test]
 fn client_and_tool_do_without_the_server() {
-    for package in ["boomerang-task", "boomerang-wire", "boomerang-client", "boomerang-receiver", "boomtool"] {
+    for package in
+        ["boomerang-task", "boomerang-wire", "boomerang-client", "boomerang-receiver", "boomerang-worker", "boomtool"]
+    {
         let compiled = compiled_for(package);
         let found: Vec<&str> = OF_THE_SERVER.into_iter().filter(|name| compiled.contains(*name)).collect();
         assert!(found.is_empty(), "{package} needs {found:?}");

@@ -344,11 +344,16 @@ pub const LOOPBACK: &str = "127.0.0.0/8,::1";
 
 const ANY_PORTS: [&str; 6] = ["--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0", "--peer-addr", "127.0.0.1:0"];
 
-/// `boomtool`, which cargo builds beside the server.
-pub fn boomtool() -> Command {
-    let path = boomerang().with_file_name("boomtool");
+/// A program that cargo builds beside the server.
+pub fn program(name: &str) -> Command {
+    let path = boomerang().with_file_name(name);
     assert!(path.exists(), "{} is missing; `cargo build` makes it", path.display());
-    let mut command = Command::new(path);
+    Command::new(path)
+}
+
+/// `boomtool`, without profiles.
+pub fn boomtool() -> Command {
+    let mut command = program("boomtool");
     // None of whoever runs the tests.
     command.env("BOOMERANG_PROFILES", "/nonexistent").env_remove("BOOMERANG_PROFILE");
     command

@@ -8,6 +8,7 @@ mod common;
 
 mod access;
 mod administration;
+mod agent;
 mod any_node;
 mod bad_input;
 mod bulk;

@@ -1,0 +1,108 @@
+//! Control groups of version 2: limits for a job, and a kill that no process slips through.
+
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use boomerang_wire::proto;
+use serde::{Deserialize, Serialize};
+
+use super::Result;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Cgroup(PathBuf);
+
+impl Cgroup {
+    /// The agent's own as the parent of those of jobs, if no other process is in it.
+    pub fn own() -> Result<Self> {
+        let listed = fs::read_to_string("/proc/self/cgroup")?;
+        let path = listed.lines().find_map(|line| line.strip_prefix("0::/")).ok_or("there is no cgroup v2")?;
+        let own = Self(Path::new("/sys/fs/cgroup").join(path));
+        if own.read("cgroup.procs").trim() != std::process::id().to_string() {
+            return Err("the agent has no cgroup v2 to itself".into());
+        }
+        // A cgroup that has processes cannot pass controllers on.
+        own.child("agent", &proto::Resources::default())?.enter()?;
+        Self::parent(own.0)
+    }
+
+    /// Prepares a cgroup for having those of jobs below it.
+    pub fn parent(path: PathBuf) -> Result<Self> {
+        if !path.join("cgroup.subtree_control").exists() {
+            return Err(format!("{} is no cgroup v2", path.display()).into());
+        }
+        let parent = Self(path);
+        for controller in ["cpu", "memory"] {
+            if let Err(error) = parent.write("cgroup.subtree_control", &format!("+{controller}")) {
+                tracing::warn!(%error, "commands run without a limit on {controller}");
+            }
+        }
+        Ok(parent)
+    }
+
+    /// A new one below this, with those of the limits that it has controllers for.
+    pub fn child(&self, name: &str, needs: &proto::Resources) -> Result<Self> {
+        let child = Self(self.0.join(name));
+        fs::create_dir_all(&child.0).map_err(|error| format!("cannot make {}: {error}", child.0.display()))?;
+        let mut limits = Vec::new();
+        if needs.cpu_millis > 0 {
+            // Microseconds in each tenth of a second; the kernel takes no less than 1,000.
+            limits.push(("cpu.max", format!("{} 100000", u64::from(needs.cpu_millis.max(10)) * 100)));
+        }
+        if needs.memory_bytes > 0 {
+            limits.push(("memory.max", needs.memory_bytes.to_string()));
+            limits.extend([("memory.swap.max", "0".into()), ("memory.oom.group", "1".into())]);
+        }
+        for (file, value) in limits.iter().filter(|(file, _)| child.0.join(file).exists()) {
+            child.write(file, value).inspect_err(|_| child.remove())?;
+        }
+        Ok(child)
+    }
+
+    pub fn enter(&self) -> Result<()> {
+        self.write("cgroup.procs", "0")
+    }
+
+    /// Does nothing before Linux 5.14.
+    pub fn kill(&self) {
+        let _ = self.write("cgroup.kill", "1");
+    }
+
+    pub fn is_populated(&self) -> bool {
+        self.read("cgroup.events").contains("populated 1")
+    }
+
+    pub fn ran_out_of_memory(&self) -> bool {
+        self.read("memory.events").lines().any(|line| line.strip_prefix("oom_kill ").is_some_and(|count| count != "0"))
+    }
+
+    pub fn remove(&self) {
+        let _ = fs::remove_dir(&self.0);
+    }
+
+    fn read(&self, file: &str) -> String {
+        fs::read_to_string(self.0.join(file)).unwrap_or_default()
+    }
+
+    fn write(&self, file: &str, value: &str) -> Result<()> {
+        let path = self.0.join(file);
+        let written = fs::File::options().write(true).open(&path).and_then(|mut file| file.write_all(value.as_bytes()));
+        Ok(written.map_err(|error| format!("cannot write {value} to {}: {error}", path.display()))?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn needs_become_limits_in_a_folder_that_stands_in_for_a_cgroup() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("job")).unwrap();
+        let files = ["cpu.max", "memory.max"];
+        files.iter().for_each(|file| fs::write(folder.path().join("job").join(file), "").unwrap());
+        let needs = proto::Resources { cpu_millis: 1_500, memory_bytes: 1 << 20, ..Default::default() };
+        let job = Cgroup(folder.path().into()).child("job", &needs).unwrap();
+        assert_eq!(files.map(|file| job.read(file)), ["150000 100000", "1048576"]);
+    }
+}

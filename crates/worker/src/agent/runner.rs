@@ -1,0 +1,197 @@
+//! The runner of commands and containers: makes a plan of a job, starts a shim for it, and keeps the shim informed.
+
+use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use rustix::process::{Pid, Signal, geteuid, kill_process};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::net::unix::pipe;
+use tokio::task::JoinSet;
+
+use super::allow::Allowed;
+use super::cgroup::Cgroup;
+use super::container::Container;
+use super::exec::{Exec, User};
+use super::flags::Flags;
+use super::shim::{self, Ending, Plan};
+use super::{Result, SELF};
+use crate::job::{Failure, Job, Outcome, Runner};
+use crate::log;
+use crate::settings::Settings;
+
+pub(super) struct Processes {
+    settings: Settings,
+    allowed: Allowed,
+    engine: String,
+    cgroup: Option<Cgroup>,
+    #[cfg(feature = "kubernetes")]
+    kubernetes: Option<super::kubernetes::Api>,
+}
+
+impl Runner for Processes {
+    async fn run(&self, job: Job) -> Outcome {
+        self.try_run(&job).await.unwrap_or_else(|error| Outcome::Failed(error.into()))
+    }
+}
+
+impl Processes {
+    pub fn new(flags: Flags, settings: Settings) -> Result<Self> {
+        if flags.allowed.is_nothing() {
+            return Err(
+                "nothing may run here; say what may with --allow-shell, --allow-command or --allow-image".into()
+            );
+        }
+        let cgroup = match flags.cgroup {
+            Some(path) => Some(Cgroup::parent(path)?),
+            None => Cgroup::own().inspect_err(|why| tracing::info!(%why, "commands run without limits")).ok(),
+        };
+        Ok(Self {
+            settings,
+            allowed: flags.allowed,
+            engine: flags.engine,
+            cgroup,
+            #[cfg(feature = "kubernetes")]
+            kubernetes: super::kubernetes::Api::new(flags.cluster)?,
+        })
+    }
+
+    async fn try_run(&self, job: &Job) -> Result<Outcome> {
+        let work = job.details().work.clone().unwrap_or_default();
+        let needs = job.details().needs.clone().unwrap_or_default();
+        let command = work.command.unwrap_or_default();
+        self.allowed.check(&command, work.container.as_ref())?;
+        let argv =
+            if command.shell.is_empty() { command.argv } else { vec!["/bin/sh".into(), "-c".into(), command.shell] };
+        let env = command.env.into_iter().chain(self.variables(job)).collect();
+        let exec = Exec { argv, env, folder: command.working_dir, input: work.payload, ..Exec::default() };
+        let id: String = job.details().job_id.chars().filter(char::is_ascii_alphanumeric).take(32).collect();
+        let name = format!("boomerang-{}-{:08x}", id.to_lowercase(), rand::random::<u32>());
+
+        let Some(image) = work.container else {
+            let user = self.other_user(&command.user)?;
+            let cgroup = self.cgroup.as_ref().map(|parent| parent.child(&name, &needs)).transpose()?;
+            let run = Exec { user, cgroup: cgroup.clone(), no_new_privileges: true, ..exec };
+            return self.supervise(job, run, None).await.inspect_err(|_| cgroup.iter().for_each(Cgroup::remove));
+        };
+        if !command.user.is_empty() {
+            self.allowed.check_user(&command.user)?;
+        }
+        let container = Container { name: &name, image, needs, user: command.user, inside: exec };
+        #[cfg(feature = "kubernetes")]
+        if let Some(api) = &self.kubernetes {
+            let lease = job.0.lease.subscribe();
+            let (run, remove) = api.commands(&container, &lease.borrow(), self.settings.grace)?;
+            return tokio::select! {
+                outcome = self.supervise(job, run, Some(remove)) => outcome,
+                never = api.keep_alive(&name, lease) => match never {},
+            };
+        }
+        let (run, remove) = container.commands(&self.engine);
+        self.supervise(job, run, Some(remove)).await
+    }
+
+    /// `None` for the agent's own.
+    fn other_user(&self, name: &str) -> Result<Option<User>> {
+        if name.is_empty() {
+            return Ok(None);
+        }
+        let user = User::find(name);
+        if user.is_some_and(|user| user.uid == geteuid().as_raw()) {
+            return Ok(None);
+        }
+        self.allowed.check_user(name)?;
+        Ok(Some(user.ok_or_else(|| format!("there is no user '{name}'"))?))
+    }
+
+    fn variables(&self, job: &Job) -> BTreeMap<String, String> {
+        let details = job.details();
+        let headers = details.headers.clone().unwrap_or_default();
+        let all = [
+            ("BOOMERANG_JOB_ID", details.job_id.clone()),
+            ("BOOMERANG_JOB_QUEUE", details.queue.clone()),
+            ("BOOMERANG_JOB_ATTEMPT", details.attempt.to_string()),
+            ("BOOMERANG_JOB_FENCE", job.token().to_owned()),
+            ("BOOMERANG_JOB_WORKER", self.settings.worker_id.to_string()),
+            ("BOOMERANG_CORRELATION_ID", headers.correlation_id),
+            ("TRACEPARENT", headers.traceparent),
+        ];
+        all.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name.into(), value)).collect()
+    }
+
+    /// An error means that nothing was started.
+    async fn supervise(&self, job: &Job, run: Exec, remove: Option<Exec>) -> Result<Outcome> {
+        let (mut socket, theirs) = UnixStream::pair()?;
+        let mut copies = JoinSet::new();
+        let mut output = |stderr| {
+            let (writer, reader) = pipe::pipe()?;
+            copies.spawn(copy(reader, job.clone(), stderr));
+            writer.into_blocking_fd()
+        };
+        let child = Command::new(SELF)
+            .arg0("boomerang-worker")
+            .args([shim::WORD, &job.details().job_id])
+            .env_clear()
+            .stdin(OwnedFd::from(theirs.into_std()?))
+            .stdout(output(false)?)
+            .stderr(output(true)?)
+            .spawn()
+            .map_err(|error| format!("cannot start the shim: {error}"))?;
+        let pid = Pid::from_child(&child);
+
+        let mut lease = job.0.lease.subscribe();
+        let plan = Plan { run, remove, deadlines: lease.borrow().deadlines(), grace: self.settings.grace };
+        let (reader, mut writer) = socket.split();
+        let inform = async {
+            let mut sent = shim::send(&mut writer, &plan).await;
+            while sent.is_ok() && lease.changed().await.is_ok() {
+                let deadlines = lease.borrow().deadlines();
+                sent = shim::send(&mut writer, &deadlines).await;
+            }
+            std::future::pending().await
+        };
+        let thaw = async {
+            job.stopping().await;
+            let _ = kill_process(pid, Signal::CONT);
+            std::future::pending().await
+        };
+        let mut lines = BufReader::new(reader).lines();
+        let ending: Option<Ending> = tokio::select! {
+            line = lines.next_line() => line.ok().flatten().and_then(|line| serde_json::from_str(&line).ok()),
+            never = inform => never,
+            never = thaw => never,
+        };
+        let outcome = match ending {
+            Some(ending) => outcome(&ending),
+            None if shim::take_over(pid, &plan).await => Outcome::Failed("the job's shim has died".into()),
+            None => Outcome::Unknown,
+        };
+        shim::wait(pid).await;
+        // A process outside the tree may have been handed the pipes.
+        let _ = tokio::time::timeout(log::PATIENCE, copies.join_all()).await;
+        Ok(outcome)
+    }
+}
+
+fn outcome(ending: &Ending) -> Outcome {
+    if ending.left_behind {
+        tracing::error!("the engine has failed to remove the container");
+    }
+    match ending.code {
+        _ if ending.stopped && ending.left_behind => Outcome::Unknown,
+        Some(1..) if ending.out_of_memory => {
+            Outcome::Failed(Failure { exit_code: ending.code, .."out of memory".into() })
+        }
+        Some(code) if !ending.stopped => Outcome::Exited(code),
+        code => Outcome::Stopped(code),
+    }
+}
+
+async fn copy(mut pipe: pipe::Receiver, job: Job, stderr: bool) {
+    let mut buffer = vec![0; log::CHUNK_BYTES];
+    while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
+        job.0.log.write(&buffer[..length], stderr).await;
+    }
+}

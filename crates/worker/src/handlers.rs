@@ -1,0 +1,45 @@
+//! Jobs that are done by functions of this process.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+
+use crate::job::{Failure, Job, Outcome, Runner};
+
+type Handler = Box<dyn Fn(Job) -> BoxFuture<'static, Result<Bytes, Failure>> + Send + Sync>;
+
+/// Functions by the names that jobs call them. A handler's future is dropped at [`Job::overdue`]; what it has spawned, or
+/// does without awaiting, it must end itself. A panic is a failed attempt.
+#[derive(Default)]
+pub struct Handlers(HashMap<String, Handler>);
+
+impl Handlers {
+    /// Adds a handler. That with the empty name gets the jobs that name none.
+    #[must_use]
+    pub fn on<F>(mut self, name: &str, handler: impl Fn(Job) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Bytes, Failure>> + Send + 'static,
+    {
+        self.0.insert(name.to_owned(), Box::new(move |job| Box::pin(handler(job))));
+        self
+    }
+}
+
+impl Runner for Handlers {
+    async fn run(&self, job: Job) -> Outcome {
+        let name = job.details().work.as_ref().map_or("", |work| &work.handler);
+        let Some(handler) = self.0.get(name) else {
+            return Outcome::Failed(format!("this worker has no handler '{name}'").into());
+        };
+        tokio::select! {
+            biased;
+            () = job.overdue() => Outcome::Stopped(None),
+            result = handler(job.clone()) => match result {
+                Ok(result) => Outcome::Done(result),
+                Err(_) if job.is_stopping() => Outcome::Stopped(None),
+                Err(failure) => Outcome::Failed(failure),
+            },
+        }
+    }
+}
