@@ -176,9 +176,9 @@ impl Worker {
 
     async fn run(mut self) {
         match self.load {
-            "one-shot" => one_shot::run(&mut self).await,
+            "one-shot" => Box::pin(one_shot::run(&mut self)).await,
             "races" => races::run(&mut self).await,
-            "recurring" => recurring::run(&mut self).await,
+            "recurring" => Box::pin(recurring::run(&mut self)).await,
             "dedup" => Box::pin(dedup::run(&mut self)).await,
             "dead-letters" => Box::pin(dead_letters::run(&mut self)).await,
             _ => fenced::run(&mut self).await,

@@ -16,7 +16,7 @@ const EDITS_MAX: u32 = 3;
 
 pub(super) async fn run(worker: &mut Worker) {
     while worker.turn().await {
-        one(worker).await;
+        Box::pin(one(worker)).await;
     }
 }
 

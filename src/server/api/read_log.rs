@@ -13,7 +13,7 @@ use crate::server::access::sessions::Session;
 use crate::server::logs::{BYTES_MAX, LogId, length, replicas};
 use crate::server::problem::Problem;
 use crate::server::routing::pages::page_bytes;
-use crate::server::work::{self, jobs};
+use crate::server::work::jobs;
 use crate::store::format::Format;
 use crate::wire::proto::{GetJobRequest, Job, LogChunk, ReadLogRequest, ReadLogResponse, run};
 
@@ -25,13 +25,10 @@ const CHUNK_BYTES: usize = 64;
 
 impl Operation for ReadLogRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        work::in_background(service, respond, Box::pin(read(service.clone(), session, self))).await;
+        respond(Box::pin(read(service.clone(), session, self)).await);
     }
 
     fn attended(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
-        if self.wait_ms == 0 {
-            return Err(self);
-        }
         Ok(Box::pin(read(service.clone(), session.clone(), self)))
     }
 

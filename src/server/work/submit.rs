@@ -88,6 +88,23 @@ pub(in crate::server) fn check(
     Ok(NewJob { spec, work: work.encode_to_vec().into(), due_ms, delay_ms, without_room: false })
 }
 
+/// A refusal names the job by its position, if there are several.
+fn check_all(
+    service: &Service,
+    session: &Session,
+    queue: &QueueSettings,
+    jobs: Vec<proto::NewJob>,
+) -> Result<Vec<NewJob>, Problem> {
+    let is_batch = jobs.len() > 1;
+    let named = |at, problem: Problem| {
+        if is_batch { Problem { text: format!("jobs[{at}].{}", problem.text), ..problem } } else { problem }
+    };
+    jobs.into_iter()
+        .enumerate()
+        .map(|(at, job)| check(service, session, queue, job).map_err(|problem| named(at, problem)))
+        .collect()
+}
+
 /// The partition of the job's first key, or that of this turn. It must never change for a key, or locks would be lost.
 fn partition_of(job: &proto::NewJob, turn: usize, partitions: u8) -> u8 {
     let key =
@@ -107,13 +124,12 @@ pub(in crate::server) async fn submit(
     if !(1..=BATCH_TASKS_MAX).contains(&jobs.len()) {
         return Err(Problem::invalid(format!("jobs: {} of them, there must be 1 to {BATCH_TASKS_MAX}", jobs.len())));
     }
-    let check_all =
-        |settings| jobs.iter().try_for_each(|job| check(service, session, &settings, job.clone()).map(drop));
+    let check_for = |settings| check_all(service, session, &settings, jobs.clone());
     let queue = match Queue::known(service, session.caller.owner.namespace, name)? {
         Some(queue) => queue,
         None => {
             // No queue is made for jobs that none would take.
-            check_all(QueueSettings { priorities: 100, ..QueueSettings::default() })?;
+            check_for(QueueSettings { priorities: 100, ..QueueSettings::default() })?;
             Queue::put(service, session, name, proto::QueueSettings::default()).await?
         }
     };
@@ -126,7 +142,7 @@ pub(in crate::server) async fn submit(
     if numbers.iter().all(|number| *number == numbers[0]) {
         return Ok(ask(numbers[0], jobs).await?.submitted);
     }
-    check_all(queue.settings)?;
+    check_for(queue.settings)?;
     let mut parts: BTreeMap<u8, Vec<_>> = BTreeMap::new();
     numbers.iter().zip(jobs).for_each(|(number, job)| parts.entry(*number).or_default().push(job));
     let (asked, answers): (Vec<_>, Vec<_>) =
@@ -152,8 +168,7 @@ pub(in crate::server) async fn store(
 ) -> Result<Vec<SubmittedJob>, Problem> {
     let (owner, settings) = (session.caller.owner, queue.settings);
     let task = Some(&asked.task_id).filter(|id| !id.is_empty()).map(|id| id.parse()).transpose()?;
-    let mut jobs =
-        asked.jobs.into_iter().map(|job| check(service, session, &settings, job)).collect::<Result<Vec<_>, _>>()?;
+    let mut jobs = check_all(service, session, &settings, asked.jobs)?;
     let bytes = jobs.iter().map(|job| job.work.len()).sum();
     let mut room =
         if task.is_some() { Room::unlimited() } else { service.quotas.room(service, owner, jobs.len(), bytes).await };

@@ -344,7 +344,10 @@ async fn wrong_jobs_are_refused_by_the_name_of_the_field() {
     ] {
         let problem =
             rig.refusal(&rig.client(), SubmitJobsRequest { queue: rig.queue_here(), jobs: vec![named(""), job] }).await;
-        assert!(problem.code == Code::InvalidRequest && problem.text.starts_with(field), "{field}: {problem:?}");
+        assert!(
+            problem.code == Code::InvalidRequest && problem.text.starts_with(&format!("jobs[1].{field}")),
+            "{field}: {problem:?}"
+        );
     }
     let old = Rig::start_in(Format::QUOTAS).await;
     let problem =
