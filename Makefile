@@ -10,7 +10,7 @@ BIN := $(CARGO_TARGET_DIR)/debug
 BENCH_BIN := $(CARGO_TARGET_DIR)/release
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build run cluster cluster-down test test-random verify fix bench overload release logins strangers rest sdk fuzz soak \
+.PHONY: job help setup build run cluster cluster-down test test-random verify fix bench overload release logins strangers rest sdk fuzz soak \
         clean-data jepsen jepsen-smoke jepsen-hour sim fresh coverage upgrade-test faktory
 
 help: ## List the targets
@@ -39,8 +39,12 @@ run: build ## Build, and run one node on loopback for trying things out
 	@echo "Try it from another terminal:"
 	@echo "  $(BIN)/boomtool listen --tcp 127.0.0.1:9000 --count 1 &"
 	@echo "  $(BIN)/boomtool task register 'hello, future me' --in 3s --callback tcp://127.0.0.1:9000"
+	@echo "Or run a shell job on a worker: make job"
 	@echo
 	@$(BIN)/boomerang dev $(ARGS)
+
+job: ## Beside `make run`: start two workers, and follow a shell job (LINE='uname -a')
+	@BIN=$(BIN) scripts/job.sh
 
 cluster: build ## Start etcd and three nodes on this machine, logs in .boomerang-cluster/logs
 	@BIN=$(BIN) $(BIN)/cluster up

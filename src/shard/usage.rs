@@ -52,9 +52,9 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    /// A job comes (1) or goes (-1). Until it has ended it counts as a task, unless the task that has handed it over does.
+    /// A job comes (1) or goes (-1). Until it has ended it counts as a task.
     pub(super) fn count_job(&mut self, job: &JobRow, change: i64) -> Result<(), StoreError> {
-        if job.state.has_ended() || job.spec.task.is_some() {
+        if job.state.has_ended() {
             return Ok(());
         }
         for of in job.owner.counted_for() {

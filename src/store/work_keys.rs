@@ -76,6 +76,7 @@ pub enum WorkKey {
 /// The beginning that some keys have in common.
 #[derive(Debug, Clone, Copy)]
 pub enum WorkPrefix {
+    Jobs,
     /// `None` is every namespace.
     Partitions(Option<NamespaceId>),
     Lanes(Partition),
@@ -102,6 +103,7 @@ pub fn inverted(id: &[u8; 16]) -> [u8; 16] {
 impl WorkPrefix {
     pub(super) fn bytes(self) -> Vec<u8> {
         match self {
+            Self::Jobs => join(JOB, &[]),
             Self::Partitions(None) => join(PARTITION, &[]),
             Self::Partitions(Some(namespace)) => join(PARTITION, &[&namespace.0.to_be_bytes()]),
             Self::Lanes(partition) => join(LANE, &[&partition.to_bytes()]),

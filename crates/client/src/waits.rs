@@ -9,13 +9,7 @@ const WAIT_MS_MAX: u64 = 50_000;
 
 /// Time for which a node may hold `request` back.
 pub(super) fn of(request: &Payload) -> Duration {
-    let wait_ms = match request {
-        Payload::PollRequest(request) => request.wait_ms,
-        Payload::GetJobRequest(request) => request.wait_ms,
-        Payload::ReadLogRequest(request) => request.wait_ms,
-        _ => 0,
-    };
-    Duration::from_millis(wait_ms.min(WAIT_MS_MAX))
+    Duration::from_millis(boomerang_wire::operations::wait_ms(request).min(WAIT_MS_MAX))
 }
 
 /// Requests that hand back the jobs in an answer that nobody waits for. Without them each job would lose an attempt.

@@ -288,6 +288,16 @@ impl<'a> Verdict<'a> {
     }
 }
 
+/// Milliseconds for which `request` asks to be held back until there is something to answer.
+pub fn wait_ms(request: &Payload) -> u64 {
+    match request {
+        Payload::PollRequest(request) => request.wait_ms,
+        Payload::GetJobRequest(request) => request.wait_ms,
+        Payload::ReadLogRequest(request) => request.wait_ms,
+        _ => 0,
+    }
+}
+
 /// Whether nothing of the request was done because the node does not lead.
 pub fn is_not_leader(answer: &Payload) -> bool {
     Verdict::of(answer).is_some_and(|verdict| verdict.is_not_leader())

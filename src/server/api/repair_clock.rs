@@ -9,6 +9,7 @@ use crate::propose::{ARM_AHEAD_MS, Ask};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::access::sightings::{done_by, note};
+use crate::server::work::upkeep::set_jobs_back;
 use crate::shard::{ClockOfShard, Request, SetBack, read_task};
 use crate::store::format::Format;
 use crate::store::keys::{Key, Parsed, parse_state};
@@ -70,6 +71,7 @@ pub(super) async fn repair(
     set_back(service, group, SetBack { may_be_out: Vec::new(), to }).await?;
     found.repaired = true;
     note(service, done_by(&session.caller, "clock.repair", group, format!("{ahead_ms} ms back"))).await;
+    set_jobs_back(service, group).await?;
     Ok(found)
 }
 

@@ -42,6 +42,8 @@ use super::problem::Problem;
 use super::tls::{Inside, Stream, Tls};
 use super::{Service, api};
 use crate::wire::frames::{Frames, TooLarge};
+use crate::wire::operations::wait_ms;
+use crate::wire::problems::Code;
 use crate::wire::proto::boomerang_envelope::Payload;
 use crate::wire::proto::{BoomerangEnvelope, Status};
 use crate::wire::{decode_envelope, encode_frame};
@@ -107,6 +109,9 @@ pub async fn serve(
     connections.close();
     connections.wait().await;
 }
+
+/// Long polls and their like on one connection.
+const WAITING_MAX: usize = 16;
 
 /// Where an answer goes among the others.
 enum Place {
@@ -214,6 +219,7 @@ async fn read_loop(
     let mut frames = FramedRead::new(reader, Frames::new(settings.frame_bytes_max, is_session));
     let window = Arc::new(Semaphore::new(settings.requests_max));
     let answer_bytes = Arc::new(Semaphore::new(settings.answer_bytes_max));
+    let waiting = Arc::new(Semaphore::new(WAITING_MAX));
     // When nothing is read any more, polls that wait are given up.
     let gone = CancellationToken::new();
     let _closed = gone.drop_guard_ref();
@@ -284,9 +290,21 @@ async fn read_loop(
                     let most = envelope.payload.as_ref().map_or(0, |payload| {
                         api::answer_bytes_max(payload, settings.frame_bytes_max).min(settings.answer_bytes_max)
                     });
-                    let large = match u32::try_from(most).unwrap_or(u32::MAX) {
-                        0 => None,
-                        most => {
+                    let waits = envelope.payload.as_ref().filter(|payload| wait_ms(payload) > 0);
+                    let large = match (u32::try_from(most).unwrap_or(u32::MAX), waits) {
+                        (0, _) => None,
+                        // These have places of their own, and are refused without one: a heartbeat must not wait behind them.
+                        (_, Some(payload)) => {
+                            let Ok(permit) = waiting.clone().try_acquire_owned() else {
+                                let text =
+                                    format!("{WAITING_MAX} requests wait on this connection already; open another");
+                                let payload = api::refused(payload, Problem::new(Code::LimitReached, text));
+                                let _ = answers.send(Answer { place, payload, room: (room, None) });
+                                continue;
+                            };
+                            Some(permit)
+                        }
+                        (most, None) => {
                             let permit = answer_bytes.clone().acquire_many_owned(most).await;
                             Some(permit.expect("the semaphore is never closed"))
                         }

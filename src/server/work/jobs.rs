@@ -39,7 +39,11 @@ pub(in crate::server) fn is_visible(session: &Session, job: &JobRow) -> bool {
 }
 
 pub(in crate::server) fn correlation_id(id: TaskId, job: &JobRow) -> String {
-    job.spec.headers.as_deref().and_then(Headers::correlation_id).map_or_else(|| id.to_string(), str::to_owned)
+    job.spec
+        .headers
+        .as_deref()
+        .and_then(Headers::correlation_id)
+        .map_or_else(|| job.spec.task.unwrap_or(id).to_string(), str::to_owned)
 }
 
 pub(in crate::server) fn shown_state(state: JobState) -> job::State {

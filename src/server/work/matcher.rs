@@ -45,6 +45,8 @@ pub(super) const RESERVED_WAIT: Duration = Duration::from_millis(200);
 const RATE_BURST: Duration = Duration::from_millis(100);
 /// With more lanes, a round may take long enough to hold up other tasks of its thread.
 const MANY_LANES: usize = 1_000;
+/// The error of a run whose worker never heard of it.
+pub(super) const UNHEARD: &str = "the poll ended before the job was handed out";
 
 pub(super) enum Message {
     News(PartitionNews),
@@ -333,7 +335,7 @@ impl Home {
     async fn release(&self, holder: Owner, lease: proto::Lease) -> Result<WorkReply, Problem> {
         let lease =
             Lease { id: jobs::job_id(&lease.job.unwrap_or_default().job_id)?, token: lease.token.parse()?, holder };
-        let error = "the poll ended before the job was handed out".to_owned();
+        let error = UNHEARD.to_owned();
         let finish =
             Finish { report: Report::Release, delay_ms: None, exit_code: None, error, output: OutputRow::default() };
         change(&self.service, self.group, WorkRequest::Finish(lease, finish)).await

@@ -8,13 +8,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::matcher::RESERVED_WAIT;
+use super::matcher::{RESERVED_WAIT, UNHEARD};
 use super::queues::Queue;
 use super::state::from_leader;
 use super::workers::{self, QUEUES_MAX, resources_from, resources_to};
@@ -27,8 +28,12 @@ use crate::server::routing::Route;
 use crate::store::format::Format;
 use crate::task::locks::Mutex;
 use crate::task::{GroupId, Owner, Partition, QueueName, Resources, WorkerId};
+use crate::wire::problems::Code;
+use crate::wire::proto::finish_job_request::Outcome;
 use crate::wire::proto::partition_request::{Ask, Claim};
-use crate::wire::proto::{Lease, PollRequest, PollResponse, WorkerBeatRequest, worker};
+use crate::wire::proto::{
+    FinishJobRequest, Lease, PartitionResponse, PollRequest, PollResponse, WorkerBeatRequest, worker,
+};
 
 const SLOTS_MAX: u32 = 256;
 /// Of all queues of one poll together.
@@ -37,6 +42,8 @@ const PARTITIONS_MAX: usize = 256;
 const NOTE_EVERY: Duration = Duration::from_secs(10);
 /// After a partition could not be asked.
 const AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// A leader that has not answered by then does not keep the worker from other partitions.
+const PASS_OVER_AFTER: Duration = Duration::from_secs(2);
 
 type WorkerOf = (Owner, WorkerId);
 
@@ -62,6 +69,7 @@ impl Pollers {
 }
 
 /// One partition to ask.
+#[derive(Clone)]
 struct Stop {
     queue: Queue,
     number: u8,
@@ -144,6 +152,9 @@ impl Polling {
         let registered = workers::registered(&self.service.store, owner.namespace, id)?;
         let state = workers::state(registered.as_ref());
         if let Some(worker) = registered {
+            if worker.client_number != owner.client {
+                return Err(Problem::new(Code::Conflict, "worker_id: a worker of another client has this id"));
+            }
             self.capacity = worker.profile.capacity;
             self.note();
         }
@@ -226,7 +237,7 @@ impl Polling {
             }
             let (before_ms, ask) =
                 (millis(self.came.elapsed()), self.request(stop, self.slots, if waits { self.left_ms() } else { 0 }));
-            let mut answer = match stop.queue.ask(&self.service, &self.session, stop.number, ask).await {
+            let mut answer = match self.claim_at(stop, ask, stops.len() > 1).await {
                 Ok(answer) => answer,
                 Err(problem) => {
                     failed = Some(problem);
@@ -245,6 +256,32 @@ impl Polling {
             }
         }
         failed.map_or(Ok(Vec::new()), Err)
+    }
+
+    /// What another node hands out after this poll has ended, or has gone on to `others`, is handed back. A matcher on this node
+    /// does that itself.
+    async fn claim_at(&self, stop: &Stop, ask: Ask, others: bool) -> Result<PartitionResponse, Problem> {
+        if self.route(stop) == Route::Here {
+            return stop.queue.ask(&self.service, &self.session, stop.number, ask).await;
+        }
+        let (service, session, stop, (out, answer)) =
+            (self.service.clone(), self.session.clone(), stop.clone(), oneshot::channel());
+        let claim = async move {
+            let Err(Ok(unheard)) = out.send(stop.queue.ask(&service, &session, stop.number, ask).await) else { return };
+            let group = service.slots().group_of(stop.partition.slot);
+            let release = |Lease { job, token, .. }| {
+                let (job_id, outcome) = (job.unwrap_or_default().job_id, Outcome::Release.into());
+                let request = FinishJobRequest { job_id, token, outcome, error: UNHEARD.into(), ..Default::default() };
+                from_leader(&service, &session, group, request, &service.work.asked)
+            };
+            join_all(unheard.leases.into_iter().map(release)).await;
+        };
+        tokio::spawn(claim.boxed());
+        let answer = tokio::time::timeout(if others { PASS_OVER_AFTER } else { Duration::MAX }, answer).await;
+        answer
+            .ok()
+            .and_then(Result::ok)
+            .unwrap_or_else(|| Err(Problem::overloaded("a partition's leader does not answer", AGAIN_AFTER)))
     }
 
     /// Ends when the partition may have something for the worker.

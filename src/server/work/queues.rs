@@ -49,6 +49,17 @@ pub(in crate::server) fn version(service: &Service, namespace: NamespaceId) -> R
     Ok(census.map_or(0, |census| census.version))
 }
 
+/// Refuses to make a queue on its first use when few places are left: those are kept for operators.
+pub(super) fn check_room(service: &Service, namespace: NamespaceId) -> Result<(), Problem> {
+    const BY_FIRST_USE_MAX: u32 = 800;
+    let census: Option<CensusRow> = read(&service.store, GroupId::CLUSTER, &WorkKey::Census(namespace))?;
+    if census.is_some_and(|census| census.queues >= BY_FIRST_USE_MAX) {
+        let text = format!("the namespace has {BY_FIRST_USE_MAX} queues or more; only an operator makes another");
+        return Err(Problem::new(Code::LimitReached, text));
+    }
+    Ok(())
+}
+
 pub(in crate::server) async fn catch_up(service: &Service, namespace: NamespaceId, wanted: u64) -> Result<(), Problem> {
     let mut changes = service.work.registry_changes(namespace);
     let caught_up = async {

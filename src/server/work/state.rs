@@ -78,6 +78,10 @@ pub(super) fn problem(refusal: WorkRefusal, group: GroupId) -> Problem {
         WorkRefusal::Taken => {
             Problem::new(Code::Conflict, "another job in the queue has this key; nothing was changed")
         }
+        WorkRefusal::OfTask => Problem::new(
+            Code::Conflict,
+            "the job is an attempt of a task: trigger that task, or replay its dead letter",
+        ),
         WorkRefusal::NoRoom => Problem::new(Code::LimitReached, "the quota is used up"),
         WorkRefusal::Limit(most, of) => {
             Problem::new(Code::LimitReached, format!("the limit of {most} {of} is reached"))

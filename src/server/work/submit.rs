@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::at_most;
 use super::jobs::tell;
-use super::queues::Queue;
+use super::queues::{self, Queue};
 use super::state::{change, problem};
 use super::workers::resources_from;
 use crate::server::Service;
@@ -128,6 +128,7 @@ pub(in crate::server) async fn submit(
     let queue = match Queue::known(service, session.caller.owner.namespace, name)? {
         Some(queue) => queue,
         None => {
+            queues::check_room(service, session.caller.owner.namespace)?;
             // No queue is made for jobs that none would take.
             check_for(QueueSettings { priorities: 100, ..QueueSettings::default() })?;
             Queue::put(service, session, name, proto::QueueSettings::default()).await?
@@ -168,6 +169,8 @@ pub(in crate::server) async fn store(
 ) -> Result<Vec<SubmittedJob>, Problem> {
     let (owner, settings) = (session.caller.owner, queue.settings);
     let task = Some(&asked.task_id).filter(|id| !id.is_empty()).map(|id| id.parse()).transpose()?;
+    // A task that comes again must meet its job, even if the queue has fewer priorities by now.
+    let settings = QueueSettings { priorities: if task.is_some() { 100 } else { settings.priorities }, ..settings };
     let mut jobs = check_all(service, session, &settings, asked.jobs)?;
     let bytes = jobs.iter().map(|job| job.work.len()).sum();
     let mut room =

@@ -20,7 +20,7 @@ use crate::server::problem::Problem;
 use crate::shard::work::{Retention, WorkReply, WorkRequest, WorkerStep};
 use crate::store::keys::Key;
 use crate::store::work_keys::{WorkKey, WorkPrefix};
-use crate::store::work_rows::{PartitionRow, WorkerRow};
+use crate::store::work_rows::{JobRow, PartitionRow, WorkerRow};
 use crate::task::{GroupId, InstantMs, Owner, Partition, WorkerId};
 
 /// A lease is ended at most so much too late.
@@ -113,12 +113,30 @@ async fn meet_between(
                     service.metrics.job_leases_expired.inc();
                     jobs::tell(service, id, &job);
                 }
-                // It may still be there, if the clock has gone back.
+                // It may still be there, if the lease is from another leader.
                 _ => next_ms = next_ms.min(at_ms),
             }
         }
         if is_all {
             return Ok(next_ms);
+        }
+    }
+}
+
+/// After the time of a shard was set back: brings its leases and pauses back from the future.
+pub(in crate::server) async fn set_jobs_back(service: &Service, group: GroupId) -> Result<(), Problem> {
+    let mut range = Key::work_range(group, WorkPrefix::Jobs);
+    loop {
+        let rows = blocking::in_place(|| scan::<JobRow>(&service.store, &range, ROWS_AT_ONCE))?;
+        let Some((last, _)) = rows.last() else { return Ok(()) };
+        range.0 = behind(group, last);
+        let now_ms = service.clock.now_ms();
+        let open = rows.iter().filter(|(_, job)| !job.state.has_ended());
+        let ids: Vec<_> = open
+            .filter_map(|(key, job)| key.job().filter(|id| job.last_run.is_some() || id.made_at() > now_ms))
+            .collect();
+        for reply in join_all(ids.into_iter().map(|id| change(service, group, WorkRequest::SetBack(id)))).await {
+            reply?;
         }
     }
 }

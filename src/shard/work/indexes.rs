@@ -1,17 +1,21 @@
 //! The rows that follow from the state of a job. Every change of state is [`Shard::unfile`] of the job as it was and then
 //! [`Shard::file`] of the job as it is, so no index, counter or lock can outlive the state that it belongs to.
 
+use bytes::Bytes;
+
 use super::{PartitionNews, WorkEffect};
 use crate::shard::{Effect, Shard};
 use crate::store::StoreError;
 use crate::store::codec::Stored;
 use crate::store::keys::Key;
 use crate::store::work_keys::{Hash, Place, WorkKey};
-use crate::store::work_rows::{EndedRow, Flow, HolderRow, JobRow, KeyKind, LaneRow, PartitionRow};
+use crate::store::work_rows::{EndedRow, Flow, HolderRow, JobRow, KeyKind, LaneRow, PartitionRow, WorkRow};
 use crate::task::{InstantMs, JobState, Partition, Resources, TaskId};
 
 /// A task that has handed a job over finds it for so long after its end, whatever the queue's retention says.
 const HANDED_OVER_KEPT_MS: u64 = 24 * 3_600_000;
+/// Larger work is not kept with it: it never runs again.
+const HANDED_OVER_WORK_BYTES_MAX: u64 = 4 * 1024;
 /// What a job takes in the answer to a poll besides its spec, work and progress: names, ids, and the run.
 const LEASE_BYTES: u64 = 1024;
 
@@ -140,6 +144,10 @@ impl Shard<'_, '_> {
                     partition.ended.end += 1;
                     partition.ended_bytes += kept_bytes(job);
                     self.write(&WorkKey::Ended(of, job.number), &EndedRow { id, ended_ms: job.ended_ms });
+                } else if job.work_bytes > HANDED_OVER_WORK_BYTES_MAX {
+                    self.erase(&WorkKey::Work(id));
+                    self.write(&WorkKey::Work(id), &WorkRow(Bytes::new()));
+                    job.work_bytes = 0;
                 }
                 self.tell(WorkEffect::Ended(id));
             }

@@ -27,6 +27,7 @@ impl Shard<'_, '_> {
             WorkRequest::Cancel(id, reach) => self.cancel_job(id, reach),
             WorkRequest::Retry(id, reach) => self.retry_job(id, reach),
             WorkRequest::Deadline(id) => self.meet_deadline(id),
+            WorkRequest::SetBack(id) => self.set_job_back(id),
             WorkRequest::Trim(partition, retention) => self.trim(partition, retention),
             WorkRequest::Purge(_, state, jobs) => self.purge_jobs(state, jobs),
             WorkRequest::PutQueue(namespace, name, version, settings) => {
@@ -68,6 +69,10 @@ impl Shard<'_, '_> {
         let dedup = KeyKind::Dedup.of(&spec.dedup_key).filter(|_| !Fault::ForgetDedup.is_on());
         if let Some(id) = self.holder(of, dedup)?.or(self.holder(of, KeyKind::Unique.of(&spec.unique_key))?) {
             let job: JobRow = self.must_read(&WorkKey::Job(id))?;
+            // An attempt is known by its own job. It comes again until the other one has ended.
+            if spec.task.is_some() && job.spec.dedup_key != spec.dedup_key {
+                return Ok(Err(WorkRefusal::Limit(1, "job with this unique key")));
+            }
             return Ok((job.owner == submit.owner)
                 .then_some(Submitted { id, job, duplicate: true })
                 .ok_or(WorkRefusal::Taken));
@@ -180,6 +185,9 @@ impl Shard<'_, '_> {
         if !matches!(job.state, JobState::Failed | JobState::Cancelled) {
             return Ok(WorkReply::Refused(WorkRefusal::WrongState(job.state)));
         }
+        if job.spec.task.is_some() {
+            return Ok(WorkReply::Refused(WorkRefusal::OfTask));
+        }
         if self.holder(job.partition, KeyKind::Unique.of(&job.spec.unique_key))?.is_some() {
             return Ok(WorkReply::Refused(WorkRefusal::Taken));
         }
@@ -188,6 +196,25 @@ impl Shard<'_, '_> {
         job = JobRow { state: JobState::Waiting, due_ms: self.meta.now_ms, number, attempt: 1, ended_ms: 0, ..job };
         self.file(id, &mut job)?;
         Ok(WorkReply::Job { job: Box::new(job), is_news: true })
+    }
+
+    /// Instants that were counted from a stamp in the future are counted from now. Those that a client has named stay.
+    fn set_job_back(&mut self, id: TaskId) -> Result<WorkReply, StoreError> {
+        let Some(mut job) = self.job(id)?.filter(|job| !job.state.has_ended()) else {
+            return Ok(WorkReply::Changed(0));
+        };
+        let now_ms = self.meta.now_ms;
+        self.unfile(id, &job)?;
+        if job.due_ms == id.made_at() {
+            job.due_ms = job.due_ms.min(now_ms);
+        }
+        if let Some(run) = &mut job.last_run {
+            // No worker was promised more than one lease from now.
+            run.lease_until_ms = run.lease_until_ms.min(now_ms + job.spec.lease_ms);
+            job.due_ms = job.due_ms.min(now_ms + job.due_ms.saturating_sub(run.started_ms.max(run.ended_ms)));
+            (run.started_ms, run.ended_ms) = (run.started_ms.min(now_ms), run.ended_ms.min(now_ms));
+        }
+        self.file(id, &mut job).map(|()| WorkReply::Changed(1))
     }
 
     fn purge_jobs(&mut self, state: JobState, jobs: Vec<TaskId>) -> Result<WorkReply, StoreError> {

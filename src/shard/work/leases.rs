@@ -18,6 +18,8 @@ use crate::task::{Fence, InstantMs, JobState, TaskId};
 
 /// About what a run takes besides its error and its output.
 const RUN_BYTES: u64 = 128;
+/// A lease that another leader gave is waited for so much longer: each of the two clocks may be half a second off.
+const CLOCKS_DIFFER_MS: u64 = 1_000;
 const STALE: WorkReply = WorkReply::Refused(WorkRefusal::StaleLease);
 
 impl Lease {
@@ -31,10 +33,13 @@ fn has_timed_out(job: &JobRow, at_ms: InstantMs) -> bool {
 }
 
 impl Shard<'_, '_> {
+    fn fence(&self) -> Fence {
+        Fence { term: self.owned.as_ref().map_or(0, |owned| owned.fence_base) + self.entry.term, seq: self.entry.index }
+    }
+
     pub(super) fn claim(&mut self, claim: ClaimJobs) -> Result<WorkReply, StoreError> {
         let ClaimJobs { partition, holder, worker, concurrency_per_key, jobs } = claim;
-        let (now_ms, base) = (self.meta.now_ms, self.owned.as_ref().map_or(0, |owned| owned.fence_base));
-        let token = Fence { term: base + self.entry.term, seq: self.entry.index };
+        let (now_ms, token) = (self.meta.now_ms, self.fence());
         let mut claimed = Vec::with_capacity(jobs.len());
         for id in jobs {
             let Some(mut job) = self.job(id)?.filter(|job| job.state == JobState::Waiting) else { continue };
@@ -150,6 +155,12 @@ impl Shard<'_, '_> {
         let Some(mut job) = self.job(id)?.filter(|job| deadline(job).is_some_and(|at_ms| at_ms <= now_ms)) else {
             return Ok(WorkReply::Changed(0));
         };
+        if job
+            .running()
+            .is_some_and(|run| run.token.term != self.fence().term && now_ms < run.lease_until_ms + CLOCKS_DIFFER_MS)
+        {
+            return Ok(WorkReply::Changed(0));
+        }
         if job.state.has_ended() || Fault::DropExpired.is_on() {
             return self.remove_job(id, &job).map(|()| WorkReply::Changed(1));
         }

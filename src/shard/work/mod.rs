@@ -55,6 +55,8 @@ pub enum WorkRequest {
     /// Stores a queue, if it still has this version; 0 if it is new. For group 0, as the next one.
     PutQueue(NamespaceId, QueueName, u64, QueueSettings),
     Worker(Owner, WorkerId, WorkerStep),
+    /// The shard's time was set back, and the job may have instants from before that.
+    SetBack(TaskId),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,7 +120,8 @@ impl Retention {
     /// Whether the oldest of ended jobs that take `bytes` together is to be removed.
     pub fn removes(&self, oldest: &EndedRow, bytes: u64, now_ms: InstantMs) -> bool {
         let keep_ms = if bytes > self.keep_bytes { QueueSettings::KEEP_MS_MIN } else { self.keep_ms };
-        oldest.ended_ms.saturating_add(keep_ms) <= now_ms
+        // It may have ended in the future, if the shard's time was set back.
+        oldest.ended_ms.abs_diff(now_ms) >= keep_ms
     }
 }
 
@@ -156,6 +159,7 @@ impl WorkRequest {
             | Self::Finish(Lease { id, .. }, _)
             | Self::Cancel(id, _)
             | Self::Retry(id, _)
+            | Self::SetBack(id)
             | Self::Deadline(id) => std::slice::from_ref(id),
             Self::Submit(_) | Self::Trim(..) | Self::PutQueue(..) | Self::Worker(..) => &[],
         }
@@ -221,6 +225,8 @@ pub enum WorkRefusal {
     WrongState(JobState),
     /// The key, or the worker's id, is somebody else's.
     Taken,
+    /// A task has handed the job over, and decides itself what follows.
+    OfTask,
     NoRoom,
     /// There are so many of these, and may be no more.
     Limit(u64, &'static str),

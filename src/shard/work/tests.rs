@@ -42,6 +42,7 @@ pub(crate) fn replayed(log: &[Bytes]) -> MemoryRows {
 pub(crate) struct World {
     rows: MemoryRows,
     meta: ShardMetaRow,
+    elections: u64,
     pub log: Vec<Bytes>,
     /// Every lease that was given.
     leases: Vec<Lease>,
@@ -122,7 +123,8 @@ impl World {
     }
 
     fn step(&mut self, later_ms: u64, request: WorkRequest) -> Result<(), String> {
-        let (now_ms, entry) = (self.meta.now_ms + later_ms, Applied { term: 1, index: self.log.len() as u64 });
+        let (now_ms, entry) =
+            (self.meta.now_ms + later_ms, Applied { term: 1 + self.elections, index: self.log.len() as u64 });
         let batch = Batch {
             format: Format::QUEUES,
             entry,
@@ -273,5 +275,39 @@ fn a_broken_rule_of_leases_is_found() {
         let is_found = rounds(30).any(|seed| World::after(300, &mut seed.rng()).is_err());
         sabotage::on_this_thread(&[]);
         assert!(is_found, "{fault}");
+    }
+}
+
+/// With one job, which has a lease of 20 s from now.
+fn leased(at_ms: InstantMs) -> (World, TaskId) {
+    let (mut world, spec) = (World::default(), JobSpec { lease_ms: 20_000, ..JobSpec::default() });
+    let (client, queue, jobs) =
+        ("c".parse().unwrap(), "q".parse().unwrap(), vec![NewJob { spec, ..NewJob::default() }]);
+    world
+        .step(at_ms, WorkRequest::Submit(Submit { owner: OWNER, client, queue, partition: 0, length_max: 0, jobs }))
+        .unwrap();
+    let id = world.jobs().into_keys().next().unwrap();
+    let claim = ClaimJobs {
+        partition: partition(),
+        holder: OWNER,
+        worker: "w".parse().unwrap(),
+        concurrency_per_key: 0,
+        jobs: vec![id],
+    };
+    world.step(0, WorkRequest::Claim(claim)).unwrap();
+    (world, id)
+}
+
+#[test]
+fn a_lease_ends_later_under_another_leader_and_comes_back_with_the_clock() {
+    let (mut elected, mut repaired) = (leased(1), leased(9_000_000));
+    elected.0.elections = 1;
+    repaired.0.meta.now_ms = 1;
+    repaired.0.step(0, WorkRequest::SetBack(repaired.1)).unwrap();
+    for ((mut world, id), lasts_ms) in [(leased(1), 20_000), (elected, 21_000), (repaired, 20_000)] {
+        for (later_ms, state) in [(lasts_ms - 1, JobState::Running), (1, JobState::Waiting)] {
+            world.step(later_ms, WorkRequest::Deadline(id)).unwrap();
+            assert_eq!((world.jobs()[&id].state, world.jobs()[&id].due_ms), (state, 1), "of {lasts_ms} ms");
+        }
     }
 }
