@@ -62,7 +62,7 @@ impl Trio {
 
 /// A client that sends one request at a time and sees every field of the answer.
 pub struct Extended {
-    raw: Raw,
+    pub raw: Raw,
     pub session: proto::AuthResponse,
 }
 

@@ -1,14 +1,15 @@
-//! Tasks whose target is a queue, while the nodes that wait for their jobs stop and die.
+//! Jobs, and tasks whose target is a queue, while nodes stop and die, slots move, and polls wait.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use boomerang_task::{ShardId, Slots};
+use boomerang_task::{Fence, ShardId, Slots};
 use boomerang_wire::answers::Answer;
 use boomerang_wire::convert::task_of_job;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::{self, Status, finish_job_request::Outcome};
 
 use crate::common::cluster::SHARDS;
+use crate::common::node::{ADMIN_PASSWORD, NodeProcess, administer};
 use crate::common::trio::{Extended, Trio};
 use crate::common::{PATIENCE, eventually, eventually_within};
 
@@ -70,4 +71,83 @@ fn no_job_is_lost_or_doubled_when_leaders_stop_and_die() {
     let mut found: Vec<_> = jobs.into_iter().map(|job| job.dedup_key).collect();
     found.sort();
     assert_eq!(found, Vec::from_iter(keys), "each task has had exactly one job");
+}
+
+#[test]
+fn jobs_leases_and_keys_go_with_their_slots() {
+    let node = NodeProcess::start(&["--shards", "2"]);
+    let client = &mut admin(&node);
+    let settings = proto::QueueSettings { partitions: Some(16), lease_ms: Some(3_600_000), ..Default::default() };
+    let put = proto::PutQueueRequest { name: "mail".into(), settings: Some(settings) };
+    ask(client, &put);
+    let jobs = (0..200).map(|key| proto::NewJob { dedup_key: key.to_string(), ..Default::default() }).collect();
+    let submit = proto::SubmitJobsRequest { queue: "mail".into(), jobs };
+    ask(client, &submit);
+    let work = Some(proto::Work { handler: "send".into(), ..Default::default() });
+    for _ in 0..20 {
+        ask(client, &task_of_job("mail", &proto::NewJob { work: work.clone(), ..Default::default() }));
+    }
+    let poll =
+        proto::PollRequest { queues: vec!["mail".into()], worker_id: "w".into(), slots: 4, wait_ms: 1_000, free: None };
+    let before: Vec<_> = (0..20).flat_map(|_| ask(client, &poll).leases).collect();
+
+    assert_eq!(administer(node.started.tcp, &["cluster", "rebalance", "--groups", "4"]).code, Some(0));
+    assert!(ask(client, &submit).jobs.iter().all(|job| job.duplicate));
+    let finish = |client: &mut Extended, lease: proto::Lease, outcome: Outcome| {
+        let request = proto::FinishJobRequest {
+            job_id: lease.job.unwrap().job_id,
+            token: lease.token,
+            outcome: outcome.into(),
+            ..Default::default()
+        };
+        ask(client, &request);
+        (request.job_id, request.token.parse::<Fence>().unwrap())
+    };
+    let released: BTreeMap<_, _> = before.into_iter().map(|lease| finish(client, lease, Outcome::Release)).collect();
+    let mut completed = 0;
+    eventually("all jobs are handed out", || {
+        for lease in ask(client, &proto::PollRequest { slots: 100, ..poll.clone() }).leases {
+            let (id, token) = finish(client, lease, Outcome::Complete);
+            assert!(Some(&token) > released.get(&id), "the token of {id} has not grown");
+            completed += 1;
+        }
+        (completed >= 220).then_some(())
+    });
+    eventually("all tasks are settled", || {
+        ask(client, &proto::ListTasksRequest::default()).tasks.is_empty().then_some(())
+    });
+    assert_eq!(
+        ask(client, &put).queue.unwrap().counts,
+        Some(proto::QueueCounts { succeeded: 220, ..Default::default() })
+    );
+}
+
+#[test]
+fn polls_that_wait_hold_up_nothing_on_their_connection() {
+    let node = NodeProcess::start(&["--shards", "1"]);
+    let Extended { mut raw, session } = admin(&node);
+    let poll = proto::PollRequest {
+        queues: vec!["none".into()],
+        worker_id: "w".into(),
+        wait_ms: 50_000,
+        ..Default::default()
+    };
+    let requests = vec![poll.into(); 17].into_iter().chain([proto::ListJobsRequest::default().into()]);
+    for (request_id, payload) in (1..).zip(requests) {
+        raw.send(&proto::BoomerangEnvelope {
+            session_id: session.session_id.clone(),
+            payload: Some(payload),
+            request_id,
+        });
+    }
+    assert_eq!(proto::PollRequest::answer_in(raw.answer()).unwrap().status(), Status::Overloaded);
+    assert_eq!(proto::ListJobsRequest::answer_in(raw.answer()).unwrap().status(), Status::Ok);
+}
+
+fn admin(node: &NodeProcess) -> Extended {
+    let (client_id, password) = ("admin".into(), ADMIN_PASSWORD.into());
+    Extended::open(
+        node,
+        proto::AuthHandshake { client_id, password, protocol: boomerang_wire::PROTOCOL, ..Default::default() },
+    )
 }
