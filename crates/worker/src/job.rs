@@ -32,6 +32,8 @@ pub enum Outcome {
     Failed(Failure),
     /// Because it had to stop, with the exit code if it was a process.
     Stopped(Option<i32>),
+    /// Before it began, because this worker cannot do it. The job is handed back for a few seconds, and uses up no attempt.
+    Declined(String),
     /// It may still go on. Nothing is reported, so nobody gets the job before its lease has run out.
     Unknown,
 }

@@ -20,6 +20,8 @@ use crate::settings::Settings;
 
 const RESULT_BYTES_MAX: usize = 64 << 10;
 const ERROR_CHARS_MAX: usize = 2 << 10;
+/// Pause of a declined job, without which the same worker would claim it again at once.
+const DECLINED_DELAY_MS: u64 = 5_000;
 /// Time that a worker which shuts down spends on a report.
 const LAST_REPORT_WITHIN: Duration = Duration::from_secs(5);
 
@@ -177,6 +179,14 @@ impl Run<'_> {
         };
         let failure = match outcome {
             Outcome::Unknown => return None,
+            Outcome::Declined(why) => {
+                let error = why.chars().take(ERROR_CHARS_MAX).collect();
+                return Some(proto::FinishJobRequest {
+                    error,
+                    delay_ms: Some(DECLINED_DELAY_MS),
+                    ..base(Verb::Release)
+                });
+            }
             Outcome::Done(result) if result.len() > RESULT_BYTES_MAX => {
                 Failure { permanent: true, ..format!("the result has more than {RESULT_BYTES_MAX} bytes").into() }
             }

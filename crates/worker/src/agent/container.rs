@@ -2,7 +2,12 @@
 
 use boomerang_wire::proto::{self, container::Pull};
 
+use super::Result;
+use super::engine::{Abilities, Engine};
 use super::exec::Exec;
+
+/// Variables, also in lower case, that engines fill with the machine's proxies and their passwords unless an argument sets them.
+const PROXIES: [&str; 5] = ["HTTP_PROXY", "HTTPS_PROXY", "FTP_PROXY", "ALL_PROXY", "NO_PROXY"];
 
 pub(super) struct Container<'a> {
     pub name: &'a str,
@@ -15,11 +20,10 @@ pub(super) struct Container<'a> {
 
 impl Container<'_> {
     /// The commands that run it and remove it.
-    pub fn commands(self, engine: &str) -> (Exec, Exec) {
+    pub fn commands(self, engine: &Engine, can: &Abilities) -> Result<(Exec, Exec)> {
         let Self { name, image, needs, user, inside } = self;
-        // The engine gets the agent's environment and never the job's, which could name another daemon or a library to load.
-        let env = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        let base = Exec { env: env.filter(|(name, _)| !name.starts_with("BOOMERANG_")).collect(), ..Exec::default() };
+        let base = Exec { env: engine.env.clone(), ..Exec::default() };
+        let env_file = Some(inside.env.iter().map(|(name, value)| line(name, value)).collect::<Result<String>>()?);
         let pull = match image.pull() {
             Pull::IfMissing => "--pull=missing",
             Pull::Always => "--pull=always",
@@ -27,13 +31,14 @@ impl Container<'_> {
         };
         // Without a stop timeout of 0, podman's `rm --force` waits ten seconds before it kills.
         let fixed = [
-            engine,
+            engine.program.as_str(),
             "run",
             "--name",
             name,
             "--interactive",
             "--stop-timeout=0",
             "--security-opt=no-new-privileges",
+            "--log-driver=none",
             pull,
         ];
         let mut argv = fixed.map(String::from).to_vec();
@@ -45,10 +50,23 @@ impl Container<'_> {
         }
         argv.extend((!user.is_empty()).then(|| format!("--user={user}")));
         argv.extend((!inside.folder.is_empty()).then(|| format!("--workdir={}", inside.folder)));
-        argv.extend(inside.env.iter().map(|(name, value)| format!("--env={name}={value}")));
+        argv.extend(can.pids.then(|| format!("--pids-limit={}", engine.pids_limit)));
+        for upper in PROXIES {
+            let lower = upper.to_lowercase();
+            let value = inside.env.get(&lower).or(inside.env.get(upper)).map_or("", String::as_str);
+            argv.extend([format!("--env={upper}={value}"), format!("--env={lower}={value}")]);
+        }
         argv.extend(["--".into(), image.image]);
         argv.extend(inside.argv);
-        let remove = [engine, "rm", "--force", "--volumes", name].map(String::from).to_vec();
-        (Exec { argv, input: inside.input, ..base.clone() }, Exec { argv: remove, ..base })
+        let remove = [engine.program.as_str(), "rm", "--force", "--volumes", name].map(String::from).to_vec();
+        Ok((Exec { argv, env_file, input: inside.input, ..base.clone() }, Exec { argv: remove, ..base }))
     }
+}
+
+/// A line of an env file. That has no quoting, and a line with a bare name would copy a variable of the engine.
+fn line(name: &str, value: &str) -> Result<String> {
+    if name.starts_with('#') || name.contains(char::is_whitespace) || value.contains(['\n', '\r']) {
+        return Err(format!("a container cannot get the variable '{name}': it has a line break or an odd name").into());
+    }
+    Ok(format!("{name}={value}\n"))
 }

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, IntoRawFd};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode, Stdio};
 
 use bytes::Bytes;
+use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
 use rustix::process::{Gid, Pid, Signal, Uid, set_parent_process_death_signal};
 use rustix::thread::{set_no_new_privs, set_thread_gid, set_thread_groups, set_thread_uid};
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,8 @@ pub(super) const WORD: &str = "internal-exec";
 pub(super) struct Exec {
     pub argv: Vec<String>,
     pub env: BTreeMap<String, String>,
+    /// For `<engine> run`: the contents of an `--env-file`, which is named right after these two words.
+    pub env_file: Option<String>,
     /// Empty is the agent's working folder.
     pub folder: String,
     pub input: Bytes,
@@ -88,7 +91,7 @@ pub(super) fn main() -> Result<ExitCode> {
     stdin.read_exact(&mut length)?;
     let mut description = vec![0; usize::from_ne_bytes(length)];
     stdin.read_exact(&mut description)?;
-    let exec: Exec = serde_json::from_slice(&description)?;
+    let mut exec: Exec = serde_json::from_slice(&description)?;
     if let Some(cgroup) = &exec.cgroup {
         cgroup.enter()?;
     }
@@ -102,6 +105,13 @@ pub(super) fn main() -> Result<ExitCode> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
     if !exec.folder.is_empty() {
         std::env::set_current_dir(&exec.folder).map_err(|error| format!("cannot work in {}: {error}", exec.folder))?;
+    }
+    if let Some(text) = &exec.env_file {
+        // In memory and inherited, so that no crash leaves it behind.
+        let mut file = File::from(memfd_create("env", MemfdFlags::empty())?);
+        fchmod(&file, Mode::RUSR | Mode::WUSR)?;
+        file.write_all(text.as_bytes())?;
+        exec.argv.insert(2, format!("--env-file=/proc/self/fd/{}", file.into_raw_fd()));
     }
     let (program, arguments) = exec.argv.split_first().ok_or("no command")?;
     let error = Command::new(program).args(arguments).env_clear().envs(&exec.env).exec();

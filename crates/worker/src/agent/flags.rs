@@ -90,6 +90,12 @@ pub(super) struct Flags {
     /// Program that runs containers: docker, podman, or a path
     #[arg(long, env = "BOOMERANG_WORKER_ENGINE", value_name = "PROGRAM", default_value = "docker")]
     pub engine: String,
+    /// More variables of the agent that the engine gets, such as HTTPS_PROXY for pulls
+    #[arg(long, env = "BOOMERANG_WORKER_ENGINE_ENV", value_name = "NAME", value_delimiter = ',')]
+    pub engine_env: Vec<String>,
+    /// Most processes and threads in one container
+    #[arg(long, env = "BOOMERANG_WORKER_PIDS_LIMIT", value_name = "N", default_value = "4096")]
+    pub pids_limit: std::num::NonZeroU32,
     /// Filter of the agent's own log
     #[arg(long, env = "BOOMERANG_WORKER_LOG", value_name = "FILTER", default_value = "info")]
     pub log: String,

@@ -9,11 +9,12 @@
 //! Shim and exec are this program, started again. The shim keeps the deadlines, so they hold when the agent is dead or frozen.
 //!
 //! - `flags`: settings; `allow`: what may run; `runner`: from a job to a plan, and the agent's side of the shim
-//! - `shim`, `exec`, `tree`, `cgroup`: processes; `container`, `kubernetes`: what engines are told
+//! - `shim`, `exec`, `tree`, `cgroup`: processes; `engine`, `container`, `kubernetes`: what engines are told
 
 mod allow;
 mod cgroup;
 mod container;
+mod engine;
 mod exec;
 mod flags;
 #[cfg(feature = "kubernetes")]

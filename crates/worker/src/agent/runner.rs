@@ -5,6 +5,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use boomerang_wire::proto;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::UnixStream;
@@ -14,7 +15,8 @@ use tokio::task::JoinSet;
 use super::allow::Allowed;
 use super::cgroup::Cgroup;
 use super::container::Container;
-use super::exec::{Exec, User};
+use super::engine::Engine;
+use super::exec::Exec;
 use super::flags::Flags;
 use super::shim::{self, Ending, Plan};
 use super::{Result, SELF};
@@ -25,7 +27,7 @@ use crate::settings::Settings;
 pub(super) struct Processes {
     settings: Settings,
     allowed: Allowed,
-    engine: String,
+    engine: Engine,
     cgroup: Option<Cgroup>,
     #[cfg(feature = "kubernetes")]
     kubernetes: Option<super::kubernetes::Api>,
@@ -44,6 +46,9 @@ impl Processes {
                 "nothing may run here; say what may with --allow-shell, --allow-command or --allow-image".into()
             );
         }
+        if let Err(why) = flags.allowed.user_of_command("", geteuid().as_raw()) {
+            tracing::warn!(%why, "commands that name no user will be refused; see --default-user");
+        }
         let cgroup = match flags.cgroup {
             Some(path) => Some(Cgroup::parent(path)?),
             None => Cgroup::own().inspect_err(|why| tracing::info!(%why, "commands run without limits")).ok(),
@@ -51,7 +56,7 @@ impl Processes {
         Ok(Self {
             settings,
             allowed: flags.allowed,
-            engine: flags.engine,
+            engine: Engine::new(flags.engine, &flags.engine_env, flags.pids_limit),
             cgroup,
             #[cfg(feature = "kubernetes")]
             kubernetes: super::kubernetes::Api::new(flags.cluster)?,
@@ -62,6 +67,10 @@ impl Processes {
         let work = job.details().work.clone().unwrap_or_default();
         let needs = job.details().needs.clone().unwrap_or_default();
         let command = work.command.unwrap_or_default();
+        if work.container.is_none() && command.argv.is_empty() && command.shell.is_empty() {
+            return Ok(Outcome::Declined("this worker runs only commands and containers".into()));
+        }
+        let capacity = &self.settings.capacity;
         self.allowed.check(&command, work.container.as_ref())?;
         let argv =
             if command.shell.is_empty() { command.argv } else { vec!["/bin/sh".into(), "-c".into(), command.shell] };
@@ -71,7 +80,8 @@ impl Processes {
         let name = format!("boomerang-{}-{:08x}", id.to_lowercase(), rand::random::<u32>());
 
         let Some(image) = work.container else {
-            let user = self.other_user(&command.user)?;
+            let user = self.allowed.user_of_command(&command.user, geteuid().as_raw())?;
+            let needs = limits(&needs, capacity.cpu_millis, capacity.memory_bytes);
             let cgroup = self.cgroup.as_ref().map(|parent| parent.child(&name, &needs)).transpose()?;
             let run = Exec { user, cgroup: cgroup.clone(), no_new_privileges: true, ..exec };
             return self.supervise(job, run, None).await.inspect_err(|_| cgroup.iter().for_each(Cgroup::remove));
@@ -89,21 +99,14 @@ impl Processes {
                 never = api.keep_alive(&name, lease) => match never {},
             };
         }
-        let (run, remove) = container.commands(&self.engine);
+        let can = match self.engine.probe(job.stopping()).await {
+            Ok(can) => can,
+            Err(why) => return Ok(Outcome::Declined(format!("cannot use {}: {why}", self.engine.program))),
+        };
+        let memory_bytes = if can.memory { capacity.memory_bytes } else { 0 };
+        let needs = limits(&container.needs, capacity.cpu_millis.min(can.cpu_millis), memory_bytes);
+        let (run, remove) = Container { needs, ..container }.commands(&self.engine, &can)?;
         self.supervise(job, run, Some(remove)).await
-    }
-
-    /// `None` for the agent's own.
-    fn other_user(&self, name: &str) -> Result<Option<User>> {
-        if name.is_empty() {
-            return Ok(None);
-        }
-        let user = User::find(name);
-        if user.is_some_and(|user| user.uid == geteuid().as_raw()) {
-            return Ok(None);
-        }
-        self.allowed.check_user(name)?;
-        Ok(Some(user.ok_or_else(|| format!("there is no user '{name}'"))?))
     }
 
     fn variables(&self, job: &Job) -> BTreeMap<String, String> {
@@ -172,6 +175,15 @@ impl Processes {
         // A process outside the tree may have been handed the pipes.
         let _ = tokio::time::timeout(log::PATIENCE, copies.join_all()).await;
         Ok(outcome)
+    }
+}
+
+/// What a job has asked for, and the given amounts where that is 0.
+fn limits(needs: &proto::Resources, cpu_millis: u32, memory_bytes: u64) -> proto::Resources {
+    proto::Resources {
+        cpu_millis: if needs.cpu_millis > 0 { needs.cpu_millis } else { cpu_millis },
+        memory_bytes: if needs.memory_bytes > 0 { needs.memory_bytes } else { memory_bytes },
+        ..Default::default()
     }
 }
 

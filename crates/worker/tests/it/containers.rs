@@ -4,14 +4,14 @@
 use std::process::Command;
 
 use boomerang_testkit::Signal;
-use boomerang_wire::proto::{self, container::Pull};
+use boomerang_wire::proto::{self, container::Pull, finish_job_request::Outcome};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::stage::{PATIENCE, Stage, all_end, shell};
+use crate::stage::{PATIENCE, Stage, all_end, job, shell};
 
 fn container(image: &str, line: &str) -> proto::Job {
     let mut job = shell(line);
@@ -21,24 +21,52 @@ fn container(image: &str, line: &str) -> proto::Job {
 }
 
 #[tokio::test]
+async fn what_the_agent_cannot_run_is_handed_back() {
+    for engine in ["/no/such", "false"] {
+        let stage = Stage::new().await;
+        let _agent = stage.agent(&["--allow-image=a", "--engine", engine]);
+        for unfit in [container("a", "work"), job(proto::Work { handler: "mail".into(), ..Default::default() })] {
+            let report = stage.run(unfit).await;
+            assert_eq!((report.outcome(), report.delay_ms), (Outcome::Release, Some(5_000)), "{report:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_stand_in_for_docker_is_told_to_remove_the_container_of_a_killed_agent() {
     let stage = Stage::new().await;
     let engine = stage.folder.path().join("engine").display().to_string();
-    let script = "#!/bin/sh\necho \"$*\" >\"$0.$1\"\n[ $1 = rm ] || { echo $PPID; exec sleep 99; }";
+    let script = r#"#!/bin/sh
+        echo "$*" >"$0.$1"
+        case $1 in
+            info) echo '{"NCPU": 4, "CpuCfsQuota": true, "MemoryLimit": true, "PidsLimit": true}' ;;
+            run) { stat -Lc %a "${2#*=}"; cat "${2#*=}"; env; } >"$0.env"; echo $PPID; exec sleep 99 ;;
+        esac"#;
     // By another process: a file that this one has open for writing while other tests fork could not be run.
     Command::new("sh").args(["-c", r#"echo "$1" >"$0"; chmod +x "$0""#, &engine, script]).status().unwrap();
-    let agent = stage.agent(&["--allow-image=ours/*", "--engine", &engine]);
+    let agent = stage.agent(&["--allow-image=ours/*", "--memory-mib=128", "--engine", &engine]);
     assert!(stage.run(container("theirs/a", "work")).await.error.contains("--allow-image"));
-    stage.submit(container("ours/a", "work"));
+    let mut sly = container("ours/a", "work");
+    sly.work.as_mut().unwrap().command.as_mut().unwrap().env.insert("A".into(), "b\nHOME".into());
+    assert!(stage.run(sly).await.error.contains("line break"));
+    let needs = Some(proto::Resources { cpu_millis: 500, ..Default::default() });
+    stage.submit(proto::Job { needs, ..container("ours/a", "work") });
     let shim = stage.processes(1).await;
     agent.signal(Signal::KILL);
     assert!(all_end(shim, PATIENCE).await);
     let run = stage.read("engine.run");
-    for part in ["--pull=never --cpus=0.5 --memory=67108864", "--env=BOOMERANG_JOB_ID=j1", "-- ours/a /bin/sh -c work"]
-    {
+    let env = stage.read("engine.env");
+    assert!(env.starts_with("600\n") && env.contains("BOOMERANG_JOB_ID=j1\n"), "{env}");
+    assert!(!env.contains("AGENTS_SECRET") && !run.contains("BOOMERANG_JOB_ID"), "{env}{run}");
+    for part in [
+        "--log-driver=none --pull=never --cpus=0.5 --memory=134217728",
+        "--pids-limit=4096",
+        "--env=https_proxy= ",
+        "-- ours/a /bin/sh -c work",
+    ] {
         assert!(run.contains(part), "no {part} in {run}");
     }
-    assert_eq!(stage.read("engine.rm"), format!("rm --force --volumes {}\n", run.split(' ').nth(2).unwrap()));
+    assert_eq!(stage.read("engine.rm"), format!("rm --force --volumes {}\n", run.split(' ').nth(3).unwrap()));
 }
 
 #[tokio::test]

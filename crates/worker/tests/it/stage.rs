@@ -113,6 +113,7 @@ impl Stage {
         let mut command = Command::new(env!("CARGO_BIN_EXE_boomerang-worker"));
         without_settings(&mut command);
         command.args(["--poll-interval=20ms", "--heartbeat-interval=100ms"]).args(flags);
+        command.env("AGENTS_SECRET", "hidden");
         command.env("BOOMERANG_WORKER_SERVER", &self.options.addresses[0]);
         Process::start("the agent", &mut command, &self.folder.path().join("log")).unwrap()
     }
