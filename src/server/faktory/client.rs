@@ -206,19 +206,24 @@ impl Client {
             // For the text of the last failure, without which the job runs all the same.
             job.runs = self.get(&job.job_id, true).await.map(|job| job.runs).unwrap_or_default();
         }
-        let claim = Claim { job_id: job.job_id.clone(), token };
+        let claim = Claim { job_id: job.job_id.clone(), token: token.clone() };
         let delay_ms = match (job::fetched(&job), gone.now_or_never()) {
             (Some(json), None) => {
                 self.remember(job::jid(&job), claim);
-                return Ok(Reply::Json(json));
+                return Ok(Reply::Job { json, job_id: job.job_id, token });
             }
             (Some(_), Some(())) => None,
             (None, _) => Some(UNFIT_DELAY_MS),
         };
+        self.release(claim, delay_ms).await;
+        Ok(Reply::Nothing)
+    }
+
+    /// Hands back a job that the worker has not got.
+    pub async fn release(&self, claim: Claim, delay_ms: Option<u64>) {
         let release = proto::FinishJobRequest { outcome: Outcome::Release.into(), delay_ms, ..Default::default() };
         // If this fails, the lease runs out.
         let _ = self.finish(claim, release).await;
-        Ok(Reply::Nothing)
     }
 
     /// Without a job it takes its whole time, whatever the reason: workers fetch again at once.

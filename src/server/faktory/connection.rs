@@ -10,10 +10,10 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use tokio::net::TcpStream;
 
-use super::Shared;
 use super::client::Client;
 use super::command::{Command, Hello};
 use super::lines::{Lines, Reply};
+use super::{Claim, Shared};
 use crate::server::access::auth::{AuthError, random_hex, same};
 use crate::server::guests::Guest;
 use crate::server::problem::Problem;
@@ -54,7 +54,15 @@ async fn converse(shared: &Arc<Shared>, stream: TcpStream, peer: SocketAddr, gue
             Ok(command) => Box::pin(client.answer(command, lines.closed())).await,
             Err(problem) => Err(problem),
         };
-        lines.write(reply.unwrap_or_else(Reply::Error)).await?;
+        let claim = match &reply {
+            Ok(Reply::Job { job_id, token, .. }) => Some(Claim { job_id: job_id.clone(), token: token.clone() }),
+            _ => None,
+        };
+        let written = lines.write(reply.unwrap_or_else(Reply::Error)).await;
+        if let Some(claim) = claim.filter(|_| written.is_err()) {
+            Box::pin(client.release(claim, None)).await;
+        }
+        written?;
     }
     Ok(())
 }

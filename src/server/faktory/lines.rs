@@ -19,6 +19,12 @@ pub(super) enum Reply {
     /// The greeting, with its JSON.
     Hi(String),
     Json(String),
+    /// A job, with the lease to give up if it cannot be written.
+    Job {
+        json: String,
+        job_id: String,
+        token: String,
+    },
     /// No job.
     Nothing,
     Error(Problem),
@@ -30,7 +36,9 @@ impl Reply {
             Self::Ok => "+OK\r\n".to_owned(),
             Self::Hi(json) => format!("+HI {json}\r\n"),
             // Some clients count lines instead of bytes. In JSON, a bare line break can only be white space.
-            Self::Json(json) => format!("${}\r\n{}\r\n", json.len(), json.replace(['\r', '\n'], " ")),
+            Self::Json(json) | Self::Job { json, .. } => {
+                format!("${}\r\n{}\r\n", json.len(), json.replace(['\r', '\n'], " "))
+            }
             Self::Nothing => "$-1\r\n".to_owned(),
             Self::Error(problem) => format!("-ERR {}\r\n", error_text(problem)),
         }

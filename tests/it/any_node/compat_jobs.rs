@@ -68,7 +68,7 @@ pub async fn the_job_of_a_lost_worker_reaches_another(nodes: &Nodes<'_>) {
     nodes.post(&format!("/jobs/{id}/log"), json!({"worker_id": "heir", "status": "failed"}), 200).await;
     assert_eq!(nodes.get(&format!("/jobs/{id}")).await["status"], "failed", "a reported failure is final");
 
-    nodes.ask(Method::PUT, queue, json!({"lease": "200ms"}), 200).await;
+    nodes.ask(Method::PUT, queue, json!({"lease": "1s"}), 200).await;
     let id = create(nodes).await;
     claim(nodes, "silent", id).await;
     claim(nodes, "heir", id).await;
@@ -115,4 +115,31 @@ async fn heartbeats_do_not_hold_a_job_whose_report_was_lost() {
         (answer(client.get(url("/workers/heir/next")), 200).await["id"] == made["id"]).then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_odd_or_large_report_ends_its_job() {
+    let node = NodeProcess::start_dev_with(&["--compat-jobs"]);
+    let (client, url) = (client(), |path: &str| format!("http://{}{path}", node.started.http));
+    answer_when(with_json(client.put(url("/v1/queues/compat-jobs")), &json!({"lease": "1h"})), |status, _| {
+        status == 200
+    })
+    .await;
+    let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let report = |code: i32, bytes: usize| {
+        json!({"worker_id": "w", "status": "over", "exit_code": code, "logs": "x".repeat(bytes)}).to_string()
+    };
+    for (body, status, end) in [
+        (report(3, 0), 200, "failed"),
+        (report(0, 1 << 20), 200, "success"),
+        (" ".repeat((32 << 20) + 1), 413, "failed"),
+    ] {
+        let create = client.post(url("/jobs")).header("traceparent", trace);
+        let made = answer(with_json(create, &json!({"name": "n", "command": "true"})), 201).await;
+        let next = answer_when(client.get(url("/workers/w/next")), |_, job| job["id"] == made["id"]).await;
+        assert_eq!(next["traceparent"], trace);
+        let job = url(&format!("/jobs/{}", made["id"]));
+        answer(client.post(format!("{job}/log")).body(body), status).await;
+        assert_eq!(answer(client.get(job), 200).await["status"], end);
+    }
 }

@@ -36,5 +36,6 @@ pub(super) fn routes(timeout_ms: u64) -> Router<Rest> {
         // HEAD would claim a job, and show it to nobody.
         .route("/workers/{id}/next", get(workers::next).head(wrong_method))
         .method_not_allowed_fallback(wrong_method)
+        .layer(Extension(workers::LargeReports::default()))
         .layer(Extension(jobs::RunTimeout(timeout_ms)))
 }

@@ -29,6 +29,11 @@ fn unpacked(bytes: &[u8]) -> Option<(&str, &str)> {
     std::str::from_utf8(bytes).ok()?.split_once('\n')
 }
 
+/// Whether `next` has got as far as answering with this run: it then puts the token into the job's progress.
+pub(super) fn was_handed_out(token: &str, progress: &[u8]) -> bool {
+    unpacked(progress).is_some_and(|(first, _)| first == token)
+}
+
 /// What a word for a status means.
 pub(super) fn meaning(status: &str) -> Option<run::State> {
     match status.to_ascii_lowercase().as_str() {
@@ -51,6 +56,8 @@ pub(super) struct Job {
     status: &'static str,
     created_at: Instant,
     correlation_id: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    traceparent: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     last_run: Option<Run>,
 }
@@ -60,11 +67,12 @@ impl Job {
     pub fn of(job: &proto::Job) -> Option<Self> {
         let schedule = job.labels.get(SCHEDULE).cloned();
         let command = job.work.as_ref()?.command.as_ref().filter(|command| !command.shell.is_empty())?;
+        let proto::Headers { correlation_id, traceparent, .. } = job.headers.clone().unwrap_or_default();
         Some(Self {
             id: id_of(job)?,
             name: job.name.clone(),
             command: command.shell.clone(),
-            warning: schedule.is_some().then_some("the schedule is kept but not followed: the job runs once"),
+            warning: schedule.is_some().then_some("the schedule is not followed: the command runs now, and only once"),
             schedule,
             status: match job.state() {
                 job::State::Any | job::State::Waiting => "pending",
@@ -73,7 +81,8 @@ impl Job {
                 job::State::Failed | job::State::Cancelled => "failed",
             },
             created_at: Instant(job.submitted_ms),
-            correlation_id: job.headers.clone().unwrap_or_default().correlation_id,
+            correlation_id,
+            traceparent,
             last_run: None,
         })
     }
@@ -136,5 +145,11 @@ mod tests {
     fn long_logs_lose_their_beginning_and_no_half_character() {
         assert_eq!(unpacked(&packed("done", "aéé\n", 9)), Some(("done", "é\n")));
         assert_eq!(unpacked(&packed("done", "", 9)), Some(("done", "")));
+    }
+
+    #[test]
+    fn the_mark_of_one_run_does_not_count_for_another() {
+        let mark = packed("1.70", "", 9);
+        assert!(was_handed_out("1.70", &mark) && !was_handed_out("1.7", &mark) && !was_handed_out("1.70", b""));
     }
 }

@@ -1,23 +1,27 @@
 //! What workers do. They know neither leases nor tokens, and take nothing but `200` for success.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::extract::State;
-use axum::http::HeaderMap;
 use axum::http::header::CACHE_CONTROL;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::future::join_all;
 use serde::Deserialize;
 use serde_json::json;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::requests::{Body, Caller, Id, QUEUE, Wrong, required};
-use super::shown::{Job, Run, id_of, meaning, packed, tail};
+use super::shown::{Job, Run, id_of, meaning, packed, tail, was_handed_out};
 use crate::server::problem::Problem;
 use crate::server::rest::Rest;
 use crate::server::rest::failure::Failure;
-use crate::server::rest::json::{Path, ok};
+use crate::server::rest::json::{Object, Path, ok};
 use crate::task::WorkerId;
 use crate::wire::problems::Code;
 use crate::wire::proto::finish_job_request::Outcome;
@@ -35,6 +39,14 @@ const TAIL_BYTES_MAX: usize = 4 * 1024;
 const APPEND_BYTES_MAX: usize = 256 * 1024;
 /// Longest time for which storing the whole log holds up a report.
 const APPEND_WITHIN: Duration = Duration::from_secs(3);
+/// Size above which a report ends its job as failed.
+const REPORT_BYTES_MAX: usize = 32 << 20;
+/// Reports above the frame limit that a node holds at a time; others wait.
+const LARGE_REPORTS_MAX: usize = 4;
+/// Time for the body of a report, including that wait.
+const REPORT_WITHIN: Duration = Duration::from_secs(60);
+/// Age at which a run that was not handed out is released; a younger one may belong to a `next` that is under way.
+const HANDED_OUT_WITHIN_MS: u64 = 15_000;
 
 /// Checked here, because in a filter an empty id would name the jobs of all workers.
 fn worker_id(given: Option<String>) -> Result<String, Failure> {
@@ -59,6 +71,10 @@ fn unless_stale<T>(answer: Result<T, Failure>) -> Result<(), Failure> {
 
 fn failing(job_id: String, token: String, error: &str) -> FinishJobRequest {
     FinishJobRequest { job_id, token, outcome: Outcome::Fail.into(), error: error.to_owned(), ..Default::default() }
+}
+
+fn releasing(job_id: String, token: String) -> FinishJobRequest {
+    FinishJobRequest { job_id, token, outcome: Outcome::Release.into(), ..Default::default() }
 }
 
 #[derive(Deserialize)]
@@ -88,15 +104,25 @@ pub(super) async fn register(caller: Caller, Body(member): Body<Member>) -> Resu
     Ok(ok(&json!({"status": "registered", "worker_id": worker_id})))
 }
 
-pub(super) async fn heartbeat(caller: Caller, Body(member): Body<Member>) -> Result<Response, Wrong> {
+pub(super) async fn heartbeat(
+    caller: Caller,
+    State(rest): State<Rest>,
+    Body(member): Body<Member>,
+) -> Result<Response, Wrong> {
     let registration = member.registration()?;
     let worker_id = registration.worker_id.clone();
+    let mut releases = Vec::new();
     let (mut load, mut beats) = (proto::WorkerLoad::default(), Vec::new());
     for (run, job) in open_runs(&caller, &worker_id).await? {
-        load.job_ids.push(job.job_id.clone());
-        beats.push(caller.insist(HeartbeatRequest { job_id: job.job_id, token: run.token, progress: None }));
+        if was_handed_out(&run.token, &job.progress) {
+            load.job_ids.push(job.job_id.clone());
+            beats.push(caller.insist(HeartbeatRequest { job_id: job.job_id, token: run.token, progress: None }));
+        } else if rest.service.clock.now_ms().saturating_sub(run.started_ms) > HANDED_OUT_WITHIN_MS {
+            releases.push(caller.insist(releasing(job.job_id, run.token)));
+        }
     }
     join_all(beats).await.into_iter().try_for_each(unless_stale)?;
+    join_all(releases).await.into_iter().try_for_each(unless_stale)?;
     let registration = WorkerBeatRequest { load: Some(load), ..registration };
     match caller.insist(WorkerBeatRequest { profile: None, ..registration.clone() }).await {
         // It was forgotten, and would not register again by itself.
@@ -120,7 +146,16 @@ pub(super) async fn next(
     let mut shown = json!({"job": null});
     if let Some(proto::Lease { job: Some(job), token, .. }) = lease {
         match Job::of(&job) {
-            Some(claimed) => shown = json!(claimed),
+            Some(claimed) => {
+                // A poll that fails may claim all the same, even later. Only this mark tells such a run from the worker's others.
+                let progress = Some(packed(&token, "", PROGRESS_BYTES_MAX));
+                let mark = HeartbeatRequest { job_id: job.job_id.clone(), token: token.clone(), progress };
+                if caller.insist(mark).await.is_ok() {
+                    shown = json!(claimed);
+                } else {
+                    unless_stale(caller.insist(releasing(job.job_id, token)).await)?;
+                }
+            }
             None => {
                 let why = "a worker of --compat-jobs cannot run a job without an integer id and a line for the shell";
                 unless_stale(caller.insist(failing(job.job_id, token, why)).await)?;
@@ -131,11 +166,62 @@ pub(super) async fn next(
 }
 
 #[derive(Deserialize)]
-pub(super) struct Report {
+struct Report {
     worker_id: Option<String>,
     status: Option<String>,
     logs: Option<String>,
     exit_code: Option<i32>,
+}
+
+/// A node's room for reports above the frame limit.
+#[derive(Clone)]
+pub(super) struct LargeReports(Arc<Semaphore>);
+
+impl Default for LargeReports {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(LARGE_REPORTS_MAX)))
+    }
+}
+
+/// The id and token of a job's open run. A heartbeat proves that the caller's client has claimed it.
+async fn own_run(caller: &Caller, id: i64) -> Result<(String, String), Failure> {
+    let filter = ListJobsRequest { state: job::State::Running.into(), dedup_key: id.to_string(), ..Default::default() };
+    let found =
+        caller.jobs(filter, 0, 1).await?.pop().and_then(|job| Some((job.job_id, job.runs.first()?.token.clone())));
+    let (job_id, token) = found.ok_or_else(|| Problem::stale_lease(format!("job {id} has no open run")))?;
+    caller.insist(HeartbeatRequest { job_id: job_id.clone(), token: token.clone(), progress: None }).await?;
+    Ok((job_id, token))
+}
+
+/// A report on job `id`, with the room that it takes if it has more than `small_bytes`.
+async fn read_report(
+    caller: &Caller,
+    id: i64,
+    body: axum::body::Body,
+    small_bytes: usize,
+    room: LargeReports,
+) -> Result<(Report, Option<OwnedSemaphorePermit>), Failure> {
+    let (mut chunks, mut bytes, mut permit) = (body.into_data_stream(), Vec::<u8>::new(), None);
+    let bytes_max = REPORT_BYTES_MAX.max(small_bytes);
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|_| Failure::invalid("the body broke off"))?;
+        let length = bytes.len() + chunk.len();
+        if length > bytes_max {
+            // The command has run, and another run would only end in the same way.
+            let why = format!("the report has more than {bytes_max} bytes, so its outcome is not known");
+            let (job_id, token) = own_run(caller, id).await?;
+            caller.insist(FinishJobRequest { permanent: true, ..failing(job_id, token, &why) }).await?;
+            return Err(Failure::invalid(why).with_status(StatusCode::PAYLOAD_TOO_LARGE));
+        }
+        if length > small_bytes && permit.is_none() {
+            own_run(caller, id).await?;
+            permit = room.0.clone().acquire_owned().await.ok();
+        }
+        bytes.extend_from_slice(&chunk);
+    }
+    let Object(report) = serde_json::from_slice::<Object<Report>>(&bytes)
+        .map_err(|error| Failure::invalid(format!("the body: {error}")))?;
+    Ok((report, permit))
 }
 
 /// The open run that a report is about, and its job.
@@ -161,10 +247,20 @@ pub(super) async fn report(
     caller: Caller,
     State(rest): State<Rest>,
     Id(id): Id,
-    Body(report): Body<Report>,
+    Extension(room): Extension<LargeReports>,
+    body: axum::body::Body,
 ) -> Result<Response, Wrong> {
+    let read =
+        timeout(REPORT_WITHIN, Box::pin(read_report(&caller, id, body, rest.service.frame_bytes_max, room))).await;
+    let (report, _permit) =
+        read.map_err(|_| Failure::invalid(format!("the body did not come within {REPORT_WITHIN:?}")))??;
     let (worker_id, status) = (worker_id(report.worker_id)?, required("status", report.status)?);
-    let state = meaning(&status).ok_or_else(|| Failure::invalid("status: must be running, success or failed"))?;
+    let (state, status) = match (meaning(&status), report.exit_code) {
+        (Some(state), _) => (state, status),
+        (None, Some(0)) => (run::State::Succeeded, "success".to_owned()),
+        (None, Some(_)) => (run::State::Failed, "failed".to_owned()),
+        (None, None) => return Err(Failure::invalid("status: must be running, success or failed").into()),
+    };
     let (logs, exit_code) = (report.logs.unwrap_or_default(), report.exit_code);
     let (run, job) = reported_run(&caller, id, &worker_id).await?;
     let (job_id, token) = (job.job_id, run.token.clone());
