@@ -126,7 +126,7 @@ rest: build ## Ask a node over HTTP what its description allows, and much that i
 sdk: build ## Check the SDKs of Python and TypeScript against a node, for a minute (needs Python and Node.js)
 	@scripts/sdk.sh
 
-faktory: build ## Run public clients of Faktory, unchanged, against a node (needs Python and Node.js; Ruby if it is there)
+faktory: build ## Run public clients of Faktory, unchanged, against a node (needs Python and Node.js; Ruby and Go if they are there)
 	@BIN=$(BIN) scripts/faktory.sh
 
 soak: release ## An hour under load and faults; again, and the next hour follows (ARGS='--time 4h'). Its folder has a page with pictures

@@ -12,7 +12,8 @@ NODE=$CLIENTS/node-4.7.1
 PYTHON=$CLIENTS/python-0.2.13
 RUBY=$CLIENTS/ruby-2.2.0
 RUST=$CLIENTS/rust-0.13.1
-mkdir -p "$NODE" "$RUST/src"
+GO=$CLIENTS/go-1.7.0
+mkdir -p "$GO" "$NODE" "$RUST/src"
 
 [ -d "$NODE/node_modules/faktory-worker" ] ||
     npm install --prefix "$NODE" --ignore-scripts --no-audit --no-fund --silent "faktory-worker@${NODE##*-}"
@@ -39,6 +40,12 @@ debug = false
 END
 cmp -s scripts/faktory/check.rs "$RUST/src/main.rs" || cp scripts/faktory/check.rs "$RUST/src/main.rs"
 nice cargo build --quiet --jobs 1 --manifest-path "$RUST/Cargo.toml" --target-dir "$RUST/target"
+cp scripts/faktory/check.go "$GO/main.go"
+rm -f "$GO/check"
+[ -f "$GO/go.mod" ] || printf 'module check\n\ngo 1.21\n' >"$GO/go.mod"
+if go -C "$GO" get "github.com/contribsys/faktory_worker_go@v${GO##*-}"; then
+    nice go -C "$GO" build -buildvcs=false -o check .
+fi
 [ "${1:-}" != install ] || exit 0
 
 data=$(mktemp -d)
@@ -72,6 +79,11 @@ if has_gem; then
     check "$RUBY" ruby scripts/faktory/check.rb
 else
     echo "SKIPPED: Ruby, because it or the gem faktory_worker_ruby is not to be had; RUBYLIB may name the gem's lib folder" >&2
+fi
+if [ -x "$GO/check" ]; then
+    check "$GO" "$GO/check"
+else
+    echo "SKIPPED: Go, because it or the module faktory_worker_go is not to be had" >&2
 fi
 # Last, because it has no FLUSH to clear the totals with.
 check "$RUST" "$RUST/target/debug/check"
