@@ -1,7 +1,7 @@
 """Writes what follows from other files.
 
 - `_wire.pyi`, the types of requests and answers, from docs/openapi.json
-- `_client.py` and `_events.py`, the client that blocks, from `_client_async.py` and `_events_async.py`, the one that does not
+- the client and the worker that block, from those that do not: `_client.py` from `_client_async.py`, and so on
 
     python generate.py            # writes all of them
     python generate.py --check    # writes nothing, and exits with 1 if one of them would change
@@ -21,7 +21,7 @@ DESCRIPTION = HERE.parent.parent / "docs" / "openapi.json"
 # What the client sends and is answered; the types inside these come with them.
 WANTED = (
     "NewTasks TaskChange Choice Registered BatchResult Tasks Changed Paused History DeadLetters ReplayedLetters Purged Problem "
-    "Put Triggered Past Backfilled NextTimes Page"
+    "Put Triggered Past Backfilled NextTimes Page Submitted JobChanged Log Queue Leases Extended WorkerOrders"
 ).split()
 
 PLAIN = {"string": "str", "integer": "int", "number": "float", "boolean": "bool", "null": "None"}
@@ -38,11 +38,8 @@ BLOCKING_HEAD = "# Written by generate.py from {}: change that one.\n"
 BLOCKING = {
     r"async (def|for|with)": r"\1",
     r"await ": "",
-    r"_client_async": "_client",
-    r"_events_async": "_events",
-    r"AsyncBoomerang": "Boomerang",
-    r"AsyncEvents": "Events",
-    r"AsyncClient": "Client",
+    r"(_client|_events|_lease)_async": r"\1",
+    r"Async(Boomerang|Events|Client|Worker|Lease|Monitor|Background)": r"\1",
     r"AbstractAsyncContextManager": "AbstractContextManager",
     r"AsyncIterator": "Iterator",
     r"__aiter__": "__iter__",
@@ -114,7 +111,7 @@ def blocking(name: str) -> str:
 
 def main() -> int:
     wrong = 0
-    written = {"_wire.pyi": types(), "_client.py": blocking("_client_async.py"), "_events.py": blocking("_events_async.py")}
+    written = {"_wire.pyi": types(), **{path.name.replace("_async", ""): blocking(path.name) for path in PACKAGE.glob("*_async.py")}}
     for path, text in ((PACKAGE / name, text) for name, text in written.items()):
         if path.exists() and path.read_text() == text:
             continue

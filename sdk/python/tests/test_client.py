@@ -262,3 +262,12 @@ def test_credentials(options: dict[str, str], header: str | None) -> None:
 def test_what_makes_no_sense_is_told_before_anything_is_sent(wrong: Callable[[], object]) -> None:
     with pytest.raises(ValueError):
         wrong()
+
+
+def test_a_character_that_is_split_between_parts_of_a_log_stays_whole() -> None:
+    def part(encoded: str, end: int) -> httpx.Response:
+        return httpx.Response(200, json={"run": 3, "chunks": [{"text_base64": encoded}], "next_offset": end, "ended": end == 2})
+
+    node = Node(part("ww==", 1), part("tg==", 2))
+    assert "".join(chunk.text for chunk in node.client().read_log("a")) == "ö"
+    assert dict(node.asked[1].url.params) == {"run": "3", "offset": "1", "wait": "0ms"}

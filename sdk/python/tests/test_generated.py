@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import generate
-from boomerang_sdk import types
+from boomerang_sdk import jobs, types
 
 DESCRIPTION = json.loads(generate.DESCRIPTION.read_text())
 
@@ -22,10 +22,24 @@ def test_nothing_has_changed_since_it_was_generated() -> None:
 
 @pytest.mark.parametrize(
     ("ours", "theirs"),
-    [(types.NewTask, "NewTask"), (types.TaskChange, "TaskChange"), (types.Callback, "Callback"), (types.Retry, "Retry")],
+    [
+        (types.NewTask, "NewTask"),
+        (types.TaskChange, "TaskChange"),
+        (types.Callback, "Callback"),
+        (types.Retry, "Retry"),
+        (jobs.QueueSettings, "QueueSettings"),
+        (jobs.JobSchedule, "JobSchedule"),
+        (jobs.Resources, "Resources"),
+    ],
 )
 def test_what_is_given_can_say_all_that_the_api_takes(ours: Any, theirs: str) -> None:
     assert {*ours.__annotations__} == {*DESCRIPTION["components"]["schemas"][theirs]["properties"]} - {"payload_base64"}
+
+
+def test_a_job_can_say_all_that_the_api_takes() -> None:
+    assert {*jobs.JobOptions.__annotations__, "payload", "payload_base64"} == {
+        *DESCRIPTION["components"]["schemas"]["NewJob"]["properties"]
+    }
 
 
 def test_a_schedule_has_all_that_a_task_has_but_what_its_name_stands_for() -> None:
@@ -39,6 +53,7 @@ def test_a_schedule_has_all_that_a_task_has_but_what_its_name_stands_for() -> No
         (types.TaskFilter, "/v1/schedules"),
         (types.DeadLetterFilter, "/v1/dead-letters"),
         (types.EventFilter, "/v1/events"),
+        (jobs.JobFilter, "/v1/jobs"),
     ],
 )
 def test_filters_can_say_all_that_the_api_takes(ours: Any, path: str) -> None:

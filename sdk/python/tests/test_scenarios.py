@@ -18,12 +18,13 @@ from pathlib import Path
 from typing import Any, Iterator
 
 import pytest
+from crew import Crew
 from node import PASSWORD, listening
 
 from boomerang_sdk import AsyncBoomerang, AsyncEvents, Boomerang, BoomerangError, Delivery, Event, Fence, Receiver, Refused
 from boomerang_sdk._times import seconds_of
 
-SCENARIOS = sorted((Path(__file__).parents[2] / "scenarios").glob("*.json"))
+SCENARIOS = sorted((Path(__file__).parents[2] / "scenarios").rglob("*.json"))
 SECRET = "whsec_c2NlbmFyaW9z"
 
 
@@ -102,21 +103,22 @@ def receiver() -> Iterator[str]:
 
 @pytest.mark.parametrize("kind", [Boomerang, Blocking])
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
-def test_scenario(node: str, receiver: str, kind: Any, path: Path) -> None:
+def test_scenario(node: str, receiver: str, kind: Any, path: Path, request: pytest.FixtureRequest) -> None:
     unique = str(uuid.uuid4())
     inbox = INBOXES[f"/{unique}"] = Inbox()
     clients = {
         "admin": kind(url=node, client="admin", password=PASSWORD),
         "stranger": kind(url=node, client="admin", password="wrong"),
+        "worker": Crew(node, is_async=kind is Blocking),
     }
+    for client in clients.values():
+        request.addfinalizer(client.close)
     kept = {"receiver": f"{receiver}/{unique}", "secret": SECRET, "unique": unique}
     for number, step in enumerate(json.loads(path.read_text())["steps"]):
         try:
             play(step, clients, inbox, kept)
         except AssertionError as error:
             raise AssertionError(f"step {number}, {json.dumps(step)}: {error}") from None
-    for client in clients.values():
-        client.close()
     assert not inbox.wrong, inbox.wrong
     assert inbox.deliveries.empty(), f"nobody has waited for {inbox.deliveries.get()}"
 

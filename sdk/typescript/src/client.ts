@@ -1,5 +1,19 @@
-import { BoomerangError, InvalidRequest, MaybeDone, errorOf, isNothingDone } from "./errors.js";
+import { fromBase64, uniqueText } from "./bytes.js";
+import { BoomerangError, InvalidRequest, errorOf, isWorthAgain } from "./errors.js";
 import { EventReader, PAUSE, SILENT_MAX } from "./events.js";
+import {
+  type Job,
+  type JobFilter,
+  type JobOptions,
+  type JobState,
+  type LogChunk,
+  type Queue,
+  type QueueSettings,
+  type Submitted,
+  job,
+  queue,
+  submitted,
+} from "./jobs.js";
 import type { components } from "./openapi.js";
 import {
   type Credentials,
@@ -53,6 +67,11 @@ type Wire = components["schemas"];
 
 /** Its tasks have different leaders, so there is no single node to be redirected to. */
 const BATCH = "/v1/tasks/batch";
+/** Milliseconds for which one request waits; less than proxies allow. */
+const WAIT = 20_000;
+
+/** The method by which a worker sends its requests; the package does not export it. */
+export const ASK = Symbol("ask");
 
 export interface BoomerangOptions extends Credentials {
   /** HTTP address of a node, or of several; any of them will do. `http://127.0.0.1:9974` unless it is said. */
@@ -102,6 +121,10 @@ interface Asked extends CallOptions {
   query?: object;
   /** To do it twice is the same as to do it once, as it is with all that only reads. */
   repeatable?: boolean;
+  /** Milliseconds for which the node may hold the request, on top of the timeouts. */
+  wait?: number;
+  /** Most milliseconds for a single attempt, for a caller that repeats by itself. */
+  onceWithin?: number;
 }
 
 /**
@@ -359,6 +382,92 @@ export class Boomerang {
     return done;
   }
 
+  /**
+   * Puts a job into a queue. Resolves when a majority of the nodes has it on disk.
+   *
+   * @param payload A string, bytes, or anything that JSON can say.
+   */
+  async submitJob(payload: unknown, { traceparent, ...options }: JobOptions = {}, call: CallOptions = {}): Promise<Submitted> {
+    const body = { idempotency_key: await uniqueText(), ...toWire({ ...options, payload }) };
+    const headers: Record<string, string> = traceparent ? { traceparent } : {};
+    return submitted(await this.#ask("POST", "/v1/jobs", { ...call, body, headers, repeatable: true }));
+  }
+
+  /** A job as it stands now. One that has ended is found for as long as its queue keeps it. */
+  async getJob(id: string, call: CallOptions = {}): Promise<Job> {
+    return job(await this.#ask("GET", pathTo("jobs", id), call));
+  }
+
+  /** The job with its `result` once it has ended, or as it stands after `timeout`. Its `state` says which, and how it ended. */
+  async waitForJob(id: string, { timeout = Infinity, ...call }: CallOptions & { timeout?: Duration } = {}): Promise<Job> {
+    const end = performance.now() + millisecondsOf(timeout);
+    for (;;) {
+      const wait = Math.ceil(Math.max(0, Math.min(WAIT, end - performance.now())));
+      const found = job(await this.#ask("GET", pathTo("jobs", id), { ...call, query: { wait: `${wait}ms` }, wait }));
+      if (found.ended || performance.now() >= end) return found;
+    }
+  }
+
+  /** Jobs without their results, the newest first. */
+  async *listJobs(filter: JobFilter = {}, options: ListOptions = {}): AsyncGenerator<Job, void, undefined> {
+    for await (const page of this.#pages<Wire["Jobs"]>("/v1/jobs", filter, options)) yield* page.jobs.map(job);
+  }
+
+  /** Resolves to `cancelled`, or `running` if its worker has yet to stop; no other run follows. `TooLate`: it has succeeded or failed. */
+  async cancelJob(id: string, call: CallOptions = {}): Promise<JobState> {
+    return (await this.#ask<Wire["JobChanged"]>("POST", `${pathTo("jobs", id)}/cancel`, { ...call, repeatable: true })).state;
+  }
+
+  /** Makes a job that has failed or was cancelled due at once, with all its attempts. Any other rejects with `Conflict`. */
+  async retryJob(id: string, call: CallOptions = {}): Promise<void> {
+    await this.#ask("POST", `${pathTo("jobs", id)}/retry`, call);
+  }
+
+  /**
+   * The log of one run of a job, as far as it is kept.
+   *
+   * `run`: counted from 1; the last one unless given. `follow`: waits for more until the run has ended.
+   */
+  async *readLog(id: string, options: CallOptions & { run?: number; follow?: boolean } = {}): AsyncGenerator<LogChunk, void, undefined> {
+    const { run, follow, ...call } = options;
+    const wait = follow ? WAIT : 0;
+    const query = { run, offset: 0, wait: `${wait}ms` };
+    // A chunk may end in the middle of a character.
+    const [out, err] = [new TextDecoder(), new TextDecoder()];
+    for (;;) {
+      const part = await this.#ask<Wire["Log"]>("GET", `${pathTo("jobs", id)}/logs`, { ...call, query, wait });
+      for (const { text, text_base64: exact, stderr = false } of part.chunks) {
+        const data = exact ? fromBase64(exact) : new TextEncoder().encode(text ?? "");
+        yield { text: (stderr ? err : out).decode(data, { stream: true }), stderr };
+      }
+      if (part.ended || !(follow || part.chunks.length)) return;
+      if (part.run) [query.run, query.offset] = [part.run, part.next_offset];
+    }
+  }
+
+  /** Makes a queue, or changes the settings that are given. */
+  async putQueue(name: string, settings: QueueSettings = {}, call: CallOptions = {}): Promise<Queue> {
+    return queue(await this.#ask("PUT", pathTo("queues", name), { ...call, body: toWire(settings), repeatable: true }));
+  }
+
+  async getQueue(name: string, call: CallOptions = {}): Promise<Queue> {
+    return queue(await this.#ask("GET", pathTo("queues", name), call));
+  }
+
+  /** The worker finishes what it has, and gets nothing new. With `terminate` it then exits. */
+  async drainWorker(id: string, { terminate, ...call }: CallOptions & { terminate?: boolean } = {}): Promise<void> {
+    await this.#ask("POST", `${pathTo("workers", id)}/drain`, { ...call, query: { terminate }, repeatable: true });
+  }
+
+  /** Ends a drain. */
+  async resumeWorker(id: string, call: CallOptions = {}): Promise<void> {
+    await this.#ask("POST", `${pathTo("workers", id)}/resume`, { ...call, repeatable: true });
+  }
+
+  [ASK]<Answer>(method: string, path: string, asked: Asked): Promise<Answer> {
+    return this.#ask(method, path, asked);
+  }
+
   async #scheduleBatch(batch: string[], call: CallOptions): Promise<(Scheduled | BoomerangError)[]> {
     const send = async (tasks: string[]) => {
       const body = `{"tasks":[${tasks.join(",")}]}`;
@@ -410,15 +519,16 @@ export class Boomerang {
 
   /** What the node answers. */
   async #ask<Answer>(method: string, path: string, asked: Asked): Promise<Answer> {
-    const { body, signal, repeatable = method === "GET" } = asked;
-    const attempts = new Attempts(this.#nodes, { repeatable, redirects: this.#redirects && path !== BATCH, ...this.#times });
+    const { body, signal, repeatable = method === "GET", wait = 0, onceWithin } = asked;
+    const times = { timeout: this.#times.timeout + wait, attemptTimeout: this.#times.attemptTimeout + wait };
+    const attempts = new Attempts(this.#nodes, { repeatable, redirects: this.#redirects && path !== BATCH, ...times });
     const target = path + query({ ...asked.query, namespace: this.#namespace });
     const request: RequestInit = { method, redirect: "manual" };
     if (body !== undefined) request.body = typeof body === "string" ? body : JSON.stringify(body);
     for (;;) {
       let error: BoomerangError;
       const headers = { ...this.#headers, ...asked.headers, ...(attempts.prefersRedirect && { Prefer: "redirect" }) };
-      const attempt = within(attempts.timeout, signal);
+      const attempt = within(Math.min(attempts.timeout, onceWithin ?? Infinity), signal);
       try {
         const response = await this.#fetch(attempts.url + target, { ...request, headers, signal: attempt.signal });
         const text = await response.text();
@@ -435,6 +545,10 @@ export class Boomerang {
       } finally {
         attempt.end();
       }
+      if (onceWithin !== undefined) {
+        if (isWorthAgain(error)) this.#nodes.leave(attempts.url);
+        throw error;
+      }
       await this.#pauseAfter(error, attempts, signal);
     }
   }
@@ -444,8 +558,4 @@ export class Boomerang {
     this.#onRetry(error, milliseconds);
     await pause(milliseconds, signal);
   }
-}
-
-function isWorthAgain(result: Scheduled | BoomerangError): boolean {
-  return result instanceof MaybeDone || (result instanceof BoomerangError && isNothingDone(result));
 }

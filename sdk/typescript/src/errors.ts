@@ -48,7 +48,7 @@ export class SessionExpired extends BoomerangError {
   override readonly code = "session_expired";
 }
 
-/** There is no such task or dead letter, not any more, or it is somebody else's. */
+/** There is no such task, job or dead letter, not any more, or it is somebody else's. */
 export class NotFound extends BoomerangError {
   override readonly code = "not_found";
 }
@@ -70,6 +70,11 @@ export class Conflict extends BoomerangError {
   override readonly code = "conflict";
   /** The one that the task has now. */
   version: number | undefined;
+}
+
+/** The job is no longer this worker's; nothing was done. */
+export class StaleLease extends BoomerangError {
+  override readonly code = "stale_lease";
 }
 
 /** For the moment nobody is responsible for what this is about; nothing was done. */
@@ -106,6 +111,7 @@ const CLASSES: Record<string, ErrorClass> = {
   not_found: NotFound,
   too_late: TooLate,
   conflict: Conflict,
+  stale_lease: StaleLease,
   not_leader: NotLeader,
   overloaded: Overloaded,
   limit_reached: LimitReached,
@@ -115,6 +121,11 @@ const CLASSES: Record<string, ErrorClass> = {
 /** True of errors after which anything can be asked again. */
 export function isNothingDone(error: BoomerangError): boolean {
   return ["session_expired", "not_leader", "overloaded", "limit_reached", "unreachable"].includes(error.code);
+}
+
+/** True of errors after which a request that is safe to repeat may succeed. */
+export function isWorthAgain(error: unknown): boolean {
+  return error instanceof MaybeDone || (error instanceof BoomerangError && isNothingDone(error));
 }
 
 export function errorOf(problem: components["schemas"]["Problem"]): BoomerangError {

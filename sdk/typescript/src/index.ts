@@ -10,10 +10,28 @@ export {
   NotLeader,
   Overloaded,
   SessionExpired,
+  StaleLease,
   TooLate,
   Unauthorized,
   Unreachable,
 } from "./errors.js";
+export type {
+  Container,
+  Job,
+  JobFilter,
+  JobOptions,
+  JobSchedule,
+  JobState,
+  LogChunk,
+  Queue,
+  QueueSettings,
+  Resources,
+  Run,
+  RunStatus,
+  Submitted,
+} from "./jobs.js";
+export type { Handler, Lease } from "./lease.js";
+export { JobFailure, type StopReason, Stopped } from "./output.js";
 export { type Answer, type NodeRequest, type NodeResponse, Receiver, type ReceiverOptions } from "./receiver.js";
 export { type Claim, MemoryStore, type Store } from "./store.js";
 export type { Duration, Instant } from "./times.js";
@@ -44,3 +62,4 @@ export type {
   TaskOptions,
   Triggered,
 } from "./types.js";
+export { Worker, type WorkerOptions } from "./worker.js";

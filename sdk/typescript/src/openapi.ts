@@ -534,6 +534,495 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/jobs": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List jobs
+         * @description Newest first. A client that is only a worker may ask for `state=running`, and gets the jobs that it has claimed.
+         */
+        get: operations["list_jobs"];
+        put?: never;
+        /**
+         * Submit a job
+         * @description Answered when a majority has it on disk. With a `schedule`, a recurring task is registered instead, which submits the job at each
+         *     occurrence.
+         */
+        post: operations["submit_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/batch": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Submit many jobs
+         * @description The headers `X-Correlation-Id` and `traceparent` apply to all of them.
+         */
+        post: operations["submit_jobs"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Show a job
+         * @description One that has ended is found for as long as its queue keeps it.
+         */
+        get: operations["get_job"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/result": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show the result of a job */
+        get: operations["get_job_result"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/runs": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List the runs of a job
+         * @description The last 100 are kept. Older ones come without `result` and `log_tail` when the answer would grow too large.
+         */
+        get: operations["list_runs"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Cancel a job
+         * @description One that runs stays `running` until its worker has stopped, which the next heartbeat tells it to; no other run follows. `too_late`:
+         *     it has succeeded or failed.
+         */
+        post: operations["cancel_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/retry": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Retry a job
+         * @description Only one that has failed or was cancelled; it gets all its attempts again.
+         */
+        post: operations["retry_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/logs": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Read the log of a run
+         * @description With `Accept: text/event-stream` it is followed as it grows. Each event `log` holds what a plain answer holds, and the last one has
+         *     `ended`: close the stream then. When it cannot go on, an event `problem` says why, and `Last-Event-ID` resumes it at any node.
+         */
+        get: operations["read_log"];
+        put?: never;
+        /**
+         * Append to the log of a run
+         * @description Only while the lease is valid. Bytes that are stored already are passed over, so it is safe to send again.
+         */
+        post: operations["append_log"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/queues": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List queues */
+        get: operations["list_queues"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/queues/{name}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show a queue */
+        get: operations["get_queue"];
+        /** Make or change a queue */
+        put: operations["put_queue"];
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/queues/{name}/pause": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Pause a queue
+         * @description It goes on taking jobs in, and those that run go on.
+         */
+        post: operations["pause_queue"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/queues/{name}/resume": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Resume a queue */
+        post: operations["resume_queue"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/queues/{name}/purge": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Remove the waiting jobs of a queue */
+        post: operations["purge_queue"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/queues/{name}/poll": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Claim jobs of a queue
+         * @description The wait ends early when the node stops, or the connection is a quarter of an hour old.
+         */
+        post: operations["poll_queue"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workers/{id}/poll": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Claim jobs of several queues
+         * @description Otherwise like the poll of one queue.
+         */
+        post: operations["poll_queues"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/heartbeat": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Extend a lease
+         * @description `stale_lease`: the job is no longer this worker's.
+         */
+        post: operations["heartbeat_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/complete": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Complete a job
+         * @description Like `fail` and `release`, it is safe to send again. `stale_lease`: nothing was changed.
+         */
+        post: operations["complete_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/fail": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Fail a run
+         * @description The job is tried again while it has attempts left.
+         */
+        post: operations["fail_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/jobs/{id}/release": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Hand a job back
+         * @description It uses up no attempt, and without a `delay` it keeps its place in the queue.
+         */
+        post: operations["release_job"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workers": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List workers */
+        get: operations["list_workers"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workers/{id}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show a worker */
+        get: operations["get_worker"];
+        /**
+         * Register a worker
+         * @description Registering anew ends a drain. `conflict`: a live worker of another client has this id.
+         */
+        put: operations["register_worker"];
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workers/{id}/heartbeat": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Say that a worker is alive
+         * @description It extends no lease: each job has heartbeats of its own. `not_found`: register first.
+         */
+        post: operations["heartbeat_worker"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workers/{id}/drain": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Drain a worker */
+        post: operations["drain_worker"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workers/{id}/resume": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** End the drain of a worker */
+        post: operations["resume_worker"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workers/{id}/leave": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Say that a worker stops
+         * @description Release its jobs first, or they wait for the end of their leases.
+         */
+        post: operations["leave_worker"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/events": {
         parameters: {
             query?: never;
@@ -1028,6 +1517,13 @@ export interface components {
             /** @description Groups of which nothing is stored or delivered now */
             groups_without_leader: number;
         };
+        /** @description A line for `sh -c`, or a program and its arguments */
+        Command: string | string[];
+        /** @description The container that a job runs in */
+        Container: {
+            image: string;
+            pull?: components["schemas"]["Pull"];
+        };
         /** @description An occurrence whose every attempt has failed */
         DeadLetter: components["schemas"]["Payload"] & {
             id: string;
@@ -1098,7 +1594,7 @@ export interface components {
             node: number;
             /**
              * Format: int64
-             * @description Without a `task`, `group` or `about_node`: there were so many more of this kind within a second, of one client, which are not told one by one
+             * @description Without a `task`, `group`, `worker` or `about_node`: there were so many more of this kind within a second, of one client, which are not told one by one
              */
             count: number;
             task?: string;
@@ -1130,14 +1626,28 @@ export interface components {
              * @description The node that is up or down
              */
             about_node?: number | null;
+            /** @description The worker that is up or dead */
+            worker?: string;
         };
         /**
          * @description What has happened
          * @enum {string}
          */
-        EventKind: "unknown" | "registered" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "acknowledged" | "retried" | "dead" | "missed" | "leads" | "leads_no_more" | "node_up" | "node_down";
+        EventKind: "unknown" | "registered" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "acknowledged" | "retried" | "dead" | "missed" | "leads" | "leads_no_more" | "node_up" | "node_down" | "worker_up" | "worker_dead";
+        /** @description A lease after a heartbeat */
+        Extended: {
+            /**
+             * Format: int64
+             * @description The job is this worker's for at least so many milliseconds, counted from the moment it sent the heartbeat
+             */
+            valid_for_ms: number;
+            /** @description The replicated end of the lease, by the cluster's clock */
+            lease_until: components["schemas"]["Instant"];
+            /** @description The job was cancelled or has timed out, and the lease was not extended: stop it, and report a failure */
+            cancel: boolean;
+        };
         /**
-         * @description Which tasks and dead letters: none, those of the client itself, or all in the namespace
+         * @description Which tasks, jobs and dead letters: none, those of the client itself, or all in the namespace
          * @enum {string}
          */
         Extent: "none" | "own" | "all";
@@ -1183,12 +1693,112 @@ export interface components {
         Groups: {
             groups: components["schemas"]["Group"][];
         };
+        /**
+         * @description A sign that a job is still being worked on
+         * @example {
+         *       "progress": {
+         *         "percent": 40
+         *       },
+         *       "token": "1.17"
+         *     }
+         */
+        Heartbeat: {
+            token: string;
+            /** @description Any JSON of up to 4 KiB; it is kept for later runs */
+            progress?: unknown;
+            /** @description The same, of any bytes */
+            progress_base64?: string | null;
+        };
         /** @description What became of a task */
         History: {
             /** @description The latest first */
             occurrences: components["schemas"]["Occurrence"][];
         };
         Instant: string | number;
+        /** @description A job as it stands now */
+        Job: components["schemas"]["Payload"] & {
+            id: string;
+            queue: string;
+            /** Format: int32 */
+            partition: number;
+            /** @description Whose it is */
+            client: string;
+            state: components["schemas"]["JobState"];
+            /** @description It was cancelled while it ran, and its worker has not stopped yet */
+            cancelling: boolean;
+            name?: string;
+            labels: {
+                [key: string]: string;
+            };
+            command?: components["schemas"]["Command"] | null;
+            env?: {
+                [key: string]: string;
+            };
+            working_dir?: string;
+            user?: string;
+            container?: components["schemas"]["Container"] | null;
+            handler?: string;
+            /** Format: int32 */
+            priority: number;
+            resources?: components["schemas"]["Resources"] | null;
+            submitted: components["schemas"]["Instant"];
+            due?: components["schemas"]["Instant"] | null;
+            ended?: components["schemas"]["Instant"] | null;
+            /**
+             * Format: int32
+             * @description The attempt that it waits for, is in, or ended with, counted from 1
+             */
+            attempt: number;
+            /** Format: int32 */
+            attempts_max: number;
+            lease: components["schemas"]["Span"];
+            timeout?: components["schemas"]["Span"] | null;
+            idempotency_key?: string;
+            unique_key?: string;
+            concurrency_key?: string;
+            /** @description The task whose occurrence it is */
+            task?: string;
+            /** @description What the last heartbeat with progress said, in whichever run */
+            progress?: unknown;
+            /** @description The same, if it is neither JSON nor text */
+            progress_base64?: string | null;
+            last_run?: components["schemas"]["Run"] | null;
+        };
+        /** @description Where a job stands after it was cancelled or retried */
+        JobChanged: {
+            state: components["schemas"]["JobState"];
+        };
+        /** @description How a job has ended */
+        JobResult: components["schemas"]["RunReport"] & {
+            state: components["schemas"]["JobState"];
+            correlation_id: string;
+        };
+        /**
+         * @description The recurrence of a job, with the fields that a task has for it. The first job is due after one interval, unless `delay` or `due`
+         *     says when
+         */
+        JobSchedule: {
+            every: components["schemas"]["Span"];
+            missed?: components["schemas"]["Missed"] | null;
+            /** Format: uint32 */
+            missed_max?: number | null;
+            /** @description A job is submitted even if the one before has not ended */
+            overlap?: boolean;
+            /** Format: uint64 */
+            count?: number | null;
+            until?: components["schemas"]["Instant"] | null;
+        };
+        /**
+         * @description Where a job stands
+         * @enum {string}
+         */
+        JobState: "waiting" | "running" | "succeeded" | "failed" | "cancelled";
+        /** @description A page of jobs */
+        Jobs: {
+            jobs: components["schemas"]["Job"][];
+            /** @description The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last */
+            next?: string | null;
+        };
         /** @description An API key, but for the key itself */
         Key: {
             /** @description Its first part, by which it is revoked */
@@ -1234,12 +1844,82 @@ export interface components {
             /** @description The `cursor` of the next page; absent on the last one */
             next?: string | null;
         };
+        /** @description A job that is one worker's for a time */
+        Lease: {
+            job: components["schemas"]["Job"];
+            /** @description To be sent with each heartbeat, each piece of the log, and the end of the run */
+            token: string;
+            /**
+             * Format: int64
+             * @description The job is this worker's for at least so many milliseconds, counted on its own clock from the moment it sent the poll
+             */
+            valid_for_ms: number;
+        };
+        /** @description The jobs that a poll has claimed */
+        Leases: {
+            /** @description Empty if nothing came within the wait, and for a worker that is draining or taken for dead */
+            leases: components["schemas"]["Lease"][];
+            worker_state: components["schemas"]["WorkerState"];
+        };
         /** @description What one client may ask for; what is absent is the node's own limit */
         Limits: {
             delay_max?: components["schemas"]["Span"] | null;
             /** Format: uint64 */
             payload_bytes_max?: number | null;
             interval_min?: components["schemas"]["Span"] | null;
+        };
+        /** @description A part of the log of a run */
+        Log: {
+            /**
+             * Format: int32
+             * @description 0 if the run has not begun
+             */
+            run: number;
+            /**
+             * Format: uint64
+             * @description Of the first chunk; larger than what was asked for if the bytes in between are no longer kept
+             */
+            offset: number;
+            chunks: components["schemas"]["LogChunk"][];
+            /**
+             * Format: uint64
+             * @description The `offset` to go on from
+             */
+            next_offset: number;
+            /** @description Nothing follows */
+            ended: boolean;
+            correlation_id: string;
+        };
+        /**
+         * @description More of the log of a run
+         * @example {
+         *       "chunks": [
+         *         {
+         *           "text": "hello\n"
+         *         }
+         *       ],
+         *       "offset": 0,
+         *       "token": "1.17"
+         *     }
+         */
+        LogAppend: {
+            token: string;
+            /**
+             * Format: uint64
+             * @description Bytes of this run's log before the first chunk
+             */
+            offset: number;
+            /** @description Together at most 256 KiB */
+            chunks: components["schemas"]["LogChunk"][];
+        };
+        /** @description A stretch of a log */
+        LogChunk: {
+            /** @description Always there in an answer, with U+FFFD for bytes that are not UTF-8 */
+            text?: string | null;
+            /** @description The exact bytes: in a request instead of `text`, in an answer only if they are not UTF-8 */
+            text_base64?: string | null;
+            /** @description It is from standard error */
+            stderr?: boolean;
         };
         /**
          * @description What becomes of due instants at which a task could not start: the node was down, or the one before still out
@@ -1276,6 +1956,78 @@ export interface components {
             callback?: components["schemas"]["Callback"] | null;
             retry?: components["schemas"]["Retry"] | null;
             dead_letters?: string | null;
+        };
+        /**
+         * @description Work for a worker: a command, a container, a handler, or only a payload
+         * @example {
+         *       "command": "echo hello",
+         *       "name": "greeting",
+         *       "timeout": "1m"
+         *     }
+         */
+        NewJob: {
+            /** @description Made on first use; `default` unless given. A batch names it once for all its jobs */
+            queue?: string | null;
+            /** @description For people, and to find it again; need not be unique */
+            name?: string | null;
+            labels?: {
+                [key: string]: string;
+            };
+            command?: components["schemas"]["Command"] | null;
+            /** @description The whole environment of the command: nothing is inherited from the worker */
+            env?: {
+                [key: string]: string;
+            };
+            working_dir?: string | null;
+            /** @description Name or number of the user that runs the command; the worker's own unless given */
+            user?: string | null;
+            container?: components["schemas"]["Container"] | null;
+            /** @description Name of a function that the worker has; not together with a command or a container */
+            handler?: string | null;
+            /** @description Input of the handler, or standard input of the command; given like the payload of a task */
+            payload?: unknown;
+            payload_base64?: string | null;
+            content_type?: string | null;
+            /** @description Goes with the job to its worker, log and result; the header `X-Correlation-Id` or the job's id unless given */
+            correlation_id?: string | null;
+            delay?: components["schemas"]["Span"] | null;
+            due?: components["schemas"]["Instant"] | null;
+            schedule?: components["schemas"]["JobSchedule"] | null;
+            /**
+             * Format: uint32
+             * @description From 0 to one less than the queue's `priorities`; higher goes first
+             */
+            priority?: number | null;
+            resources?: components["schemas"]["Resources"] | null;
+            retry?: components["schemas"]["Retry"] | null;
+            lease?: components["schemas"]["Span"] | null;
+            timeout?: components["schemas"]["Span"] | null;
+            /** @description The same key gives the same job for as long as the queue keeps it; as the header `Idempotency-Key` */
+            idempotency_key?: string | null;
+            /** @description The same key gives the same job until that has ended */
+            unique_key?: string | null;
+            /** @description Jobs with different keys take turns, and the queue's `concurrency_per_key` limits those that run with one key */
+            concurrency_key?: string | null;
+        };
+        /**
+         * @description Jobs for one queue
+         * @example {
+         *       "jobs": [
+         *         {
+         *           "handler": "send",
+         *           "payload": {
+         *             "order": 7
+         *           }
+         *         }
+         *       ],
+         *       "queue": "mail"
+         *     }
+         */
+        NewJobs: {
+            /** @description Made on first use; `default` unless given */
+            queue?: string | null;
+            /** @description Without schedules. If one is invalid, none is stored; a full queue may refuse some of them */
+            jobs: components["schemas"]["NewJob"][];
         };
         /**
          * @description A key for a client, or in the place of an older one
@@ -1540,6 +2292,11 @@ export interface components {
              */
             quota_max?: number | null;
         };
+        /**
+         * @description When the image is pulled
+         * @enum {string}
+         */
+        Pull: "if_missing" | "always" | "never";
         /** @description How many were thrown away */
         Purged: {
             /** Format: int64 */
@@ -1553,6 +2310,107 @@ export interface components {
             id: string;
             due?: components["schemas"]["Instant"] | null;
             change: components["schemas"]["Change"];
+        };
+        /** @description A queue as it stands now */
+        Queue: {
+            name: string;
+            settings: components["schemas"]["QueueSettings"];
+            counts: components["schemas"]["QueueCounts"];
+        };
+        /** @description Jobs by their state; of those that have ended, the ones that are still kept */
+        QueueCounts: {
+            /** Format: int64 */
+            waiting: number;
+            /** Format: int64 */
+            running: number;
+            /** Format: int64 */
+            succeeded: number;
+            /** Format: int64 */
+            failed: number;
+            /** Format: int64 */
+            cancelled: number;
+        };
+        /**
+         * @description A poll of one queue
+         * @example {
+         *       "wait": "30s",
+         *       "worker_id": "worker-1"
+         *     }
+         */
+        QueuePoll: {
+            /** @description The worker need not be registered */
+            worker_id: string;
+            /**
+             * Format: uint32
+             * @description Most jobs to claim; 1 unless given, 256 at most
+             */
+            slots?: number | null;
+            wait?: components["schemas"]["Span"] | null;
+            free?: components["schemas"]["Resources"] | null;
+        };
+        /** @description What a purge has done */
+        QueuePurged: {
+            /** Format: int64 */
+            purged: number;
+            /** @description A few seconds were not enough: ask again */
+            more: boolean;
+        };
+        /**
+         * @description How a queue treats its jobs. In a request, absent fields stay as they are; an answer has all of them
+         * @example {
+         *       "lease": "1m",
+         *       "rate_limit": 100,
+         *       "retry": {
+         *         "attempts": 5
+         *       }
+         *     }
+         */
+        QueueSettings: {
+            /**
+             * Format: int32
+             * @description 1 by default, which keeps strict order; fixed once the queue exists
+             */
+            partitions?: number | null;
+            /**
+             * Format: int32
+             * @description Number of priorities; 10 by default
+             */
+            priorities?: number | null;
+            lease?: components["schemas"]["Span"] | null;
+            retry?: components["schemas"]["Retry"] | null;
+            /**
+             * Format: uint32
+             * @description Most claims within `rate_period`; 0 is no limit
+             */
+            rate_limit?: number | null;
+            rate_period?: components["schemas"]["Span"] | null;
+            /**
+             * Format: uint32
+             * @description Most running jobs with one concurrency key; 0 is no limit
+             */
+            concurrency_per_key?: number | null;
+            /**
+             * Format: uint64
+             * @description Most waiting jobs; 0 is no limit
+             */
+            max_length?: number | null;
+            /** @description Jobs are taken in, and none is handed out */
+            paused?: boolean | null;
+            keep?: components["schemas"]["Span"] | null;
+            /**
+             * Format: uint64
+             * @description Size of all ended jobs above which the oldest go sooner; 256 MiB by default
+             */
+            keep_bytes?: number | null;
+            /**
+             * Format: uint64
+             * @description The same for the queue's logs on one node; 1 GiB by default
+             */
+            log_bytes?: number | null;
+        };
+        /** @description All queues of a namespace, in the order of their names */
+        Queues: {
+            queues: components["schemas"]["Queue"][];
         };
         /**
          * @description The most that somebody may have; what is absent is not limited
@@ -1617,6 +2475,19 @@ export interface components {
              */
             lag?: number | null;
         };
+        /** @description What a job needs, or a worker has. A job fits if the worker has at least as much, and each of these labels */
+        Resources: {
+            /**
+             * Format: uint32
+             * @description Thousandths of a core
+             */
+            cpu_millis?: number;
+            /** Format: uint64 */
+            memory_bytes?: number;
+            labels?: {
+                [key: string]: string;
+            };
+        };
         /** @description How often a delivery is tried, and when again */
         Retry: {
             /**
@@ -1638,16 +2509,92 @@ export interface components {
         Role: {
             /** @example producer */
             name: string;
-            /** @description It may register tasks */
+            /** @description It may register tasks and submit jobs */
             register: boolean;
             see: components["schemas"]["Extent"];
             change: components["schemas"]["Extent"];
+            /** @description It may claim jobs from any queue, and report on them */
+            work: boolean;
+            /** @description It may change and purge queues, and drain workers */
+            operate: boolean;
             /** @description It may say who else may do what */
             administer: boolean;
         };
         /** @description All roles */
         Roles: {
             roles: components["schemas"]["Role"][];
+        };
+        /** @description The time in which one worker had a job */
+        Run: components["schemas"]["RunReport"] & {
+            /**
+             * Format: int32
+             * @description Counted from 1
+             */
+            number: number;
+            /**
+             * Format: int32
+             * @description Counted from 1; a run that is released uses up none
+             */
+            attempt: number;
+            status: components["schemas"]["RunStatus"];
+            worker_id: string;
+            /** @description The fence of the claim, `<term>.<index>`; only the client that claimed the job can use it */
+            token: string;
+            started: components["schemas"]["Instant"];
+            lease_until?: components["schemas"]["Instant"] | null;
+            ended?: components["schemas"]["Instant"] | null;
+        };
+        /**
+         * @description A worker's report at the end of a run
+         * @example {
+         *       "result": {
+         *         "sent": 3
+         *       },
+         *       "token": "1.17"
+         *     }
+         */
+        RunEnd: {
+            token: string;
+            /** @description Any JSON of up to 64 KiB */
+            result?: unknown;
+            /** @description The same, of any bytes */
+            result_base64?: string | null;
+            /** Format: int32 */
+            exit_code?: number | null;
+            /** @description The first 2 KiB are kept */
+            error?: string | null;
+            /** @description The last 4 KiB are kept, and replicated with the result */
+            log_tail?: string | null;
+            /** @description Only with `fail`: whether another attempt may follow; it may unless this says otherwise */
+            retryable?: boolean | null;
+            delay?: components["schemas"]["Span"] | null;
+        };
+        /** @description Where a job stands after a run */
+        RunEnded: {
+            state: components["schemas"]["JobState"];
+            due?: components["schemas"]["Instant"] | null;
+            /** @description This report had arrived before */
+            duplicate: boolean;
+        };
+        /** @description What a run has left behind */
+        RunReport: {
+            result?: unknown;
+            /** @description The result, if it is neither JSON nor text */
+            result_base64?: string | null;
+            /** Format: int32 */
+            exit_code?: number | null;
+            error?: string;
+            /** @description The last 4 KiB of the log, as the worker reported them */
+            log_tail?: string;
+        };
+        /**
+         * @description How a run stands, or has ended
+         * @enum {string}
+         */
+        RunStatus: "running" | "succeeded" | "failed" | "released" | "expired" | "timed_out" | "cancelled";
+        /** @description Runs of one job, newest first */
+        Runs: {
+            runs: components["schemas"]["Run"][];
         };
         /** @description One of its settings */
         Setting: {
@@ -1680,6 +2627,25 @@ export interface components {
             namespace?: components["schemas"]["Usage"] | null;
             /** @description With `each`: its clients that are registered, or have a quota; at most 1,000 */
             clients?: components["schemas"]["Usage"][];
+        };
+        /** @description A job, or the task of a job with a schedule, that is stored by a majority */
+        Submitted: {
+            /** @description The job; absent with a schedule */
+            id?: string | null;
+            /** @description With a schedule: the recurring task, under `/v1/tasks`. `/v1/jobs?task=` lists its jobs */
+            task?: string | null;
+            due?: components["schemas"]["Instant"] | null;
+            /** @description It was there already, under the same idempotency key or unique key */
+            duplicate: boolean;
+        };
+        /** @description What became of each job, in their order */
+        SubmittedJobs: {
+            results: components["schemas"]["SubmittedOrRefused"][];
+            /** @description How many of them were refused */
+            refused: number;
+        };
+        SubmittedOrRefused: components["schemas"]["Submitted"] | {
+            problem: components["schemas"]["Problem"];
         };
         /** @description A task as it stands now */
         Task: components["schemas"]["Payload"] & {
@@ -1812,6 +2778,104 @@ export interface components {
             /** @description The most that there may be */
             quota: components["schemas"]["Quota"];
         };
+        /** @description A worker as it stands now */
+        Worker: {
+            id: string;
+            /** @description Whose credentials it has */
+            client: string;
+            state: components["schemas"]["WorkerState"];
+            /** @description It was asked to exit when it is drained */
+            terminate: boolean;
+            profile: components["schemas"]["WorkerProfile"];
+            load: components["schemas"]["WorkerLoad"];
+            registered: components["schemas"]["Instant"];
+            last_beat: components["schemas"]["Instant"];
+            last_poll?: components["schemas"]["Instant"] | null;
+        };
+        /**
+         * @description What a worker is using
+         * @example {
+         *       "cpu_millis": 1500
+         *     }
+         */
+        WorkerLoad: {
+            /**
+             * Format: uint32
+             * @description Thousandths of a core
+             */
+            cpu_millis?: number;
+            /** Format: uint64 */
+            memory_bytes?: number;
+            /** @description Ids of the jobs that it runs; the first 256 are kept */
+            jobs?: string[];
+        };
+        /** @description What a worker is to do */
+        WorkerOrders: {
+            state: components["schemas"]["WorkerState"];
+            /** @description It is asked to exit when it is drained */
+            terminate: boolean;
+        };
+        /**
+         * @description A poll of several queues
+         * @example {
+         *       "queues": [
+         *         "mail",
+         *         "default"
+         *       ],
+         *       "slots": 4,
+         *       "wait": "30s"
+         *     }
+         */
+        WorkerPoll: {
+            /** @description 1 to 32, in the order of preference; they need not exist yet */
+            queues: string[];
+            /**
+             * Format: uint32
+             * @description Most jobs to claim; 1 unless given, 256 at most
+             */
+            slots?: number | null;
+            wait?: components["schemas"]["Span"] | null;
+            free?: components["schemas"]["Resources"] | null;
+        };
+        /**
+         * @description What a worker says about itself when it registers
+         * @example {
+         *       "capacity": {
+         *         "cpu_millis": 4000,
+         *         "labels": {
+         *           "gpu": "a100"
+         *         }
+         *       },
+         *       "queues": [
+         *         "mail"
+         *       ],
+         *       "slots": 4
+         *     }
+         */
+        WorkerProfile: {
+            capacity?: components["schemas"]["Resources"] | null;
+            /**
+             * Format: uint32
+             * @description Jobs that it can run at a time
+             */
+            slots?: number;
+            version?: string;
+            host?: string;
+            /** @description Those that it polls; at most 32 */
+            queues?: string[];
+            beat_interval?: components["schemas"]["Span"] | null;
+        };
+        /**
+         * @description Where a worker stands
+         * @enum {string}
+         */
+        WorkerState: "active" | "draining" | "dead";
+        /** @description A page of workers, in the order of their ids */
+        Workers: {
+            workers: components["schemas"]["Worker"][];
+            /** @description The `cursor` of the next page; absent on the last one */
+            next?: string | null;
+        };
     };
     responses: never;
     parameters: never;
@@ -1925,7 +2989,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -2069,7 +3133,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -2214,7 +3278,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -2343,7 +3407,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -2476,7 +3540,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -2605,7 +3669,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -2743,7 +3807,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -2885,7 +3949,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -3026,7 +4090,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -3167,7 +4231,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -3308,7 +4372,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -3449,7 +4513,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -3576,7 +4640,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -3707,7 +4771,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -3838,7 +4902,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -3969,7 +5033,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -4102,7 +5166,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -4236,7 +5300,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -4371,7 +5435,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -4502,7 +5566,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -4633,7 +5697,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -4777,7 +5841,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -4907,7 +5971,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -5058,7 +6122,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -5184,7 +6248,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -5312,7 +6376,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -5440,7 +6504,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -5571,7 +6635,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -5710,7 +6774,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -5841,7 +6905,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -5970,7 +7034,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -6099,7 +7163,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -6228,7 +7292,3885 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    list_jobs: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                queue?: string;
+                state?: components["schemas"]["JobState"];
+                /** @description Those of one client */
+                client?: string;
+                name?: string;
+                /** @description Like `key=value`. Given several times: jobs that have all of them */
+                label?: string[];
+                /** @description The worker of the last run */
+                worker_id?: string;
+                idempotency_key?: string;
+                correlation_id?: string;
+                /** @description The id of the task that submitted them */
+                task?: string;
+                /** @description Jobs on a page; 100 unless given */
+                limit?: number;
+                /** @description `next` of the page before, with the same filter */
+                cursor?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of them */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Jobs"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    submit_job: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description The same key gives the same job, however often it is sent */
+                "Idempotency-Key"?: string | null;
+                /** @description The `correlation_id` of a job that names none */
+                "X-Correlation-Id"?: string | null;
+                /** @description The trace that runs are to be part of, as W3C Trace Context says */
+                traceparent?: string | null;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewJob"];
+            };
+        };
+        responses: {
+            /** @description It was there already, under one of its keys */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Submitted"];
+                };
+            };
+            /** @description It is stored */
+            201: {
+                headers: {
+                    /** @description The job, or the task */
+                    Location?: string;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Submitted"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    submit_jobs: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewJobs"];
+            };
+        };
+        responses: {
+            /** @description What became of each */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["SubmittedJobs"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_job: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description The answer comes when the job has ended, or after so long; 0 unless given, 50s at most */
+                wait?: components["schemas"]["Span"];
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description As it stands now, with its last run */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Job"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_job_result: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description The answer comes when the job has ended, or after so long; 0 unless given, 50s at most */
+                wait?: components["schemas"]["Span"];
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It has ended: `state` says how */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["JobResult"];
+                };
+            };
+            /** @description It has not ended yet */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["JobResult"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    list_runs: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                status?: components["schemas"]["RunStatus"];
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Its runs */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Runs"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    cancel_job: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It is cancelled, or being stopped */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["JobChanged"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    retry_job: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It is due at once */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["JobChanged"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    read_log: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Counted from 1; the last one unless given */
+                run?: number;
+                /** @description Bytes to pass over */
+                offset?: number;
+                /** @description Most bytes to read; 256 KiB unless given, and at most */
+                limit_bytes?: number;
+                /** @description Time to wait if there is nothing at the offset yet; 0 unless given, 50s at most */
+                wait?: components["schemas"]["Span"];
+            };
+            header?: {
+                /** @description With a stream: it goes on behind this event */
+                "Last-Event-ID"?: string | null;
+            };
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A part of it, or a stream */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Log"];
+                    "text/event-stream": string;
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    append_log: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["LogAppend"];
+            };
+        };
+        responses: {
+            /** @description It is stored */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    list_queues: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description All of them */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Queues"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_queue: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description As it stands now */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Queue"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    put_queue: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["QueueSettings"];
+            };
+        };
+        responses: {
+            /** @description All its partitions go by these settings */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Queue"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    pause_queue: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It hands nothing out */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Queue"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    resume_queue: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It hands jobs out */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Queue"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    purge_queue: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Also removes ended jobs, and cancels those that run */
+                everything?: boolean;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description How many are gone */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["QueuePurged"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    poll_queue: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Name of the queue
+                 * @example mail
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["QueuePoll"];
+            };
+        };
+        responses: {
+            /** @description What was claimed, which may be nothing */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Leases"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    poll_queues: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description The name that the worker has given itself
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["WorkerPoll"];
+            };
+        };
+        responses: {
+            /** @description What was claimed, which may be nothing */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Leases"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    heartbeat_job: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Heartbeat"];
+            };
+        };
+        responses: {
+            /** @description The lease as it is replicated */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Extended"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    complete_job: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RunEnd"];
+            };
+        };
+        responses: {
+            /** @description The run has ended */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RunEnded"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    fail_job: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RunEnd"];
+            };
+        };
+        responses: {
+            /** @description The run has ended */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RunEnded"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    release_job: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["RunEnd"];
+            };
+        };
+        responses: {
+            /** @description The run has ended */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RunEnded"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    list_workers: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Workers on a page; 100 unless given */
+                limit?: number;
+                /** @description `next` of the page before */
+                cursor?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of them */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Workers"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_worker: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description The name that the worker has given itself
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description As it stands now */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Worker"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    register_worker: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description The name that the worker has given itself
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["WorkerProfile"];
+            };
+        };
+        responses: {
+            /** @description It is registered */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkerOrders"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    heartbeat_worker: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description The name that the worker has given itself
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["WorkerLoad"];
+            };
+        };
+        responses: {
+            /** @description Whether it is to go on */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkerOrders"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    drain_worker: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Also asks the worker to exit */
+                terminate?: boolean;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description The name that the worker has given itself
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It finishes what it has, and gets nothing new */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    resume_worker: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description The name that the worker has given itself
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It gets jobs again */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    leave_worker: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description The name that the worker has given itself
+                 * @example worker-1
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It is forgotten */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -6369,7 +11311,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -6498,7 +11440,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -6631,7 +11573,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -6764,7 +11706,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -6894,7 +11836,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -7023,7 +11965,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -7152,7 +12094,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -7277,7 +12219,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -7410,7 +12352,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -7539,7 +12481,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -7664,7 +12606,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -7793,7 +12735,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -7926,7 +12868,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -8059,7 +13001,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -8184,7 +13126,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -8309,7 +13251,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -8434,7 +13376,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;
@@ -8559,7 +13501,7 @@ export interface operations {
                     "application/problem+json": components["schemas"]["Problem"];
                 };
             };
-            /** @description An attempt may be out, or it was changed since */
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
             409: {
                 headers: {
                     [name: string]: unknown;

@@ -21,7 +21,7 @@ export function authorization({ client, password, key }: Credentials): Record<st
 }
 
 /** Where something of this kind is that has a name or an id. */
-export function pathTo(kind: "tasks" | "schedules" | "dead-letters", name: string): string {
+export function pathTo(kind: "tasks" | "schedules" | "dead-letters" | "jobs" | "queues" | "workers", name: string): string {
   // On the way, such a part of an address is taken for a folder, however it is written.
   if (["", ".", ".."].includes(name)) throw new TypeError(`there is nothing by the name of "${name}"`);
   return `/v1/${kind}/${encodeURIComponent(name)}`;
@@ -34,7 +34,7 @@ export function toWire(options: object): Record<string, unknown> {
     if (value === undefined) continue;
     const bytes = name === "payload" ? bytesOf(value) : undefined;
     if (bytes) wire["payload_base64"] = toBase64(bytes);
-    else if (name === "callback" || name === "retry") wire[name] = toWire(value as object);
+    else if (["callback", "retry", "schedule", "resources"].includes(name)) wire[name] = toWire(value as object);
     // Rounded up: nothing is due early.
     else if (typeof value === "number" && name !== "payload") wire[snake(name)] = Math.ceil(value);
     else wire[snake(name)] = value;
@@ -42,7 +42,7 @@ export function toWire(options: object): Record<string, unknown> {
   return wire;
 }
 
-function bytesOf(value: unknown): Uint8Array | undefined {
+export function bytesOf(value: unknown): Uint8Array | undefined {
   if (ArrayBuffer.isView(value)) return new Uint8Array(value.buffer, value.byteOffset, value.byteLength);
   return value instanceof ArrayBuffer ? new Uint8Array(value) : undefined;
 }

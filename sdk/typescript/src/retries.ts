@@ -4,6 +4,11 @@ const PAUSE_FIRST = 100;
 const PAUSE_MAX = 5_000;
 const REDIRECTS_MAX = 3;
 
+/** Milliseconds to pause after so many failures in a row. */
+export function backoff(failures: number): number {
+  return Math.min(PAUSE_MAX, PAUSE_FIRST * 2 ** failures) * (0.5 + Math.random() / 2);
+}
+
 /** Addresses of nodes. All calls of a client begin with the one that answered last. */
 export class Nodes {
   readonly #urls: string[];
@@ -89,8 +94,7 @@ export class Attempts {
     let pause = 0;
     // Of a node that is not there, another one may take the place at once.
     if (!(error instanceof Unreachable) || this.#failed >= this.nodes.length) {
-      pause = Math.min(PAUSE_MAX, PAUSE_FIRST * 2 ** this.#failed) * (0.5 + Math.random() / 2);
-      pause = Math.max(pause, error.retryAfter ?? 0);
+      pause = Math.max(backoff(this.#failed), error.retryAfter ?? 0);
     }
     if (performance.now() + pause >= this.#end) {
       if (!this.#maybeDone || isMaybeDone) throw error;

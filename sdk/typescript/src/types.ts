@@ -278,7 +278,7 @@ export interface Replayed {
   task: string | undefined;
 }
 
-/** Something that has happened to a task, to a node, or to the part that a node has in a group. */
+/** Something that has happened to a task, a job, a worker, a node, or to the part that a node has in a group. */
 export interface Event {
   /** By which `events` and `listEvents` go on after it. */
   id: string;
@@ -286,7 +286,7 @@ export interface Event {
   at: Date;
   /** The one that tells it. */
   node: number;
-  /** Without `task`, `group` or `aboutNode`: so many more of this kind within a second, of one client, which are not told one by one. */
+  /** Without `task`, `group`, `worker` or `aboutNode`: so many more of this kind within a second, of one client, not told one by one. */
   count: number;
   task: string | undefined;
   client: string | undefined;
@@ -303,6 +303,8 @@ export interface Event {
   group: number | undefined;
   /** The node that is up or down. */
   aboutNode: number | undefined;
+  /** The worker that is up or dead. */
+  worker: string | undefined;
 }
 
 /** Events that a node remembers. */
@@ -319,7 +321,7 @@ export function instant(wire: string | number): Date {
   return new Date(wire);
 }
 
-function maybe<T, U>(wire: Maybe<T>, read: (wire: T) => U): U | undefined {
+export function maybe<T, U>(wire: Maybe<T>, read: (wire: T) => U): U | undefined {
   return wire === null || wire === undefined ? undefined : read(wire);
 }
 
@@ -331,7 +333,7 @@ function callback({ follow_redirects, ...wire }: Wire["Callback"]): Callback {
   return { ...wire, ...(follow_redirects && { followRedirects: true }) } as Callback;
 }
 
-function retry({ interval_max, jitter_percent, ...wire }: Wire["Retry"]): Retry {
+export function retry({ interval_max, jitter_percent, ...wire }: Wire["Retry"]): Retry {
   return { ...wire, ...(interval_max && { intervalMax: interval_max }), jitterPercent: jitter_percent ?? 0 };
 }
 
@@ -439,5 +441,6 @@ export function event(wire: Wire["Event"]): Event {
     failure: wire.failure,
     group: wire.group ?? undefined,
     aboutNode: wire.about_node ?? undefined,
+    worker: wire.worker,
   };
 }

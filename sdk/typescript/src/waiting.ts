@@ -32,3 +32,33 @@ export function pause(milliseconds: number, signal: AbortSignal | undefined): Pr
     signal?.addEventListener("abort", stop, { once: true });
   });
 }
+
+/** A timer that is set for more milliseconds fires at once. */
+const TIMER_MAX = 2 ** 31 - 1;
+
+/** A place to wait for shared state. Whoever changes that calls `changed`. */
+export class Monitor {
+  readonly #waiting = new Set<() => void>();
+
+  changed(): void {
+    for (const wake of this.#waiting) wake();
+  }
+
+  /** Whether it came true by the deadline, an instant of `performance.now`. */
+  async until(holds: () => unknown, deadline = Infinity): Promise<boolean> {
+    while (!holds()) {
+      const left = deadline - performance.now();
+      if (left <= 0) return false;
+      await new Promise<void>((resolve) => {
+        const wake = () => {
+          clearTimeout(timer);
+          this.#waiting.delete(wake);
+          resolve();
+        };
+        const timer = setTimeout(wake, Math.min(left, TIMER_MAX));
+        this.#waiting.add(wake);
+      });
+    }
+    return true;
+  }
+}

@@ -247,3 +247,12 @@ test("credentials are shown, or told to be wrong before anything is sent", async
     assert.throws(() => new Boomerang(wrong), TypeError);
   }
 });
+
+test("a character that is split between parts of a log stays whole", async () => {
+  const part = (encoded: string, end: number) => json({ run: 3, chunks: [{ text_base64: encoded }], next_offset: end, ended: end === 2 });
+  const { client, asked } = before([part("ww==", 1), part("tg==", 2)]);
+  let log = "";
+  for await (const { text } of client.readLog("a")) log += text;
+  assert.equal(log, "ö");
+  assert.equal(asked[1]!.url, "http://one/v1/jobs/a/logs?run=3&offset=1&wait=0ms");
+});

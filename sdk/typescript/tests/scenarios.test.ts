@@ -9,6 +9,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { Boomerang, BoomerangError, Delivery, type Event, type Fence, Receiver, Refused } from "../src/index.js";
 import { millisecondsOf } from "../src/times.js";
+import { Crew } from "./crew.js";
 import { PASSWORD, type Running, listen, startNode } from "./node.js";
 
 // Run from the folder of the SDK, wherever the compiled tests are.
@@ -84,6 +85,17 @@ const CALLS: Record<string, (client: Boomerang, given: Json) => unknown> = {
   delete_dead_letter: (client, { id }) => client.deleteDeadLetter(id),
   replay_dead_letters: (client, choice) => client.replayDeadLetters(choice),
   purge_dead_letters: (client, choice) => client.purgeDeadLetters(choice),
+  submit_job: (client, { payload, ...options }) => client.submitJob(payload, options),
+  get_job: (client, { id }) => client.getJob(id),
+  wait_for_job: (client, { id, ...options }) => client.waitForJob(id, options),
+  list_jobs: (client, { filter, ...options }) => all(client.listJobs(filter, options)),
+  cancel_job: (client, { id }) => client.cancelJob(id),
+  retry_job: (client, { id }) => client.retryJob(id),
+  read_log: (client, { id, ...options }) => all(client.readLog(id, options)),
+  put_queue: (client, { name, ...settings }) => client.putQueue(name, settings),
+  get_queue: (client, { name }) => client.getQueue(name),
+  drain_worker: (client, { id, ...options }) => client.drainWorker(id, options),
+  resume_worker: (client, { id }) => client.resumeWorker(id),
 };
 
 async function all<T>(items: AsyncIterable<T>): Promise<T[]> {
@@ -108,13 +120,14 @@ let node: Running;
 before(async () => void (node = await startNode()));
 after(() => node?.stop());
 
-for (const file of readdirSync(FOLDER).filter((file) => file.endsWith(".json"))) {
+for (const file of readdirSync(FOLDER, { recursive: true, encoding: "utf8" }).filter((file) => file.endsWith(".json"))) {
   const scenario = JSON.parse(readFileSync(join(FOLDER, file), "utf8"));
   test(`${file}: ${scenario.name}`, async () => {
     const inbox = new Inbox();
     const clients = {
       admin: new Boomerang({ url: node.url, client: "admin", password: PASSWORD }),
       stranger: new Boomerang({ url: node.url, client: "admin", password: "wrong" }),
+      worker: new Crew(node.url),
     };
     const receiver = await listen(inbox.receiver.node);
     const kept: Json = { receiver: receiver.url, secret: SECRET, unique: randomUUID() };
@@ -126,6 +139,7 @@ for (const file of readdirSync(FOLDER).filter((file) => file.endsWith(".json")))
       }
       inbox.end();
     } finally {
+      await clients.worker.close();
       await receiver.stop();
     }
   });
@@ -160,9 +174,9 @@ async function play(step: Json, clients: Json, inbox: Inbox, kept: Json): Promis
   }
 }
 
-async function call(client: Boomerang, method: string, given: Json): Promise<Json> {
+async function call(client: Boomerang | Crew, method: string, given: Json): Promise<Json> {
   try {
-    return { answer: plain(await CALLS[method]!(client, given)) };
+    return { answer: plain(await (client instanceof Crew ? client[method as keyof Crew](given) : CALLS[method]!(client, given))) };
   } catch (error) {
     if (error instanceof BoomerangError) return plain(error);
     throw error;
@@ -191,7 +205,8 @@ function plain(value: Json): Json {
   const members = Object.entries<Json>(value instanceof Delivery ? { ...value, payload: value.payload } : value).map(([name, member]) => {
     if (name === "payload" && member instanceof Uint8Array) return ["payload_base64", Buffer.from(member).toString("base64")];
     if (name === "kind") return ["event", member];
-    const isOurs = name !== "payload" && (Array.isArray(member) || member instanceof Date);
+    const isNested = ["lastRun", "settings", "resources"].includes(name);
+    const isOurs = name !== "payload" && (isNested || Array.isArray(member) || member instanceof Date);
     return [name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`), isOurs ? plain(member) : member];
   });
   return Object.fromEntries(members);

@@ -1,4 +1,5 @@
 // What is written by hand can say all that docs/openapi.json takes, and no more: else this does not compile.
+import type { JobFilter, JobOptions, JobSchedule, QueueSettings, Resources } from "../src/jobs.js";
 import type { components, operations } from "../src/openapi.js";
 import type { Callback, DeadLetterFilter, EventFilter, NewTask, Retry, ScheduleOptions, TaskChange, TaskFilter, TaskOptions } from "../src/index.js";
 
@@ -25,5 +26,10 @@ isNever<Difference<TaskFilter, Query<"list_tasks">>>();
 isNever<Difference<TaskFilter, Query<"list_schedules">>>();
 isNever<Difference<DeadLetterFilter, Query<"list_dead_letters">>>();
 isNever<Difference<EventFilter, Query<"list_events">>>();
+isNever<Difference<Omit<JobOptions, "traceparent">, Omit<Wire["NewJob"], "payload">>>();
+isNever<Difference<JobSchedule, Wire["JobSchedule"]>>();
+isNever<Difference<Resources, Wire["Resources"]>>();
+isNever<Difference<QueueSettings, Wire["QueueSettings"]>>();
+isNever<Difference<JobFilter, Query<"list_jobs">>>();
 // The name of a schedule stands for these.
 isNever<Exclude<keyof TaskOptions, keyof ScheduleOptions | "name" | "idempotencyKey" | "idempotencyTtl">>();

@@ -2,7 +2,10 @@
 from __future__ import annotations
 
 import time
+import codecs
+import math
 from datetime import datetime
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Iterator, Iterable, Mapping, Optional, Sequence, Union
 
 import httpx
@@ -11,8 +14,9 @@ from . import _requests, _stream
 from ._events import Events
 from ._requests import path_to
 from ._retries import Attempts, Nodes
-from ._times import Duration, Instant, instant_of, seconds_of
+from ._times import Duration, Instant, instant_of, seconds_of, span_to_wire
 from .errors import NOTHING_DONE, BoomerangError, InvalidRequest, MaybeDone
+from .jobs import Job, JobFilter, JobOptions, JobState, LogChunk, Queue, QueueSettings, Submitted
 from .types import (
     Changed,
     DeadLetter,
@@ -31,6 +35,7 @@ from .types import (
     TaskFilter,
     TaskOptions,
     Triggered,
+    _value,
 )
 
 if TYPE_CHECKING:
@@ -42,6 +47,8 @@ if TYPE_CHECKING:
 
 # Its tasks have different leaders, so there is no single node to be redirected to.
 _BATCH = "/v1/tasks/batch"
+# Seconds for which one request waits; less than proxies allow.
+_WAIT = 20.0
 
 
 class Boomerang:
@@ -269,6 +276,79 @@ class Boomerang:
             done += answer["purged"]
         return done
 
+    def submit_job(self, payload: Any = "", *, traceparent: Optional[str] = None, **options: Unpack[JobOptions]) -> Submitted:
+        """Puts a job into a queue. Returns when a majority of the nodes has it on disk.
+
+        payload: `str`, `bytes`, or anything that JSON can say.
+        traceparent: the trace that its runs are to be part of, as W3C Trace Context says.
+        """
+        job = _requests.new_job({"payload": payload, **options})
+        headers = {"traceparent": traceparent} if traceparent else {}
+        return Submitted.of(self._ask("POST", "/v1/jobs", job, headers=headers, repeatable=True))
+
+    def get_job(self, id: str) -> Job:
+        """A job as it stands now. One that has ended is found for as long as its queue keeps it."""
+        return Job.of(self._ask("GET", path_to("jobs", id)))
+
+    def wait_for_job(self, id: str, *, timeout: Duration = math.inf) -> Job:
+        """The job with its `result` once it has ended, or as it stands after `timeout`. Its `state` says which, and how it ended."""
+        end = monotonic() + seconds_of(timeout)
+        while True:
+            wait = max(0.0, min(_WAIT, end - monotonic()))
+            job = Job.of(self._ask("GET", path_to("jobs", id), query={"wait": f"{span_to_wire(wait)}ms"}, wait=wait))
+            if job.ended or monotonic() >= end:
+                return job
+
+    def list_jobs(self, filter: JobFilter = {}, *, page_size: int = 100) -> Iterator[Job]:
+        """Jobs without their results, the newest first."""
+        for page in self._pages("/v1/jobs", filter, page_size):
+            for job in page["jobs"]:
+                yield Job.of(job)
+
+    def cancel_job(self, id: str) -> JobState:
+        """Returns `cancelled`, or `running` if its worker has yet to stop; no other run follows. `TooLate`: it has succeeded or failed."""
+        answer: _wire.JobChanged = self._ask("POST", path_to("jobs", id, "/cancel"), repeatable=True)
+        return answer["state"]
+
+    def retry_job(self, id: str) -> None:
+        """Makes a job that has failed or was cancelled due at once, with all its attempts. Any other raises `Conflict`."""
+        self._ask("POST", path_to("jobs", id, "/retry"))
+
+    def read_log(self, id: str, *, run: Optional[int] = None, follow: bool = False) -> Iterator[LogChunk]:
+        """The log of one run of a job, as far as it is kept.
+
+        run: counted from 1; the last one unless given.
+        follow: waits for more until the run has ended.
+        """
+        wait = _WAIT if follow else 0.0
+        query = {"run": run, "wait": f"{span_to_wire(wait)}ms"}
+        # A chunk may end in the middle of a character.
+        decoders = [codecs.getincrementaldecoder("utf-8")("replace") for _ in ("stdout", "stderr")]
+        while True:
+            part: _wire.Log = self._ask("GET", path_to("jobs", id, "/logs"), query=query, wait=wait)
+            for chunk in part["chunks"]:
+                data, stderr = _value(chunk, "text"), chunk.get("stderr", False)
+                yield LogChunk(decoders[stderr].decode(data.encode() if isinstance(data, str) else data), stderr)
+            if part["ended"] or not (follow or part["chunks"]):
+                return
+            if part["run"]:
+                query.update(run=part["run"], offset=part["next_offset"])
+
+    def put_queue(self, name: str, **settings: Unpack[QueueSettings]) -> Queue:
+        """Makes a queue, or changes the settings that are given."""
+        return Queue.of(self._ask("PUT", path_to("queues", name), _requests.to_wire(settings), repeatable=True))
+
+    def get_queue(self, name: str) -> Queue:
+        return Queue.of(self._ask("GET", path_to("queues", name)))
+
+    def drain_worker(self, id: str, *, terminate: bool = False) -> None:
+        """The worker finishes what it has, and gets nothing new. With `terminate` it then exits."""
+        self._ask("POST", path_to("workers", id, "/drain"), query={"terminate": terminate}, repeatable=True)
+
+    def resume_worker(self, id: str) -> None:
+        """Ends a drain."""
+        self._ask("POST", path_to("workers", id, "/resume"), repeatable=True)
+
     def _schedule_batch(self, batch: list[_wire.NewTask]) -> list[Union[Scheduled, BoomerangError]]:
         answer = self._ask("POST", _BATCH, {"tasks": batch}, repeatable=True)
         results = [_requests.result(one) for one in answer["results"]]
@@ -320,13 +400,17 @@ class Boomerang:
         query: Mapping[str, Any] = {},
         headers: Mapping[str, str] = {},
         repeatable: bool = False,
+        wait: float = 0.0,
+        once_within: Optional[float] = None,
     ) -> Any:
         """What the node answers.
 
         repeatable: to do it twice is the same as to do it once, as it is with all that only reads.
+        wait: seconds for which the node may hold the request, on top of the timeouts.
+        once_within: most seconds for a single attempt, for a caller that repeats by itself.
         """
         content = None if body is None else _requests.encode(body)
-        attempts = self._attempts(repeatable=repeatable or method == "GET", redirects=self._redirects and path != _BATCH)
+        attempts = self._attempts(repeatable=repeatable or method == "GET", redirects=self._redirects and path != _BATCH, wait=wait)
         while True:
             prefer = {"Prefer": "redirect"} if attempts.prefers_redirect else {}
             try:
@@ -336,7 +420,7 @@ class Boomerang:
                     content=content,
                     params=_requests.query(self._namespace, query),
                     headers={**self._headers, **headers, **prefer},
-                    timeout=attempts.timeout,
+                    timeout=min(attempts.timeout, once_within or math.inf),
                     # An `httpx` client of the caller's may be set to follow them anywhere.
                     follow_redirects=False,
                 )
@@ -348,6 +432,10 @@ class Boomerang:
                 error = _requests.error_in(answer)
             except httpx.TransportError as lost:
                 error = _requests.error_of_transport(lost, attempts.url)
+            if once_within is not None:
+                if isinstance(error, (MaybeDone, *NOTHING_DONE)):
+                    self._nodes.leave(attempts.url)
+                raise error
             time.sleep(attempts.pause_after(error))
 
     def _listen(self, attempts: Attempts, filter: EventFilter, after: str) -> AbstractContextManager[httpx.Response]:
@@ -360,7 +448,11 @@ class Boomerang:
             timeout=httpx.Timeout(attempts.timeout, read=_stream.SILENT_MAX),
         )
 
-    def _attempts(self, *, repeatable: bool, redirects: bool = False) -> Attempts:
+    def _attempts(self, *, repeatable: bool, redirects: bool = False, wait: float = 0.0) -> Attempts:
         return Attempts(
-            self._nodes, repeatable=repeatable, timeout=self._timeout, attempt_timeout=self._attempt_timeout, redirects=redirects
+            self._nodes,
+            repeatable=repeatable,
+            timeout=self._timeout + wait,
+            attempt_timeout=self._attempt_timeout + wait,
+            redirects=redirects,
         )

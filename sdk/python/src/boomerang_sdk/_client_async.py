@@ -1,7 +1,10 @@
 from __future__ import annotations
 
 import asyncio
+import codecs
+import math
 from datetime import datetime
+from time import monotonic
 from typing import TYPE_CHECKING, Any, AsyncIterator, Iterable, Mapping, Optional, Sequence, Union
 
 import httpx
@@ -10,8 +13,9 @@ from . import _requests, _stream
 from ._events_async import AsyncEvents
 from ._requests import path_to
 from ._retries import Attempts, Nodes
-from ._times import Duration, Instant, instant_of, seconds_of
+from ._times import Duration, Instant, instant_of, seconds_of, span_to_wire
 from .errors import NOTHING_DONE, BoomerangError, InvalidRequest, MaybeDone
+from .jobs import Job, JobFilter, JobOptions, JobState, LogChunk, Queue, QueueSettings, Submitted
 from .types import (
     Changed,
     DeadLetter,
@@ -30,6 +34,7 @@ from .types import (
     TaskFilter,
     TaskOptions,
     Triggered,
+    _value,
 )
 
 if TYPE_CHECKING:
@@ -41,6 +46,8 @@ if TYPE_CHECKING:
 
 # Its tasks have different leaders, so there is no single node to be redirected to.
 _BATCH = "/v1/tasks/batch"
+# Seconds for which one request waits; less than proxies allow.
+_WAIT = 20.0
 
 
 class AsyncBoomerang:
@@ -268,6 +275,79 @@ class AsyncBoomerang:
             done += answer["purged"]
         return done
 
+    async def submit_job(self, payload: Any = "", *, traceparent: Optional[str] = None, **options: Unpack[JobOptions]) -> Submitted:
+        """Puts a job into a queue. Returns when a majority of the nodes has it on disk.
+
+        payload: `str`, `bytes`, or anything that JSON can say.
+        traceparent: the trace that its runs are to be part of, as W3C Trace Context says.
+        """
+        job = _requests.new_job({"payload": payload, **options})
+        headers = {"traceparent": traceparent} if traceparent else {}
+        return Submitted.of(await self._ask("POST", "/v1/jobs", job, headers=headers, repeatable=True))
+
+    async def get_job(self, id: str) -> Job:
+        """A job as it stands now. One that has ended is found for as long as its queue keeps it."""
+        return Job.of(await self._ask("GET", path_to("jobs", id)))
+
+    async def wait_for_job(self, id: str, *, timeout: Duration = math.inf) -> Job:
+        """The job with its `result` once it has ended, or as it stands after `timeout`. Its `state` says which, and how it ended."""
+        end = monotonic() + seconds_of(timeout)
+        while True:
+            wait = max(0.0, min(_WAIT, end - monotonic()))
+            job = Job.of(await self._ask("GET", path_to("jobs", id), query={"wait": f"{span_to_wire(wait)}ms"}, wait=wait))
+            if job.ended or monotonic() >= end:
+                return job
+
+    async def list_jobs(self, filter: JobFilter = {}, *, page_size: int = 100) -> AsyncIterator[Job]:
+        """Jobs without their results, the newest first."""
+        async for page in self._pages("/v1/jobs", filter, page_size):
+            for job in page["jobs"]:
+                yield Job.of(job)
+
+    async def cancel_job(self, id: str) -> JobState:
+        """Returns `cancelled`, or `running` if its worker has yet to stop; no other run follows. `TooLate`: it has succeeded or failed."""
+        answer: _wire.JobChanged = await self._ask("POST", path_to("jobs", id, "/cancel"), repeatable=True)
+        return answer["state"]
+
+    async def retry_job(self, id: str) -> None:
+        """Makes a job that has failed or was cancelled due at once, with all its attempts. Any other raises `Conflict`."""
+        await self._ask("POST", path_to("jobs", id, "/retry"))
+
+    async def read_log(self, id: str, *, run: Optional[int] = None, follow: bool = False) -> AsyncIterator[LogChunk]:
+        """The log of one run of a job, as far as it is kept.
+
+        run: counted from 1; the last one unless given.
+        follow: waits for more until the run has ended.
+        """
+        wait = _WAIT if follow else 0.0
+        query = {"run": run, "wait": f"{span_to_wire(wait)}ms"}
+        # A chunk may end in the middle of a character.
+        decoders = [codecs.getincrementaldecoder("utf-8")("replace") for _ in ("stdout", "stderr")]
+        while True:
+            part: _wire.Log = await self._ask("GET", path_to("jobs", id, "/logs"), query=query, wait=wait)
+            for chunk in part["chunks"]:
+                data, stderr = _value(chunk, "text"), chunk.get("stderr", False)
+                yield LogChunk(decoders[stderr].decode(data.encode() if isinstance(data, str) else data), stderr)
+            if part["ended"] or not (follow or part["chunks"]):
+                return
+            if part["run"]:
+                query.update(run=part["run"], offset=part["next_offset"])
+
+    async def put_queue(self, name: str, **settings: Unpack[QueueSettings]) -> Queue:
+        """Makes a queue, or changes the settings that are given."""
+        return Queue.of(await self._ask("PUT", path_to("queues", name), _requests.to_wire(settings), repeatable=True))
+
+    async def get_queue(self, name: str) -> Queue:
+        return Queue.of(await self._ask("GET", path_to("queues", name)))
+
+    async def drain_worker(self, id: str, *, terminate: bool = False) -> None:
+        """The worker finishes what it has, and gets nothing new. With `terminate` it then exits."""
+        await self._ask("POST", path_to("workers", id, "/drain"), query={"terminate": terminate}, repeatable=True)
+
+    async def resume_worker(self, id: str) -> None:
+        """Ends a drain."""
+        await self._ask("POST", path_to("workers", id, "/resume"), repeatable=True)
+
     async def _schedule_batch(self, batch: list[_wire.NewTask]) -> list[Union[Scheduled, BoomerangError]]:
         answer = await self._ask("POST", _BATCH, {"tasks": batch}, repeatable=True)
         results = [_requests.result(one) for one in answer["results"]]
@@ -319,13 +399,17 @@ class AsyncBoomerang:
         query: Mapping[str, Any] = {},
         headers: Mapping[str, str] = {},
         repeatable: bool = False,
+        wait: float = 0.0,
+        once_within: Optional[float] = None,
     ) -> Any:
         """What the node answers.
 
         repeatable: to do it twice is the same as to do it once, as it is with all that only reads.
+        wait: seconds for which the node may hold the request, on top of the timeouts.
+        once_within: most seconds for a single attempt, for a caller that repeats by itself.
         """
         content = None if body is None else _requests.encode(body)
-        attempts = self._attempts(repeatable=repeatable or method == "GET", redirects=self._redirects and path != _BATCH)
+        attempts = self._attempts(repeatable=repeatable or method == "GET", redirects=self._redirects and path != _BATCH, wait=wait)
         while True:
             prefer = {"Prefer": "redirect"} if attempts.prefers_redirect else {}
             try:
@@ -335,7 +419,7 @@ class AsyncBoomerang:
                     content=content,
                     params=_requests.query(self._namespace, query),
                     headers={**self._headers, **headers, **prefer},
-                    timeout=attempts.timeout,
+                    timeout=min(attempts.timeout, once_within or math.inf),
                     # An `httpx` client of the caller's may be set to follow them anywhere.
                     follow_redirects=False,
                 )
@@ -347,6 +431,10 @@ class AsyncBoomerang:
                 error = _requests.error_in(answer)
             except httpx.TransportError as lost:
                 error = _requests.error_of_transport(lost, attempts.url)
+            if once_within is not None:
+                if isinstance(error, (MaybeDone, *NOTHING_DONE)):
+                    self._nodes.leave(attempts.url)
+                raise error
             await asyncio.sleep(attempts.pause_after(error))
 
     def _listen(self, attempts: Attempts, filter: EventFilter, after: str) -> AbstractAsyncContextManager[httpx.Response]:
@@ -359,7 +447,11 @@ class AsyncBoomerang:
             timeout=httpx.Timeout(attempts.timeout, read=_stream.SILENT_MAX),
         )
 
-    def _attempts(self, *, repeatable: bool, redirects: bool = False) -> Attempts:
+    def _attempts(self, *, repeatable: bool, redirects: bool = False, wait: float = 0.0) -> Attempts:
         return Attempts(
-            self._nodes, repeatable=repeatable, timeout=self._timeout, attempt_timeout=self._attempt_timeout, redirects=redirects
+            self._nodes,
+            repeatable=repeatable,
+            timeout=self._timeout + wait,
+            attempt_timeout=self._attempt_timeout + wait,
+            redirects=redirects,
         )

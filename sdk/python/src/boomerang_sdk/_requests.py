@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from . import _wire
 
 # Where a plain number is meant to be seconds.
-_SPANS = {"delay", "every", "idempotency_ttl", "timeout", "interval", "interval_max"}
+_SPANS = {"delay", "every", "idempotency_ttl", "timeout", "interval", "interval_max", "lease", "rate_period", "keep"}
 
 # What the node takes in one request, with room for the rest of the body.
 _BATCH_TASKS = 1_000
@@ -58,7 +58,7 @@ def to_wire(options: Mapping[str, Any]) -> dict[str, Any]:
                 wire["payload"] = value
         elif value is None:
             continue
-        elif name in ("callback", "retry"):
+        elif name in ("callback", "retry", "schedule"):
             wire[name] = to_wire(value)
         elif name in _SPANS or isinstance(value, timedelta):
             wire[name] = span_to_wire(value)
@@ -76,6 +76,11 @@ def new_task(options: Mapping[str, Any]) -> _wire.NewTask:
         # It has to outlive the attempts of one call, and each that is remembered takes room on every node.
         wire.update(idempotency_key=str(uuid.uuid4()), idempotency_ttl="1h")
     return cast("_wire.NewTask", wire)
+
+
+def new_job(options: Mapping[str, Any]) -> dict[str, Any]:
+    """With an idempotency key, like a task."""
+    return {"idempotency_key": str(uuid.uuid4()), **to_wire(options)}
 
 
 def batches(tasks: Iterable[Mapping[str, Any]]) -> Iterator[tuple[int, list[_wire.NewTask]]]:

@@ -16,6 +16,11 @@ _REDIRECTS_MAX = 3
 log = logging.getLogger("boomerang_sdk")
 
 
+def backoff(failures: int) -> float:
+    """Seconds to pause after so many failures in a row."""
+    return min(_PAUSE_MAX, _PAUSE_FIRST * 2.0 ** min(failures, 16)) * random.uniform(0.5, 1.0)
+
+
 class Nodes:
     """Addresses of nodes. All calls of a client begin with the one that answered last."""
 
@@ -93,8 +98,7 @@ class Attempts:
             # Somebody else may be there.
             pause = 0.0
         else:
-            pause = min(_PAUSE_MAX, _PAUSE_FIRST * 2.0**self._failed) * random.uniform(0.5, 1.0)
-            pause = max(pause, error.retry_after or 0.0)
+            pause = max(backoff(self._failed), error.retry_after or 0.0)
         if time.monotonic() + pause >= self._end:
             if self._maybe_done and not isinstance(error, MaybeDone):
                 raise MaybeDone(f"an answer was lost, and then: {error.detail}", advice=error.advice) from error

@@ -39,6 +39,12 @@ class Choice(TypedDict):
     ids: NotRequired[list[str] | None]
     filter: NotRequired[Filtered | None]
 
+Command = str | list[str]
+
+class Container(TypedDict):
+    image: str
+    pull: NotRequired[Pull]
+
 class DeadLetter(TypedDict):
     payload: NotRequired[Any]
     payload_base64: NotRequired[str | None]
@@ -80,8 +86,14 @@ class Event(TypedDict):
     failure: NotRequired[str]
     group: NotRequired[int | None]
     about_node: NotRequired[int | None]
+    worker: NotRequired[str]
 
-EventKind = Literal["unknown", "registered", "changed", "paused", "resumed", "cancelled", "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more", "node_up", "node_down"]
+EventKind = Literal["unknown", "registered", "changed", "paused", "resumed", "cancelled", "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more", "node_up", "node_down", "worker_up", "worker_dead"]
+
+class Extended(TypedDict):
+    valid_for_ms: int
+    lease_until: Instant
+    cancel: bool
 
 Filtered = TypedDict(
     "Filtered",
@@ -101,6 +113,70 @@ class History(TypedDict):
     occurrences: list[Occurrence]
 
 Instant = str | int
+
+class Job(TypedDict):
+    payload: NotRequired[Any]
+    payload_base64: NotRequired[str | None]
+    content_type: NotRequired[str | None]
+    correlation_id: NotRequired[str | None]
+    traceparent: NotRequired[str | None]
+    id: str
+    queue: str
+    partition: int
+    client: str
+    state: JobState
+    cancelling: bool
+    name: NotRequired[str]
+    labels: dict[str, str]
+    command: NotRequired[Command | None]
+    env: NotRequired[dict[str, str]]
+    working_dir: NotRequired[str]
+    user: NotRequired[str]
+    container: NotRequired[Container | None]
+    handler: NotRequired[str]
+    priority: int
+    resources: NotRequired[Resources | None]
+    submitted: Instant
+    due: NotRequired[Instant | None]
+    ended: NotRequired[Instant | None]
+    attempt: int
+    attempts_max: int
+    lease: Span
+    timeout: NotRequired[Span | None]
+    idempotency_key: NotRequired[str]
+    unique_key: NotRequired[str]
+    concurrency_key: NotRequired[str]
+    task: NotRequired[str]
+    progress: NotRequired[Any]
+    progress_base64: NotRequired[str | None]
+    last_run: NotRequired[Run | None]
+
+class JobChanged(TypedDict):
+    state: JobState
+
+JobState = Literal["waiting", "running", "succeeded", "failed", "cancelled"]
+
+class Lease(TypedDict):
+    job: Job
+    token: str
+    valid_for_ms: int
+
+class Leases(TypedDict):
+    leases: list[Lease]
+    worker_state: WorkerState
+
+class Log(TypedDict):
+    run: int
+    offset: int
+    chunks: list[LogChunk]
+    next_offset: int
+    ended: bool
+    correlation_id: str
+
+class LogChunk(TypedDict):
+    text: NotRequired[str | None]
+    text_base64: NotRequired[str | None]
+    stderr: NotRequired[bool]
 
 Missed = Literal["once", "skip", "all"]
 
@@ -183,6 +259,8 @@ class Problem(TypedDict):
     quota: NotRequired[str | None]
     quota_max: NotRequired[int | None]
 
+Pull = Literal["if_missing", "always", "never"]
+
 class Purged(TypedDict):
     purged: int
     next: NotRequired[str | None]
@@ -191,6 +269,32 @@ class Put(TypedDict):
     id: str
     due: NotRequired[Instant | None]
     change: Change
+
+class Queue(TypedDict):
+    name: str
+    settings: QueueSettings
+    counts: QueueCounts
+
+class QueueCounts(TypedDict):
+    waiting: int
+    running: int
+    succeeded: int
+    failed: int
+    cancelled: int
+
+class QueueSettings(TypedDict):
+    partitions: NotRequired[int | None]
+    priorities: NotRequired[int | None]
+    lease: NotRequired[Span | None]
+    retry: NotRequired[Retry | None]
+    rate_limit: NotRequired[int | None]
+    rate_period: NotRequired[Span | None]
+    concurrency_per_key: NotRequired[int | None]
+    max_length: NotRequired[int | None]
+    paused: NotRequired[bool | None]
+    keep: NotRequired[Span | None]
+    keep_bytes: NotRequired[int | None]
+    log_bytes: NotRequired[int | None]
 
 class Refused(TypedDict):
     problem: Problem
@@ -208,6 +312,11 @@ class ReplayedLetters(TypedDict):
     replayed: list[ReplayedLetter]
     next: NotRequired[str | None]
 
+class Resources(TypedDict):
+    cpu_millis: NotRequired[int]
+    memory_bytes: NotRequired[int]
+    labels: NotRequired[dict[str, str]]
+
 class Retry(TypedDict):
     attempts: int
     backoff: NotRequired[Backoff]
@@ -215,9 +324,39 @@ class Retry(TypedDict):
     interval_max: NotRequired[Span | None]
     jitter_percent: NotRequired[int]
 
+class Run(TypedDict):
+    result: NotRequired[Any]
+    result_base64: NotRequired[str | None]
+    exit_code: NotRequired[int | None]
+    error: NotRequired[str]
+    log_tail: NotRequired[str]
+    number: int
+    attempt: int
+    status: RunStatus
+    worker_id: str
+    token: str
+    started: Instant
+    lease_until: NotRequired[Instant | None]
+    ended: NotRequired[Instant | None]
+
+class RunReport(TypedDict):
+    result: NotRequired[Any]
+    result_base64: NotRequired[str | None]
+    exit_code: NotRequired[int | None]
+    error: NotRequired[str]
+    log_tail: NotRequired[str]
+
+RunStatus = Literal["running", "succeeded", "failed", "released", "expired", "timed_out", "cancelled"]
+
 Span = str | int
 
 State = Literal["scheduled", "retrying", "out", "paused"]
+
+class Submitted(TypedDict):
+    id: NotRequired[str | None]
+    task: NotRequired[str | None]
+    due: NotRequired[Instant | None]
+    duplicate: bool
 
 class Task(TypedDict):
     payload: NotRequired[Any]
@@ -263,3 +402,9 @@ class Tasks(TypedDict):
 class Triggered(TypedDict):
     id: str
     due: Instant
+
+class WorkerOrders(TypedDict):
+    state: WorkerState
+    terminate: bool
+
+WorkerState = Literal["active", "draining", "dead"]

@@ -58,7 +58,7 @@ class SessionExpired(BoomerangError):
 
 
 class NotFound(BoomerangError):
-    """There is no such task or dead letter, not any more, or it is somebody else's."""
+    """There is no such task, job or dead letter, not any more, or it is somebody else's."""
 
     code = "not_found"
 
@@ -79,6 +79,12 @@ class Conflict(BoomerangError):
     code = "conflict"
     version: Optional[int] = None
     """The one that the task has now."""
+
+
+class StaleLease(BoomerangError):
+    """The job is no longer this worker's; nothing was done."""
+
+    code = "stale_lease"
 
 
 class NotLeader(BoomerangError):
@@ -117,7 +123,8 @@ NOTHING_DONE = (SessionExpired, NotLeader, Overloaded, LimitReached, Unreachable
 _CLASSES: dict[str, type[BoomerangError]] = {
     one.code: one
     for one in (
-        InvalidRequest, Unauthorized, SessionExpired, NotFound, TooLate, Conflict, NotLeader, Overloaded, LimitReached, MaybeDone
+        InvalidRequest, Unauthorized, SessionExpired, NotFound, TooLate, Conflict, StaleLease,
+        NotLeader, Overloaded, LimitReached, MaybeDone,
     )
 }  # fmt: skip
 

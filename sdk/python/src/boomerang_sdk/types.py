@@ -20,6 +20,7 @@ Change = Literal["made", "replaced", "none"]
 EventKind = Literal[
     "unknown", "registered", "changed", "paused", "resumed", "cancelled",
     "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more", "node_up", "node_down",
+    "worker_up", "worker_dead",
 ]  # fmt: skip
 
 
@@ -295,7 +296,7 @@ class Task:
             retry=_retry(wire.get("retry")),
             dead_letters=wire.get("dead_letters"),
             last_failure=Failure.of(wire.get("last_failure")),
-            payload=_payload(wire),
+            payload=_value(wire, "payload"),
             content_type=wire.get("content_type"),
             correlation_id=wire.get("correlation_id"),
             traceparent=wire.get("traceparent"),
@@ -399,7 +400,7 @@ class DeadLetter:
             retry=_retry(wire.get("retry")),
             destination=wire.get("destination"),
             copy=wire.get("copy"),
-            payload=_payload(wire),
+            payload=_value(wire, "payload"),
             content_type=wire.get("content_type"),
             correlation_id=wire.get("correlation_id"),
             traceparent=wire.get("traceparent"),
@@ -420,7 +421,7 @@ class Replayed:
 
 @dataclass(frozen=True)
 class Event:
-    """Something that has happened to a task, to a node, or to the part that a node has in a group."""
+    """Something that has happened to a task, a job, a worker, a node, or to the part that a node has in a group."""
 
     id: str
     """By which `events` and `list_events` go on after it."""
@@ -429,7 +430,7 @@ class Event:
     node: int
     """The one that tells it."""
     count: int
-    """Without `task`, `group` or `about_node`: so many more of this kind within a second, of one client, which are not told one by one."""
+    """Without `task`, `group`, `worker` or `about_node`: so many more of this kind within a second, of one client, not told one by one."""
     task: Optional[str]
     client: Optional[str]
     name: Optional[str]
@@ -445,6 +446,8 @@ class Event:
     """Which one the node leads, or led."""
     about_node: Optional[int]
     """The node that is up or down."""
+    worker: Optional[str]
+    """The worker that is up or dead."""
 
     @classmethod
     def of(cls, wire: _wire.Event) -> Event:
@@ -464,6 +467,7 @@ class Event:
             failure=wire.get("failure"),
             group=wire.get("group"),
             about_node=wire.get("about_node"),
+            worker=wire.get("worker"),
         )
 
 
@@ -489,9 +493,9 @@ def _span(wire: Optional[Union[int, str]]) -> Optional[timedelta]:
     return None if wire is None else span_of(wire)
 
 
-def _payload(wire: Union[_wire.Task, _wire.DeadLetter]) -> Any:
-    encoded = wire.get("payload_base64")
-    return wire.get("payload") if encoded is None else base64.b64decode(encoded)
+def _value(wire: Mapping[str, Any], name: str) -> Any:
+    encoded = wire.get(f"{name}_base64")
+    return wire.get(name) if encoded is None else base64.b64decode(encoded)
 
 
 # A span in it is a text like '10s', which can be given again as it is.

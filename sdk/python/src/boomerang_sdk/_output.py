@@ -1,0 +1,112 @@
+"""What a handler puts out: its log, progress, result or failure. Both workers share this."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections import deque
+from typing import Any, Literal, Optional
+
+from . import _requests
+from ._times import Duration, seconds_of
+
+PROGRESS_BYTES_MAX = 4 << 10
+_RESULT_BYTES_MAX = 64 << 10
+_ERROR_LETTERS_MAX = 2 << 10
+_TAIL_BYTES = 4 << 10
+_CHUNK_BYTES = 4 << 10
+_CHUNKS_PER_REQUEST = 64
+_WAITING_BYTES_MAX = 4 << 20
+_DROPPED = b"[lines are missing here: they were written faster than they could be stored]\n"
+
+StopReason = Literal["cancelled", "timeout", "lease_lost", "shutdown"]
+
+Report = tuple[Literal["complete", "fail", "release"], dict[str, Any]]
+"""The request that ends a run, and its fields."""
+
+
+class Stopped(Exception):
+    """The handler is to stop. Let it pass."""
+
+    def __init__(self, reason: StopReason) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+
+class JobFailure(Exception):
+    """A failure by which a handler says what follows.
+
+    permanent: no other attempt is made.
+    delay: the pause before the next attempt, instead of that of the retry policy.
+    """
+
+    def __init__(self, text: str, *, permanent: bool = False, delay: Optional[Duration] = None) -> None:
+        super().__init__(text)
+        self.permanent = permanent
+        self.delay = None if delay is None else max(0.0, seconds_of(delay))
+
+
+def field(name: str, value: Any, bytes_max: int) -> dict[str, Any]:
+    """A copy of the value in the member that can hold it. Raises where the node would refuse the whole request."""
+    is_bytes = isinstance(value, (bytes, bytearray, memoryview))
+    data = bytes(value) if is_bytes else _requests.encode(value)
+    if len(data) > bytes_max:
+        raise ValueError(f"{name} has {len(data)} bytes; the limit is {bytes_max}")
+    return {f"{name}_base64": base64.b64encode(data).decode()} if is_bytes else {name: json.loads(data)}
+
+
+def completion(result: Any) -> Report:
+    try:
+        return "complete", {} if result is None else field("result", result, _RESULT_BYTES_MAX)
+    except (TypeError, ValueError) as error:
+        # Another attempt would repeat the work, and end the same way.
+        raise JobFailure(f"the result cannot be stored: {error}", permanent=True) from None
+
+
+def failure(error: BaseException, stopped: Optional[StopReason]) -> Report:
+    fields: dict[str, Any] = {}
+    if isinstance(error, JobFailure):
+        text, fields = str(error), _requests.to_wire({"retryable": not error.permanent, "delay": error.delay})
+    elif stopped == "shutdown":
+        return "release", {}
+    else:
+        text = f"stopped: {stopped}" if stopped else f"{type(error).__name__}: {error}"
+    return "fail", {"error": text[:_ERROR_LETTERS_MAX].encode(errors="replace").decode(), **fields}
+
+
+class Log:
+    """The part of a run's log that is not sent yet, and its tail."""
+
+    def __init__(self) -> None:
+        self._chunks: deque[tuple[bytes, bool]] = deque()
+        self._written = 0
+        self._sent = 0
+        self._dropping = False
+        self.tail = b""
+
+    @property
+    def waiting(self) -> int:
+        """Bytes, with those of a request that is under way."""
+        return self._written - self._sent
+
+    def write(self, line: str, stderr: bool) -> None:
+        data = f"{line}\n".encode(errors="replace")
+        self.tail = (self.tail + data)[-_TAIL_BYTES:]
+        was_dropping, self._dropping = self._dropping, self.waiting + len(data) > _WAITING_BYTES_MAX
+        if self._dropping:
+            if was_dropping:
+                return
+            data, stderr = _DROPPED, True
+        self._written += len(data)
+        if self._chunks and self._chunks[-1][1] == stderr:
+            data = self._chunks.pop()[0] + data
+        self._chunks.extend((data[start : start + _CHUNK_BYTES], stderr) for start in range(0, len(data), _CHUNK_BYTES))
+
+    def take(self) -> tuple[dict[str, Any], int]:
+        """The fields of the next request, and its bytes, to be given to `sent` afterwards."""
+        taken = [self._chunks.popleft() for _ in range(min(len(self._chunks), _CHUNKS_PER_REQUEST))]
+        chunks = [{"text_base64": base64.b64encode(data).decode(), "stderr": stderr} for data, stderr in taken]
+        return {"offset": self._sent, "chunks": chunks}, sum(len(data) for data, _ in taken)
+
+    def sent(self, count: int) -> None:
+        self._sent += count

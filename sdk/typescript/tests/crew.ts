@@ -1,0 +1,105 @@
+// The worker of a scenario and its handler, which the README of sdk/scenarios describes.
+import assert from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { Boomerang, type Job, JobFailure, type Lease, Worker, type WorkerOptions } from "../src/index.js";
+import { authorization } from "../src/requests.js";
+import { Monitor } from "../src/waiting.js";
+import { PASSWORD } from "./node.js";
+
+const PATIENCE = 20_000;
+
+interface Network {
+  cut?: boolean;
+  lagMs?: number;
+  lose?: string[];
+}
+
+export class Crew {
+  readonly #told: string[] = [];
+  readonly #state = new Monitor();
+  readonly #opened = new Set<string>();
+  #network: Network = {};
+  #worker: Worker | undefined;
+  #running: Promise<void> | undefined;
+
+  constructor(private readonly url: string) {}
+
+  start({ password = PASSWORD, ...options }: WorkerOptions & { password?: string }): void {
+    const client = new Boomerang({ url: this.url, client: "admin", password, fetch: this.#fetch });
+    this.#worker = new Worker(client, { act: this.#act }, { heartbeatInterval: 200, pollWait: 100, onError: () => {}, ...options });
+    this.#running = this.#worker.run();
+    this.#running.catch(() => {});
+  }
+
+  stop({ grace }: { grace: string }): void {
+    this.#worker?.stop(grace);
+  }
+
+  async ended(): Promise<void> {
+    assert(!(await Promise.race([this.#running, sleep(PATIENCE, true, { ref: false })])), "it goes on");
+  }
+
+  async heard(): Promise<string | undefined> {
+    await this.#state.until(() => this.#told.length, performance.now() + PATIENCE);
+    return this.#told.shift();
+  }
+
+  open({ gate }: { gate: string }): void {
+    this.#opened.add(gate);
+  }
+
+  network(network: Network): void {
+    this.#network = network;
+  }
+
+  async close(): Promise<void> {
+    this.network({});
+    this.stop({ grace: "0s" });
+    await this.#running?.catch(() => {});
+  }
+
+  readonly #fetch: typeof fetch = async (url, request) => {
+    const { cut, lagMs = 0, lose = [] } = this.#network;
+    const place = lose.indexOf(String(url).split("/").at(-1)!);
+    if (place >= 0) lose.splice(place, 1);
+    if (place >= 0 || cut) throw new TypeError("as the scenario wants it");
+    return sleep(lagMs, await fetch(url, request));
+  };
+
+  #tell(text: string | undefined): void {
+    if (text) this.#told.push(text);
+    this.#state.changed();
+  }
+
+  readonly #act = async (job: Job, lease: Lease) => {
+    let result: unknown;
+    try {
+      for (const action of job.payload) {
+        if (action.run && action.run !== job.lastRun?.number) continue;
+        const value = (name: string) => (action.times ? action[name].repeat(action.times) : action[name]);
+        this.#tell(action.tell);
+        if (action.log) lease.log(value("log"));
+        if (action.progress) lease.progress(value("progress"));
+        if (action.result) result = value("result");
+        if (action.stderr) lease.log(action.stderr, { stderr: true });
+        if (action.describe) result = [job.correlationId, job.traceparent, job.progress];
+        if (action.post) {
+          const headers = { "Content-Type": "application/json", ...authorization({ client: "admin", password: PASSWORD }) };
+          const body = JSON.stringify({ token: lease.token });
+          assert((await fetch(this.url + action.post.replace("JOB", job.id), { method: "POST", headers, body })).ok);
+        }
+        for (let slept = 0; slept < action.sleep_ms; slept += 10) {
+          assert(lease.left <= action.left_ms_max, `it counts on ${lease.left} ms`);
+          await lease.sleep(10);
+        }
+        while (action.gate && !this.#opened.has(action.gate)) await sleep(10, undefined, { signal: lease.signal });
+        if (action.fail) throw new JobFailure(action.fail, action);
+        if (action.throw) throw new TypeError(action.throw);
+      }
+    } finally {
+      this.#tell(lease.stopped);
+    }
+    return result;
+  };
+}
