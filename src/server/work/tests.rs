@@ -124,7 +124,8 @@ impl Shop {
 #[tokio::test(start_paused = true)]
 async fn a_job_goes_to_another_worker_when_the_promised_end_has_come() {
     let shop = Shop::open(QueueSettings { lease_ms: Some(3_000), ..Default::default() }).await;
-    let (id, sent) = (shop.submit([NewJob { delay_ms: 7_000, ..named("a") }]).await.remove(0).job_id, Instant::now());
+    let sent = Instant::now();
+    let id = shop.submit([NewJob { delay_ms: 7_000, ..named("a") }]).await.remove(0).job_id;
     let first = shop.take().await;
     assert!((7_000..7_005).contains(&sent.elapsed().as_millis()), "{:?}", sent.elapsed());
     assert!((9_990..10_005).contains(&first.valid_for_ms), "the wait counts: {}", first.valid_for_ms);
