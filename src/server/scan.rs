@@ -20,7 +20,8 @@ use crate::store::keys::Key;
 use crate::store::{Store, StoreError};
 use crate::task::{GroupId, Slot, SlotSet, TaskId};
 
-/// Rows of one shard that are read ahead, at most.
+/// Rows of one lane that are read at first, for most lanes have nothing on a page; and from then on.
+const ROWS_FIRST: usize = 4;
 const ROWS_AHEAD: usize = 64;
 /// Bytes of all shards that are read ahead, about: each has an equal part, and one row in any case.
 const BYTES_AHEAD: usize = 1024 * 1024;
@@ -83,7 +84,7 @@ impl<'a> Scan<'a> {
             let prefix_bytes = prefix.as_ref().len();
             let owned = owners.map(|owners| owners.owned(group)).transpose()?;
             scan.lanes.push(Rows { group, owned, prefix_bytes, read: VecDeque::new(), next, until });
-            scan.pull(scan.lanes.len() - 1)?;
+            scan.pull(scan.lanes.len() - 1, ROWS_FIRST)?;
         }
         Ok(scan)
     }
@@ -94,12 +95,12 @@ impl<'a> Scan<'a> {
         let lane = &mut self.lanes[at];
         let group = lane.group;
         let (place, value) = lane.read.pop_front().expect("a head was read");
-        self.pull(at)?;
+        self.pull(at, ROWS_AHEAD)?;
         Ok(Some((group, place, value)))
     }
 
     /// Puts the next place of one lane among the heads.
-    fn pull(&mut self, at: usize) -> Result<(), StoreError> {
+    fn pull(&mut self, at: usize, rows: usize) -> Result<(), StoreError> {
         let lane = &mut self.lanes[at];
         while lane.read.is_empty()
             && let Some(from) = lane.next.take()
@@ -116,7 +117,7 @@ impl<'a> Scan<'a> {
                 }
                 // Also what is not held: it was read from the disk.
                 bytes += key.len() + value.len();
-                if read.len() < ROWS_AHEAD && bytes < self.bytes_ahead {
+                if read.len() < rows && bytes < self.bytes_ahead {
                     return ControlFlow::Continue(());
                 }
                 *next = Some(behind(key));

@@ -42,6 +42,8 @@ const LOOKED_AT_MIN: usize = 1_000;
 const CLIENTS_MAX: usize = 1_000;
 /// Of a shard, those included that are out of reach.
 const WALKED_MAX: usize = 20_000;
+/// Policies of a shard that are looked through for a destination, before its tasks are.
+const POLICIES_MAX: usize = 64;
 
 impl Operation for ListTasksRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -279,6 +281,9 @@ impl Filter {
     /// Where to look in a shard.
     fn lanes(&self, service: &Service, group: GroupId) -> Result<Vec<Lane>, Problem> {
         let store = &service.store;
+        if !self.may_go_there(store, group)? {
+            return Ok(Vec::new());
+        }
         // What was removed at the beginning of a timeline is not looked at.
         let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(group))?;
         let begins = meta.unwrap_or_default().begins.due_ms.to_be_bytes().to_vec();
@@ -337,6 +342,12 @@ impl Filter {
     ) -> Result<Option<TaskDetails>, Problem> {
         let id = place.last_chunk::<16>().copied().map(TaskId::from_stored);
         let id = id.ok_or_else(|| StoreError::damaged("an index of tasks", "a key is too short"))?;
+        // The name is in the place, so most are passed over without reading the task.
+        if matches!(self.order, Order::Text(_, TagKind::Name, _))
+            && !String::from_utf8_lossy(&place[..place.len() - TaskId::LEN]).contains(&self.name_part)
+        {
+            return Ok(None);
+        }
         // In an index of texts, rows say nothing but their format.
         if row.len() > 1 {
             // Enough to pass over most without reading them.
@@ -359,6 +370,21 @@ impl Filter {
         }
         let Some(found) = shard::read_payload(&service.store, group, id, found)? else { return Ok(None) };
         details(service, group, id, found).map(Some)
+    }
+
+    /// False if no task of the shard has the destination that is asked for.
+    fn may_go_there(&self, store: &Store, group: GroupId) -> Result<bool, StoreError> {
+        if self.callback_prefix.is_empty() {
+            return Ok(true);
+        }
+        let [first, last] = [0, u8::MAX].map(|byte| Key::policy(group, PolicyId([byte; PolicyId::LEN])));
+        let rows = store.scan_state(&first, &last.join(&[0]), POLICIES_MAX)?;
+        for (_, row) in &rows {
+            if url_shown(&codec::decode::<PolicyRow>(row)?.policy.callback).starts_with(&self.callback_prefix) {
+                return Ok(true);
+            }
+        }
+        Ok(rows.len() == POLICIES_MAX)
     }
 
     /// Policies are few, and tasks are many.
