@@ -27,6 +27,7 @@ use crate::wire::proto::{self, SubmittedJob};
 use crate::wire::routing::BATCH_TASKS_MAX;
 
 const KEY_BYTES_MAX: usize = 256;
+const TIMEOUT_MS_MAX: u64 = 366 * 24 * 3_600_000;
 /// What the work of a job may take besides the largest payload.
 const COMMAND_BYTES_MAX: usize = 64 * 1024;
 
@@ -69,6 +70,9 @@ pub(in crate::server) fn check(
     let too_high = || Problem::invalid(format!("priority: must be from 0 to {} in this queue", queue.priorities - 1));
     let lease_ms = if job.lease_ms == 0 { queue.lease_ms } else { job.lease_ms };
     QueueSettings::check_lease(lease_ms)?;
+    if timeout_ms > TIMEOUT_MS_MAX {
+        return Err(Problem::invalid("timeout_ms: is more than a year; 0 is no limit"));
+    }
     let spec = JobSpec {
         tags: Tags::new(&job.name, job.labels)?,
         headers: headers_from(job.headers.as_ref())?,

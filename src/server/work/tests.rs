@@ -336,6 +336,7 @@ async fn wrong_jobs_are_refused_by_the_name_of_the_field() {
     for (field, job) in [
         ("priority", NewJob { priority: 10, ..named("") }),
         ("lease_ms", NewJob { lease_ms: 1, ..named("") }),
+        ("timeout_ms", NewJob { timeout_ms: u64::MAX, ..named("") }),
         ("due_ms", NewJob { due_ms: u64::MAX, ..named("") }),
         ("unique_key", NewJob { unique_key: "k".repeat(257), ..named("") }),
         (

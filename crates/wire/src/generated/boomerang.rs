@@ -3263,10 +3263,11 @@ pub struct NewJob {
     /// From 100 ms to a day; 0 is the queue's.
     #[prost(uint64, tag = "9")]
     pub lease_ms: u64,
-    /// Longest time of one run; 0 is no limit.
+    /// Longest time of one run, at most a year; 0 is no limit.
     #[prost(uint64, tag = "10")]
     pub timeout_ms: u64,
     /// Each key has at most 256 bytes. While a job with this key is kept in the queue, ended or not, submitting it again answers with that job.
+    /// In a queue with several partitions, only if its other two keys are the same as well.
     #[prost(string, tag = "11")]
     pub dedup_key: ::prost::alloc::string::String,
     /// The same, but only until that job has ended.
