@@ -2002,7 +2002,7 @@ export interface components {
             retry?: components["schemas"]["Retry"] | null;
             lease?: components["schemas"]["Span"] | null;
             timeout?: components["schemas"]["Span"] | null;
-            /** @description The same key gives the same job for as long as the queue keeps it; as the header `Idempotency-Key` */
+            /** @description The same key gives the same job for as long as the queue keeps it (with several partitions, if its other keys are the same too); as the header `Idempotency-Key` */
             idempotency_key?: string | null;
             /** @description The same key gives the same job until that has ended */
             unique_key?: string | null;

@@ -68,7 +68,7 @@ pub(super) struct NewJob {
     lease: Option<Span>,
     /// Longest time of one run
     timeout: Option<Span>,
-    /// The same key gives the same job for as long as the queue keeps it; as the header `Idempotency-Key`
+    /// The same key gives the same job for as long as the queue keeps it (with several partitions, if its other keys are the same too); as the header `Idempotency-Key`
     pub idempotency_key: Option<String>,
     /// The same key gives the same job until that has ended
     unique_key: Option<String>,
