@@ -618,8 +618,7 @@ mod tests {
                 headers: None,
                 schedule: None,
             };
-            let rows =
-                ids.iter().map(|id| (Key::task(GROUP, *id), Write::PutOnce(codec::encode(Format::NEWEST, &row))));
+            let rows = ids.iter().map(|id| (Key::task(GROUP, *id), Write::Put(codec::encode(Format::NEWEST, &row))));
             self.store.write_state(rows).unwrap();
             let meta = ShardMetaRow { armed_ms: InstantMs::MAX, ..ShardMetaRow::default() };
             let scheduled: Vec<Effect> = ids

@@ -746,7 +746,13 @@ mod tests {
         let chosen = (READ_ALONE_NAME, &read_alone[..]);
         assert_eq!(
             chosen,
-            ("read-alone-2", &[1, 3, 4, 5, 6, 8, 9, 10, 14, 16, 17, 19, 20, 21, 22, 23, 24, 26, 27][..]),
+            (
+                "read-alone-2",
+                &[
+                    1, 3, 4, 5, 6, 8, 9, 10, 14, 16, 17, 19, 20, 21, 22, 23, 24, 26, 27, 28, 29, 30, 31, 32, 33, 34,
+                    35, 36, 37, 38, 39
+                ][..]
+            ),
             "another choice of rows that are there has another name"
         );
     }

@@ -35,6 +35,8 @@ const IN_CLUSTERS: [&str; 4] =
 const WITH_ETCD: [&str; 3] = ["who keeps the node registered", "who takes in what etcd says", "who watches etcd"];
 /// Where a list of peers does.
 const WITH_PEERS: [&str; 1] = ["who learns addresses"];
+/// With `--faktory-addr`.
+const WITH_FAKTORY: &str = "who hears clients of Faktory";
 
 #[track_caller]
 fn ends(who: &str, flags: &[&str]) {
@@ -47,6 +49,7 @@ fn ends(who: &str, flags: &[&str]) {
 #[test]
 fn a_node_ends_when_one_of_its_parts_panics() {
     ALWAYS.iter().for_each(|who| ends(who, &[]));
+    ends(WITH_FAKTORY, &["--faktory-addr", "127.0.0.1:0", "--faktory-secret", "0123456789abcdef0123"]);
     let etcd = Etcd::start();
     let url = etcd.url();
     for (number, who) in IN_CLUSTERS.iter().chain(&WITH_ETCD).enumerate() {
@@ -80,6 +83,6 @@ fn named(folder: &Path, names: &mut BTreeSet<String>) {
 fn no_part_is_left_out_above() {
     let mut names = BTreeSet::new();
     named(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut names);
-    let tried = [&ALWAYS[..], &IN_CLUSTERS, &WITH_ETCD, &WITH_PEERS].concat();
+    let tried = [&ALWAYS[..], &IN_CLUSTERS, &WITH_ETCD, &WITH_PEERS, &[WITH_FAKTORY]].concat();
     assert_eq!(names, tried.into_iter().map(str::to_owned).collect());
 }
