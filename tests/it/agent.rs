@@ -105,7 +105,8 @@ async fn the_job_of_a_killed_agent_is_taken_over() {
 async fn an_agent_that_stops_lets_jobs_end_and_hands_back_the_rest() {
     let site = Site::start().await;
     let first = site.agent("first", &["--concurrency=2", "--shutdown-timeout=1m"]);
-    let waits = format!("echo $$; while grep -q stopping '{}'; [ $? = 1 ]; do sleep 0.05; done", first.log().display());
+    // It ends when the agent says that it stops, and the agent then ends what it has left behind.
+    let waits = format!("echo $$; (tail -n +1 -f '{}' &) | grep -q stopping", first.log().display());
     let short = site.submit(&waits, 1, Default::default()).await;
     let long = site.submit(STAYS_ON_FIRST, 1, Default::default()).await;
     site.process_of(&short).await;

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import queue
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +25,7 @@ class Crew:
         self.loop = asyncio.new_event_loop()
         self.worker: Any = None
         self.opened: set[str] = set()
+        self.wakers: list[Callable[[], Any]] = []
         self.network()
 
     def start(self, password: str = PASSWORD, **options: Any) -> None:
@@ -59,6 +61,8 @@ class Crew:
 
     def open(self, gate: str) -> None:
         self.opened.add(gate)
+        for wake in list(self.wakers):
+            wake()
 
     def network(self, cut: bool = False, lag_ms: int = 0, lose: list[str] = []) -> None:
         self.cut, self.lag, self.lose = cut, lag_ms / 1_000, list(lose)
@@ -83,18 +87,36 @@ class Crew:
 
     def act(self, job: Job, lease: Lease) -> Any:
         results: list[Any] = [None]
+
+        # A thread waits for one thing at a time, so gates are signalled where a stop is.
+        def wake() -> None:
+            with lease._state:
+                pass
+
+        self.wakers.append(wake)
         try:
-            for seconds in self.actions(job, lease, results.append):
-                lease.sleep(seconds)
+            for wait in self.actions(job, lease, results.append):
+                if isinstance(wait, float):
+                    lease.sleep(wait)
+                elif wait not in self.opened:
+                    lease._state.until(lambda: wait in self.opened or lease.stopped, math.inf)
+                    lease.check()
         finally:
             self.tell(lease.stopped)
         return results[-1]
 
     async def act_async(self, job: Job, lease: AsyncLease) -> Any:
         results: list[Any] = [None]
+        woken = asyncio.Event()
+        self.wakers.append(lambda: self.loop.call_soon_threadsafe(woken.set))
         try:
-            for seconds in self.actions(job, lease, results.append):
-                await asyncio.sleep(seconds)
+            for wait in self.actions(job, lease, results.append):
+                if isinstance(wait, float):
+                    await asyncio.sleep(wait)
+                    continue
+                while wait not in self.opened:
+                    await woken.wait()
+                    woken.clear()
         finally:
             self.tell(lease.stopped)
         return results[-1]
@@ -103,8 +125,8 @@ class Crew:
         if text:
             self.told.put(text)
 
-    def actions(self, job: Job, lease: Any, result: Callable[[Any], None]) -> Iterator[float]:
-        """Yields the seconds to sleep, so that both kinds of handler can use it."""
+    def actions(self, job: Job, lease: Any, result: Callable[[Any], None]) -> Iterator[float | str]:
+        """Yields the seconds to sleep or the gate to wait at, so that both kinds of handler can use it."""
         assert job.last_run
         for action in job.payload:
             if action.get("run", job.last_run.number) != job.last_run.number:
@@ -123,8 +145,8 @@ class Crew:
             for _ in range(action.get("sleep_ms", 0) // 10):
                 assert lease.left * 1_000 <= action["left_ms_max"], f"it counts on {lease.left} s"
                 yield 0.01
-            while "gate" in action and action["gate"] not in self.opened:
-                yield 0.01
+            if "gate" in action:
+                yield action["gate"]
             if "fail" in action:
                 raise JobFailure(action["fail"], permanent=action.get("permanent", False), delay=action.get("delay"))
             if "throw" in action:

@@ -47,6 +47,7 @@ export class Crew {
 
   open({ gate }: { gate: string }): void {
     this.#opened.add(gate);
+    this.#state.changed();
   }
 
   network(network: Network): void {
@@ -93,7 +94,11 @@ export class Crew {
           assert(lease.left <= action.left_ms_max, `it counts on ${lease.left} ms`);
           await lease.sleep(10);
         }
-        while (action.gate && !this.#opened.has(action.gate)) await sleep(10, undefined, { signal: lease.signal });
+        if (action.gate) {
+          lease.signal.addEventListener("abort", () => this.#state.changed());
+          await this.#state.until(() => this.#opened.has(action.gate) || lease.signal.aborted, Infinity);
+          if (!this.#opened.has(action.gate)) lease.signal.throwIfAborted();
+        }
         if (action.fail) throw new JobFailure(action.fail, action);
         if (action.throw) throw new TypeError(action.throw);
       }

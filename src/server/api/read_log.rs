@@ -237,18 +237,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_reader_waits_for_bytes_and_for_the_end() {
         let job = Running::start().await;
-        let (began, later) = (Instant::now(), || tokio::time::sleep(LOOK_EVERY / 5));
-        let append = Box::pin(async {
-            later().await;
-            job.append(0, "hi").await;
-        });
-        assert_eq!(tokio::join!(job.read(0, 0, 0, 9_000), append).0, "1 0..2 hi");
+        let (began, mut read) = (Instant::now(), Box::pin(job.read(0, 0, 0, 9_000)));
+        tokio::time::timeout(LOOK_EVERY / 5, &mut read).await.expect_err("the reader waits for bytes");
+        job.append(0, "hi").await;
+        assert_eq!(read.await, "1 0..2 hi");
         assert!(began.elapsed() < LOOK_EVERY, "the append did not wake the reader");
-        let finish = Box::pin(async {
-            later().await;
-            job.finish(Outcome::Complete).await;
-        });
-        assert_eq!(tokio::join!(job.read(0, 2, 0, 9_000), finish).0, "1 2..2 $");
+        let mut read = Box::pin(job.read(0, 2, 0, 9_000));
+        tokio::time::timeout(LOOK_EVERY / 5, &mut read).await.expect_err("the reader waits for the end");
+        job.finish(Outcome::Complete).await;
+        assert_eq!(read.await, "1 2..2 $");
+        assert!(began.elapsed() < 3 * LOOK_EVERY, "the reader has sat out its wait");
     }
 
     #[tokio::test(start_paused = true)]

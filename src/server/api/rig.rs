@@ -510,17 +510,25 @@ impl Rig {
     /// Has a task of the client die, and returns the id of its dead letter.
     pub async fn bury(&self) -> String {
         let died = self.letters().await.len() + 1;
-        let mut applied = self.applied.clone();
         self.register_and_send(Receivers::Refuse).await;
-        loop {
-            // Before the look: what is applied during it is not missed.
-            applied.mark_unchanged();
-            let letters = self.letters().await;
-            if letters.len() >= died {
-                return letters.last().unwrap().dead_letter_id.clone();
+        let last = async || self.letters().await.into_iter().skip(died - 1).next_back();
+        self.until("it dies", last).await.dead_letter_id
+    }
+
+    /// Looks whenever something was applied, until it finds what it waits for.
+    pub async fn until<T>(&self, what: &str, look: impl AsyncFn() -> Option<T>) -> T {
+        let mut applied = self.applied.clone();
+        let found = async {
+            loop {
+                // Before the look: what is applied during it is not missed.
+                applied.mark_unchanged();
+                if let Some(found) = look().await {
+                    return found;
+                }
+                applied.changed().await.unwrap();
             }
-            tokio::time::timeout(LONG, applied.changed()).await.expect("it dies").unwrap();
-        }
+        };
+        tokio::time::timeout(LONG, Box::pin(found)).await.expect(what)
     }
 
     pub async fn letters(&self) -> Vec<proto::DeadLetter> {

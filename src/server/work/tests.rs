@@ -1,4 +1,4 @@
-//! Queues as clients and workers meet them, on a node without sockets.
+//! Queues as clients and workers meet them, on a node without sockets. The clock is simulated: `sleep` only moves it on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,7 +129,7 @@ async fn a_job_goes_to_another_worker_when_the_promised_end_has_come() {
     let first = shop.take().await;
     assert!((7_000..7_005).contains(&sent.elapsed().as_millis()), "{:?}", sent.elapsed());
     assert!((9_990..10_005).contains(&first.valid_for_ms), "the wait counts: {}", first.valid_for_ms);
-    sleep(2 * SECOND).await;
+    assert_eq!(shop.poll(polling(1, 2_000)).await, [], "a job with a lease was handed out");
     let promised = Instant::now() + Duration::from_millis(shop.beat(&first).await.unwrap().valid_for_ms);
     let second = shop.take().await;
     assert!((promised..promised + SECOND / 10).contains(&Instant::now()));
@@ -138,10 +138,10 @@ async fn a_job_goes_to_another_worker_when_the_promised_end_has_come() {
     assert_eq!(shop.finish(&first, Outcome::Complete).await.unwrap_err().code, Code::StaleLease);
     let stolen = HeartbeatRequest { job_id: id.clone(), token: second.token.clone(), progress: None };
     assert_eq!(shop.rig.refusal(&shop.rig.admin(), stolen).await.code, Code::StaleLease);
-    let (ended, _) = tokio::join!(shop.get(&id, 50_000), async {
-        sleep(SECOND).await;
-        assert!(!shop.finish(&second, Outcome::Complete).await.unwrap().duplicate);
-    });
+    let mut ended = Box::pin(shop.get(&id, 50_000));
+    assert!(timeout(SECOND, &mut ended).await.is_err(), "the wait ended before the job did");
+    assert!(!shop.finish(&second, Outcome::Complete).await.unwrap().duplicate);
+    let ended = ended.await;
     assert!(promised.elapsed() < 2 * SECOND, "whoever waits for the end hears of it at once");
     assert!(shop.finish(&second, Outcome::Complete).await.unwrap().duplicate);
     let runs: Vec<_> = ended.unwrap().runs.into_iter().map(|run| (run.state(), run.result)).collect();
@@ -242,10 +242,10 @@ async fn a_queue_goes_by_its_settings() {
     let statuses: Vec<_> = shop.submit(vec![named("a"); 7]).await.iter().map(SubmittedJob::status).collect();
     assert_eq!(statuses[5..], [Status::Ok, Status::Overloaded]);
     let began = Instant::now();
-    tokio::join!(shop.take(), async {
-        sleep(SECOND).await;
-        shop.put(QueueSettings { paused: Some(false), ..Default::default() }).await.unwrap();
-    });
+    let mut first = Box::pin(shop.take());
+    assert!(timeout(SECOND, &mut first).await.is_err(), "a paused queue has handed out a job");
+    shop.put(QueueSettings { paused: Some(false), ..Default::default() }).await.unwrap();
+    first.await;
     for _ in 0..4 {
         shop.take().await;
     }
@@ -324,10 +324,11 @@ async fn a_job_is_cancelled_retried_timed_out_and_removed() {
         assert_eq!(shop.finish(&lease, Outcome::Fail).await.unwrap().state(), state);
     }
     assert_eq!(cancel().await.unwrap_err().code, Code::TooLate);
-    sleep(55 * SECOND).await;
-    assert_eq!(shop.get(&job_id, 0).await.unwrap().runs[0].state(), run::State::TimedOut);
-    sleep(11 * SECOND).await;
-    assert_eq!(shop.get(&job_id, 0).await.unwrap_err().code, Code::NotFound);
+    let ended = shop.get(&job_id, 0).await.unwrap();
+    assert_eq!(ended.runs[0].state(), run::State::TimedOut);
+    let gone = shop.rig.until("the job is removed", async || shop.get(&job_id, 0).await.err()).await;
+    let kept_ms = shop.rig.service.clock.now_ms() - ended.ended_ms;
+    assert!(gone.code == Code::NotFound && (60_000..66_000).contains(&kept_ms), "{gone:?} after {kept_ms} ms");
 }
 
 #[tokio::test(start_paused = true)]
