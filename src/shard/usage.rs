@@ -1,4 +1,4 @@
-//! What clients have in a shard: tasks, dead letters, and the bytes of their payloads; each client by itself, and all clients of a
+//! What clients have in a shard: tasks and open jobs, dead letters, and the bytes of their payloads; each client by itself, and all clients of a
 //! namespace together. Touches: usage.
 //!
 //! Rows that were stored before [`Format::QUOTAS`] are not counted, so whoever removes one looks at its format: but for dead

@@ -14,6 +14,7 @@
 //!
 //! - [`engine`]: what keeps the rows, as a contract; kept in files by `rocks`, in a simulation by [`memory`]
 //! - [`keys`]: the order of everything stored; [`rows`]: what the values hold; [`codec`]: their bytes
+//! - [`work_keys`], [`work_rows`]: the same for queues, jobs and workers
 //! - [`overlay`]: the writes of one `apply`, readable before they are stored
 //! - [`writer`]: all writes of a node's groups, by one thread; [`syncer`]: one fsync for all of them
 //! - [`format`](mod@format): in which formats a node reads and writes, so that a cluster can be upgraded

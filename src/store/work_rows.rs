@@ -118,7 +118,7 @@ pub struct RunRow {
     pub holder: ClientNumber,
     pub token: Fence,
     pub started_ms: InstantMs,
-    /// The lease is valid before this instant. It never goes down.
+    /// The lease is valid before this instant.
     pub lease_until_ms: InstantMs,
     pub ended_ms: InstantMs,
     /// What the worker has reported; `None` while it runs, and if its lease ran out.

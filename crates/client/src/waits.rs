@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
+use boomerang_wire::operations::{WAIT_MS_MAX, wait_ms};
 use boomerang_wire::proto::{self, boomerang_envelope::Payload, finish_job_request::Outcome};
-
-/// No node waits longer.
-const WAIT_MS_MAX: u64 = 50_000;
 
 /// Time for which a node may hold `request` back.
 pub(super) fn of(request: &Payload) -> Duration {
-    Duration::from_millis(boomerang_wire::operations::wait_ms(request).min(WAIT_MS_MAX))
+    Duration::from_millis(wait_ms(request).min(WAIT_MS_MAX))
 }
 
 /// Requests that hand back the jobs in an answer that nobody waits for. Without them each job would lose an attempt.

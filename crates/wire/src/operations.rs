@@ -288,6 +288,9 @@ impl<'a> Verdict<'a> {
     }
 }
 
+/// Longest wait that a request may ask for, in milliseconds.
+pub const WAIT_MS_MAX: u64 = 50_000;
+
 /// Milliseconds for which `request` asks to be held back until there is something to answer.
 pub fn wait_ms(request: &Payload) -> u64 {
     match request {

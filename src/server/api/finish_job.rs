@@ -6,8 +6,8 @@ use super::operation::{Operation, Respond};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
-use crate::server::work::at_most;
 use crate::server::work::jobs::{change_job, lease, shown_state};
+use crate::server::work::{at_most, cut};
 use crate::shard::work::{Finish, WorkRequest};
 use crate::store::work_rows::{JobRow, OutputRow, Report};
 use crate::task::JobState;
@@ -32,10 +32,10 @@ fn checked(service: &Service, session: &Session, request: FinishJobRequest) -> R
         Outcome::Release => Report::Release,
         Outcome::Unspecified => return Err(Problem::invalid("outcome: must be COMPLETE, FAIL or RELEASE")),
     };
-    let FinishJobRequest { job_id, token, result, exit_code, mut error, log_tail, delay_ms, .. } = request;
+    let FinishJobRequest { job_id, token, result, exit_code, error, log_tail, delay_ms, .. } = request;
     at_most("result", result.len(), RESULT_BYTES_MAX)?;
     service.limits.check_delay(delay_ms.unwrap_or(0))?;
-    error.truncate((0..=error.len().min(ERROR_BYTES_KEPT)).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0));
+    let error = cut(error, ERROR_BYTES_KEPT);
     let output = OutputRow { result, log_tail: log_tail.slice(log_tail.len().saturating_sub(LOG_TAIL_BYTES_KEPT)..) };
     Ok(WorkRequest::Finish(lease(session, &job_id, &token)?, Finish { report, delay_ms, exit_code, error, output }))
 }

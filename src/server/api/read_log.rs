@@ -13,11 +13,10 @@ use crate::server::access::sessions::Session;
 use crate::server::logs::{BYTES_MAX, LogId, length, replicas};
 use crate::server::problem::Problem;
 use crate::server::routing::pages::page_bytes;
-use crate::server::work::jobs;
+use crate::server::work::{self, jobs};
 use crate::store::format::Format;
 use crate::wire::proto::{GetJobRequest, Job, LogChunk, ReadLogRequest, ReadLogResponse, run};
 
-const WAIT_MS_MAX: u64 = 50_000;
 /// How late a reader that waits learns that a run has begun or ended. New bytes wake it at once.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// More than a chunk takes in an answer besides its data.
@@ -43,9 +42,7 @@ async fn read(
     mut request: ReadLogRequest,
 ) -> Result<ReadLogResponse, Problem> {
     since(&service, Format::QUEUES)?;
-    if request.wait_ms > WAIT_MS_MAX {
-        return Err(Problem::invalid(format!("wait_ms: must be at most {WAIT_MS_MAX}")));
-    }
+    work::wait(request.wait_ms)?;
     // Any node answers this, so nobody is redirected to the leader of the job.
     let session = Arc::new(Session::of_node(session.caller.clone(), None, session.limits));
     let until = Instant::now() + Duration::from_millis(request.wait_ms);

@@ -27,6 +27,7 @@ use crate::server::access::sessions::Session;
 use crate::server::api;
 use crate::server::api::operation::Operation;
 use crate::server::problem::Problem;
+use crate::server::work::cut;
 use crate::server::work::{jobs, queues};
 use crate::task::when::format_instant;
 use crate::task::{ClientNumber, InstantMs, QueueName, Right, WorkerId};
@@ -442,10 +443,4 @@ fn unless_passing<A: Default>(answer: Result<A, Problem>) -> Result<A, Problem> 
 
 fn all_are_final(answer: &proto::SubmitJobsResponse) -> bool {
     !answer.jobs.iter().any(|job| Code::of(&job.verdict()).is_some_and(is_passing))
-}
-
-fn cut(mut text: String, bytes_max: usize) -> String {
-    let end = (0..=bytes_max.min(text.len())).rfind(|end| text.is_char_boundary(*end));
-    text.truncate(end.unwrap_or(0));
-    text
 }

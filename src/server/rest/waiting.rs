@@ -8,9 +8,9 @@ use super::asker::Asker;
 use super::failure::Failure;
 use super::times::Span;
 use crate::server::api::operation::Operation;
+use crate::wire::operations::WAIT_MS_MAX;
 use crate::wire::proto::{GetJobRequest, GetJobResponse, PollRequest, PollResponse, ReadLogRequest, ReadLogResponse};
 
-const WAIT_MS_MAX: u64 = 50_000;
 /// Time for a claim that is being replicated: dropping it would cost its job an attempt. A stopping listener waits longer than this.
 const GRACE: Duration = Duration::from_millis(500);
 

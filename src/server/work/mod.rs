@@ -41,9 +41,8 @@ use crate::shard::work::WorkEffect;
 use crate::store::rows::ShardMetaRow;
 use crate::task::locks::Mutex;
 use crate::task::{GroupId, InstantMs, Invalid, NamespaceId, Partition, TaskId};
+use crate::wire::operations::WAIT_MS_MAX;
 
-/// Longest wait that a client may ask for.
-const WAIT_MS_MAX: u64 = 50_000;
 /// Longest wait of one request between nodes; a longer one is made of several.
 const WAIT_SLICE: Duration = Duration::from_secs(5);
 /// Requests of each of three kinds that this node has under way at other nodes: together fewer than a connection carries.
@@ -156,4 +155,11 @@ pub(super) fn at_most(field: &str, bytes: usize, bytes_max: usize) -> Result<(),
 /// Most items in a page of jobs or workers, by what a request says.
 pub(super) fn page_limit(limit: u32) -> usize {
     if limit == 0 { 100 } else { limit.min(1_000) as usize }
+}
+
+/// As much of a text as fits into so many bytes.
+pub(super) fn cut(mut text: String, bytes_max: usize) -> String {
+    let end = (0..=bytes_max.min(text.len())).rfind(|end| text.is_char_boundary(*end));
+    text.truncate(end.unwrap_or(0));
+    text
 }

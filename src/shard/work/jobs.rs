@@ -1,4 +1,4 @@
-//! How jobs come and go: submit, cancel, retry, purge, and the removal of those that have been kept long enough.
+//! Where each request about jobs goes, and how jobs come and go: submit, cancel, retry, purge, and the removal of those that have been kept long enough.
 
 use bytes::Bytes;
 

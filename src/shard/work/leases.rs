@@ -1,7 +1,7 @@
 //! Leases: claim, heartbeat, finish, and the end that comes by itself.
 //!
 //! 1. Only a waiting job is claimed, and a job waits again only when its worker says so or its stored lease has ended.
-//! 2. The end of a lease never goes down, and nobody is told a later one than is stored.
+//! 2. The end of a lease goes down only with the shard's time, when that is repaired, and nobody is told a later one than is stored.
 //! 3. The token is the fence of the claiming entry: (base + term, index).
 
 use bytes::Bytes;

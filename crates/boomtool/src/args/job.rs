@@ -50,6 +50,7 @@ Examples:
     Status {
         /// Job id, as 'job submit' printed it
         #[arg(value_name = "ID")]
+        #[arg(value_parser = job_id)]
         id: TaskId,
     },
     /// Print the output of a job
@@ -68,6 +69,7 @@ Examples:
     Logs {
         /// Job id, as 'job submit' printed it
         #[arg(value_name = "ID")]
+        #[arg(value_parser = job_id)]
         id: TaskId,
         /// Number of the run, as 'job runs' shows it [default: the last one]
         #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
@@ -84,6 +86,7 @@ Examples:
     Runs {
         /// Job id, as 'job submit' printed it
         #[arg(value_name = "ID")]
+        #[arg(value_parser = job_id)]
         id: TaskId,
         /// Only those in this state
         #[arg(
@@ -111,6 +114,7 @@ Examples:
 pub struct JobIds {
     /// Job ids; the exit code is 0 only when it was done for all of them
     #[arg(value_name = "ID", required = true)]
+    #[arg(value_parser = job_id)]
     pub ids: Vec<TaskId>,
 }
 
@@ -347,4 +351,8 @@ fn parse_cores(text: &str) -> Result<u32, String> {
         Ok(cores) if (0.001..=100_000.0).contains(&cores) => Ok((cores * 1000.0).round() as u32),
         _ => Err("is not a number of cores; write it like 2 or 0.5".into()),
     }
+}
+
+fn job_id(text: &str) -> Result<TaskId, &'static str> {
+    text.parse().map_err(|_| "is not the id of a job; 'boomtool job list' shows them")
 }
