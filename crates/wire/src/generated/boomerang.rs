@@ -3453,7 +3453,7 @@ pub struct Run {
     pub state: i32,
     #[prost(string, tag = "4")]
     pub worker_id: ::prost::alloc::string::String,
-    /// The fence of the claim, as "<term>.<index>" in decimal: as a pair of numbers it is larger than that of every earlier run of the job.
+    /// The fence of the claim, as `<term>.<index>` in decimal: as a pair of numbers it is larger than that of every earlier run of the job.
     /// It is no secret, and only the client that claimed the job can use it.
     #[prost(string, tag = "5")]
     pub token: ::prost::alloc::string::String,
