@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import queue
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -93,14 +92,17 @@ class Crew:
             with lease._state:
                 pass
 
+        def wait_at(gate: str) -> None:
+            lease._state.until(lambda: gate in self.opened or lease.stopped)
+            lease.check()
+
         self.wakers.append(wake)
         try:
             for wait in self.actions(job, lease, results.append):
                 if isinstance(wait, float):
                     lease.sleep(wait)
                 elif wait not in self.opened:
-                    lease._state.until(lambda: wait in self.opened or lease.stopped, math.inf)
-                    lease.check()
+                    wait_at(wait)
         finally:
             self.tell(lease.stopped)
         return results[-1]
