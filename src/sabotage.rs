@@ -159,7 +159,7 @@ impl Fault {
         cfg!(debug_assertions) && (HERE.get() | process()) & self.bit() != 0
     }
 
-    fn bit(self) -> u32 {
+    fn bit(self) -> u64 {
         1 << self as u32
     }
 }
@@ -183,7 +183,7 @@ impl FromStr for Fault {
 }
 
 thread_local! {
-    static HERE: Cell<u32> = const { Cell::new(0) };
+    static HERE: Cell<u64> = const { Cell::new(0) };
 }
 
 /// Panics if `who` is the one that the environment asks to.
@@ -198,13 +198,13 @@ pub fn on_this_thread(faults: &[Fault]) {
     HERE.set(bits(faults));
 }
 
-fn bits(faults: &[Fault]) -> u32 {
+fn bits(faults: &[Fault]) -> u64 {
     faults.iter().fold(0, |bits, fault| bits | fault.bit())
 }
 
 /// What the environment asks for. Read once.
-fn process() -> u32 {
-    static FAULTS: OnceLock<u32> = OnceLock::new();
+fn process() -> u64 {
+    static FAULTS: OnceLock<u64> = OnceLock::new();
     *FAULTS.get_or_init(|| {
         let Ok(text) = std::env::var(VARIABLE) else { return 0 };
         let faults: Vec<Fault> = text

@@ -47,8 +47,12 @@ impl Format {
     pub const QUOTAS: Self = Self(14);
     /// With it, there are queues, jobs and workers, and a queue can be the target of a task.
     pub const QUEUES: Self = Self(15);
+    /// With it, a task can follow a timetable, and the cluster keeps time zones and lists of dates.
+    pub const TIMETABLES: Self = Self(16);
+    /// With it, there are workflows and their runs.
+    pub const WORKFLOWS: Self = Self(16);
     /// The newest that this release knows.
-    pub const NEWEST: Self = Self::QUEUES;
+    pub const NEWEST: Self = Self::WORKFLOWS;
 
     /// That of a value; `None` when it is empty.
     pub fn of(value: &[u8]) -> Option<Self> {
