@@ -18,7 +18,7 @@
 //! - [`overlay`]: the writes of one `apply`, readable before they are stored
 //! - [`writer`]: all writes of a node's groups, by one thread; [`syncer`]: one fsync for all of them
 //! - [`format`](mod@format): in which formats a node reads and writes, so that a cluster can be upgraded
-//! - [`folder`]: who may open a data folder; [`space`]: room on the disk
+//! - [`folder`]: who may open a data folder; [`space`]: room on the disk; `freeing`: how it is given back
 //! - [`wal`]: damage that RocksDB would not get past; `synced`: damage that it would not notice
 //! - [`export`]: a shard's rows as a stream, and back
 //! - [`flags`]: its settings
@@ -30,6 +30,7 @@ pub mod export;
 pub mod flags;
 pub mod folder;
 pub mod format;
+mod freeing;
 pub mod keys;
 pub mod memory;
 pub mod overlay;

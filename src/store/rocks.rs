@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::engine::{BorrowedRow, Chunk, Chunks, Engine, Export, Family, LogWrite, Look, PinnedRows, Row, StagedRows};
 use super::error::StoreError;
+use super::freeing::{Freeing, Reader};
 use super::keys::{self, Key};
 use super::overlay::Write;
 use super::{Means, wal};
@@ -64,6 +65,9 @@ const STATE_FILES_MAX: i32 = 40;
 const SIZE_RATIO: i32 = 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 
+/// One in so many of the files that may be open is for [`Freeing`]: by default, enough for a merge of 10 GB.
+const FREEING_SHARE: usize = 3;
+
 /// Bytes of rows that leave an export together, at least.
 const CHUNK_BYTES: usize = 256 * 1024;
 
@@ -76,6 +80,10 @@ pub(super) struct RocksEngine {
     cache_bytes_max: usize,
     /// Where damage is noted that is met; `None` is nowhere.
     damage: Option<PathBuf>,
+    /// Of a database that is written.
+    _freeing: Option<Freeing>,
+    /// Of one that is only read.
+    _reader: Option<Reader>,
 }
 
 /// In the folder of a database: what of it could not be read as it was written, for the next start.
@@ -114,7 +122,8 @@ impl RocksEngine {
         let Means { cache_bytes_max, tables_open_max, merge_bytes_per_second, .. } = means;
         let cache = Cache::new_lru_cache(DATA_CACHE_BYTES.min(cache_bytes_max));
         let mut options = database_options(means);
-        options.set_max_open_files(i32::try_from(tables_open_max).unwrap_or(i32::MAX));
+        let freeing_open_max = tables_open_max / FREEING_SHARE;
+        options.set_max_open_files(i32::try_from(tables_open_max - freeing_open_max).unwrap_or(i32::MAX));
         if let Some(rate) = merge_bytes_per_second {
             options.set_ratelimiter(i64::try_from(rate).unwrap_or(i64::MAX), RATE_PERIOD_US, RATE_FAIRNESS);
         }
@@ -122,7 +131,15 @@ impl RocksEngine {
         options.create_missing_column_families(true);
         let db =
             Db::open_cf_descriptors(&options, path, families(&cache, means)).map_err(failed("open", "the database"))?;
-        let engine = Self { db: Arc::new(db), cache, cache_bytes_max, damage: Some(path.join(DAMAGE_FILE)) };
+        let freeing = Freeing::start(path, freeing_open_max).map_err(StoreError::file("start a thread for", path))?;
+        let engine = Self {
+            db: Arc::new(db),
+            cache,
+            cache_bytes_max,
+            damage: Some(path.join(DAMAGE_FILE)),
+            _freeing: Some(freeing),
+            _reader: None,
+        };
         engine.fit_cache();
         // A persisted read skips the memtables only once a write without WAL has completed since the start.
         engine.write_state(&mut std::iter::once((Key::node_opened(), Write::Put(Vec::new()))))?;
@@ -139,6 +156,7 @@ impl RocksEngine {
         let means = Means::default();
         let mut options = database_options(means);
         // All files are opened at once, and stay readable when a node removes them.
+        let reader = Reader::of(path);
         options.set_max_open_files(-1);
         // What is in them is copied to memory, so that the copies may go.
         let copies = wal::disarmed_copies(path)?;
@@ -147,7 +165,7 @@ impl RocksEngine {
         }
         let db = Db::open_cf_descriptors_read_only(&options, path, families(&cache, means), false);
         let db = db.map_err(failed("open", "the database"))?;
-        Ok(Self { db: Arc::new(db), cache, cache_bytes_max, damage: None })
+        Ok(Self { db: Arc::new(db), cache, cache_bytes_max, damage: None, _freeing: None, _reader: reader })
     }
 
     /// [`failed`], of what was stored before.
