@@ -7,7 +7,7 @@
 //! - [`policy`]: where a callback goes, how often it is tried, what happens in the end
 //! - [`due`](Due): when it is to be; [`delivery`]: one attempt on its way out, with its fence
 //! - [`recurrence`]: how a task goes on; [`tags`]: its name and labels; [`headers`](Headers): what goes with its payload
-//! - [`queue`](QueueName): where jobs wait for workers
+//! - [`queue`](QueueName): where jobs wait for workers; [`workflow`]: steps that wait for each other
 //! - [`owner`]: whom it belongs to; [`role`]: who may do what with it
 //! - [`limits`]: the bounds on what a client may ask for; [`quota`](Quota): on what it may have
 //! - [`locks`]: no word, but what all crates have in common besides
@@ -39,6 +39,7 @@ mod role;
 mod slot;
 mod tags;
 pub mod when;
+pub mod workflow;
 
 pub use delivery::{DeadLetterNotice, Delivery, Failure, FailureClass, Fence, Outcome};
 pub use due::Due;
@@ -48,7 +49,7 @@ pub use limits::{ClientLimits, Limits};
 pub use owner::{ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner, Reach};
 pub use pauses::Pauses;
 pub use policy::{Backoff, Callback, CallbackOptions, Endpoint, Policy, PolicyId, Protocol, Retry, Secret};
-pub use queue::{JobState, Partition, QueueName, QueueSettings, Resources, WorkerId};
+pub use queue::{JobState, Partition, QueueName, QueueSettings, Resources, WorkerId, WorkflowName};
 pub use quota::{Limited, Quota};
 pub use recurrence::{Missed, Recurrence};
 pub use role::{Extent, Grants, Place, Right, Role, RoleIn, Roles};

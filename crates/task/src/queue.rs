@@ -51,8 +51,12 @@ name!(
     /// Name that a worker has given itself, within its namespace.
     WorkerId, "worker_id"
 );
+name!(
+    /// Name of a workflow within its namespace.
+    WorkflowName, "workflow"
+);
 
-fn check_name(field: &str, text: &str) -> Result<(), Invalid> {
+pub(crate) fn check_name(field: &str, text: &str) -> Result<(), Invalid> {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     if text.len() <= NAME_BYTES_MAX
         && text.starts_with(is_word)

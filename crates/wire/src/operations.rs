@@ -101,6 +101,22 @@ macro_rules! for_each_operation {
             DrainWorkerRequest: DrainWorkerRequest => DrainWorkerResponse, settles, Operate, |_, _| Target::CLUSTER;
             ListWorkersRequest: ListWorkersRequest => ListWorkersResponse, reads, See, |_, _| Target::KNOWN;
             PartitionRequest: PartitionRequest => PartitionResponse, of_partition, Steer, |ask, asker| asker.partition(ask);
+            PutWorkflowRequest: PutWorkflowRequest => PutWorkflowResponse, settles, Register, |_, _| Target::CLUSTER;
+            GetWorkflowRequest: GetWorkflowRequest => GetWorkflowResponse, reads, See, |_, _| Target::KNOWN;
+            ListWorkflowsRequest: ListWorkflowsRequest => ListWorkflowsResponse, reads, See, |_, _| Target::KNOWN;
+            DeleteWorkflowRequest: DeleteWorkflowRequest => DeleteWorkflowResponse, changes, Change, |_, _| Target::CLUSTER;
+            StartWorkflowRequest: StartWorkflowRequest => StartWorkflowResponse, |ask| keyed(&ask.dedup_key), Register, |_, _| Target::Any;
+            PublishEventRequest: PublishEventRequest => PublishEventResponse, |ask| keyed(&ask.dedup_key), Register, |_, _| Target::Any;
+            GetWorkflowRunRequest: GetWorkflowRunRequest => GetWorkflowRunResponse, reads, See, |ask, asker| asker.job(&ask.run_id, Access::Read);
+            ListWorkflowRunsRequest: ListWorkflowRunsRequest => ListWorkflowRunsResponse, reads, See, |_, _| Target::Page;
+            ListWorkflowStepsRequest: ListWorkflowStepsRequest => ListWorkflowStepsResponse, reads, See, |ask, asker| asker.job(&ask.run_id, Access::Read);
+            WorkflowHistoryRequest: WorkflowHistoryRequest => WorkflowHistoryResponse, reads, See, |ask, asker| asker.job(&ask.run_id, Access::Read);
+            CancelWorkflowRunRequest: CancelWorkflowRunRequest => CancelWorkflowRunResponse, settles, Change, |ask, asker| asker.job(&ask.run_id, Access::Write);
+            PauseWorkflowRunRequest: PauseWorkflowRunRequest => PauseWorkflowRunResponse, settles, Change, |ask, asker| asker.job(&ask.run_id, Access::Write);
+            RetryWorkflowRunRequest: RetryWorkflowRunRequest => RetryWorkflowRunResponse, changes, Change, |ask, asker| asker.job(&ask.run_id, Access::Write);
+            SignalWorkflowRunRequest: SignalWorkflowRunRequest => SignalWorkflowRunResponse, settles, Change, |ask, asker| asker.job(&ask.run_id, Access::Write);
+            ApproveStepRequest: ApproveStepRequest => ApproveStepResponse, changes, Change, |ask, asker| asker.job(&ask.run_id, Access::Write);
+            CompleteStepRequest: CompleteStepRequest => CompleteStepResponse, changes, Connect, |ask, asker| asker.job(ask.token.split('.').next().unwrap_or_default(), Access::Write);
         }
     };
 }
@@ -297,6 +313,7 @@ pub fn wait_ms(request: &Payload) -> u64 {
         Payload::PollRequest(request) => request.wait_ms,
         Payload::GetJobRequest(request) => request.wait_ms,
         Payload::ReadLogRequest(request) => request.wait_ms,
+        Payload::GetWorkflowRunRequest(request) => request.wait_ms,
         _ => 0,
     }
 }

@@ -492,7 +492,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -716,6 +716,70 @@ pub mod boomerang_envelope {
         PartitionRequest(super::PartitionRequest),
         #[prost(message, tag = "109")]
         PartitionResponse(super::PartitionResponse),
+        #[prost(message, tag = "130")]
+        PutWorkflowRequest(super::PutWorkflowRequest),
+        #[prost(message, tag = "131")]
+        PutWorkflowResponse(super::PutWorkflowResponse),
+        #[prost(message, tag = "132")]
+        GetWorkflowRequest(super::GetWorkflowRequest),
+        #[prost(message, tag = "133")]
+        GetWorkflowResponse(super::GetWorkflowResponse),
+        #[prost(message, tag = "134")]
+        ListWorkflowsRequest(super::ListWorkflowsRequest),
+        #[prost(message, tag = "135")]
+        ListWorkflowsResponse(super::ListWorkflowsResponse),
+        #[prost(message, tag = "136")]
+        DeleteWorkflowRequest(super::DeleteWorkflowRequest),
+        #[prost(message, tag = "137")]
+        DeleteWorkflowResponse(super::DeleteWorkflowResponse),
+        #[prost(message, tag = "138")]
+        StartWorkflowRequest(super::StartWorkflowRequest),
+        #[prost(message, tag = "139")]
+        StartWorkflowResponse(super::StartWorkflowResponse),
+        #[prost(message, tag = "140")]
+        PublishEventRequest(super::PublishEventRequest),
+        #[prost(message, tag = "141")]
+        PublishEventResponse(super::PublishEventResponse),
+        #[prost(message, tag = "142")]
+        GetWorkflowRunRequest(super::GetWorkflowRunRequest),
+        #[prost(message, tag = "143")]
+        GetWorkflowRunResponse(super::GetWorkflowRunResponse),
+        #[prost(message, tag = "144")]
+        ListWorkflowRunsRequest(super::ListWorkflowRunsRequest),
+        #[prost(message, tag = "145")]
+        ListWorkflowRunsResponse(super::ListWorkflowRunsResponse),
+        #[prost(message, tag = "146")]
+        ListWorkflowStepsRequest(super::ListWorkflowStepsRequest),
+        #[prost(message, tag = "147")]
+        ListWorkflowStepsResponse(super::ListWorkflowStepsResponse),
+        #[prost(message, tag = "148")]
+        WorkflowHistoryRequest(super::WorkflowHistoryRequest),
+        #[prost(message, tag = "149")]
+        WorkflowHistoryResponse(super::WorkflowHistoryResponse),
+        #[prost(message, tag = "150")]
+        CancelWorkflowRunRequest(super::CancelWorkflowRunRequest),
+        #[prost(message, tag = "151")]
+        CancelWorkflowRunResponse(super::CancelWorkflowRunResponse),
+        #[prost(message, tag = "152")]
+        PauseWorkflowRunRequest(super::PauseWorkflowRunRequest),
+        #[prost(message, tag = "153")]
+        PauseWorkflowRunResponse(super::PauseWorkflowRunResponse),
+        #[prost(message, tag = "154")]
+        RetryWorkflowRunRequest(super::RetryWorkflowRunRequest),
+        #[prost(message, tag = "155")]
+        RetryWorkflowRunResponse(super::RetryWorkflowRunResponse),
+        #[prost(message, tag = "156")]
+        SignalWorkflowRunRequest(super::SignalWorkflowRunRequest),
+        #[prost(message, tag = "157")]
+        SignalWorkflowRunResponse(super::SignalWorkflowRunResponse),
+        #[prost(message, tag = "158")]
+        ApproveStepRequest(super::ApproveStepRequest),
+        #[prost(message, tag = "159")]
+        ApproveStepResponse(super::ApproveStepResponse),
+        #[prost(message, tag = "160")]
+        CompleteStepRequest(super::CompleteStepRequest),
+        #[prost(message, tag = "161")]
+        CompleteStepResponse(super::CompleteStepResponse),
     }
 }
 /// What goes beyond a status and a text, where it is known. Part of every answer.
@@ -2313,6 +2377,12 @@ pub mod event {
         WorkerUp = 15,
         /// A worker has missed three beats.
         WorkerDead = 16,
+        /// Of a workflow run, whose id is `task_id` and whose workflow is `name`.
+        RunStarted = 17,
+        /// It was paused, resumed, retried or cancelled, or some of its steps have changed their state.
+        RunChanged = 18,
+        /// `failure` is empty if it has succeeded.
+        RunEnded = 19,
     }
     impl What {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -2338,6 +2408,9 @@ pub mod event {
                 Self::NodeDown => "NODE_DOWN",
                 Self::WorkerUp => "WORKER_UP",
                 Self::WorkerDead => "WORKER_DEAD",
+                Self::RunStarted => "RUN_STARTED",
+                Self::RunChanged => "RUN_CHANGED",
+                Self::RunEnded => "RUN_ENDED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2360,6 +2433,9 @@ pub mod event {
                 "NODE_DOWN" => Some(Self::NodeDown),
                 "WORKER_UP" => Some(Self::WorkerUp),
                 "WORKER_DEAD" => Some(Self::WorkerDead),
+                "RUN_STARTED" => Some(Self::RunStarted),
+                "RUN_CHANGED" => Some(Self::RunChanged),
+                "RUN_ENDED" => Some(Self::RunEnded),
                 _ => None,
             }
         }
@@ -4289,6 +4365,720 @@ pub struct PartitionResponse {
     /// The latest version of any queue's settings in the namespace.
     #[prost(uint64, tag = "9")]
     pub version: u64,
+}
+/// One version of a definition.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Workflow {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Counted from 1.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    #[prost(uint64, tag = "3")]
+    pub latest_version: u64,
+    #[prost(string, tag = "4")]
+    pub description: ::prost::alloc::string::String,
+    /// Who has stored this version.
+    #[prost(string, tag = "5")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub created_ms: u64,
+    /// With `finally`, without children.
+    #[prost(uint32, tag = "7")]
+    pub step_count: u32,
+    /// The events that start it.
+    #[prost(string, repeated, tag = "8")]
+    pub events: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A step as the definition has it.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkflowNode {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// callback, queue, command, container, workflow, sleep, signal, token, approval or children.
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    /// The steps that it waits for, by their positions in the graph.
+    #[prost(uint32, repeated, tag = "3")]
+    pub after: ::prost::alloc::vec::Vec<u32>,
+    /// As in the definition.
+    #[prost(string, tag = "4")]
+    pub when: ::prost::alloc::string::String,
+    #[prost(bool, tag = "5")]
+    pub fans_out: bool,
+    #[prost(bool, tag = "6")]
+    pub is_finally: bool,
+}
+/// Stores a new version, unless definition and secret are those of the latest one.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutWorkflowRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// JSON or YAML.
+    #[prost(string, tag = "2")]
+    pub text: ::prost::alloc::string::String,
+    /// Nothing is stored, and the version in the answer is 0.
+    #[prost(bool, tag = "3")]
+    pub validate_only: bool,
+    /// Signs the callbacks that say `signed`. Never shown.
+    #[prost(string, tag = "4")]
+    pub secret: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PutWorkflowResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub workflow: ::core::option::Option<Workflow>,
+    /// Whether the version is new.
+    #[prost(bool, tag = "4")]
+    pub created: bool,
+    /// Only with validate_only.
+    #[prost(message, repeated, tag = "5")]
+    pub graph: ::prost::alloc::vec::Vec<WorkflowNode>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetWorkflowRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// 0 is the latest.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetWorkflowResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub workflow: ::core::option::Option<Workflow>,
+    /// Canonical JSON: without blanks, with sorted keys.
+    #[prost(string, tag = "4")]
+    pub definition: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "5")]
+    pub graph: ::prost::alloc::vec::Vec<WorkflowNode>,
+}
+/// The latest version of each workflow, by name.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListWorkflowsRequest {
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "1")]
+    pub limit: u32,
+    #[prost(string, tag = "2")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListWorkflowsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub workflows: ::prost::alloc::vec::Vec<Workflow>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+/// Removes all versions. Runs that have started go on.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteWorkflowRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteWorkflowResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartWorkflowRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// 0 is the latest.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// Empty is `{}`.
+    #[prost(string, tag = "3")]
+    pub input: ::prost::alloc::string::String,
+    /// At most 256 bytes. The same key gives the same run of this workflow while that run is kept.
+    #[prost(string, tag = "4")]
+    pub dedup_key: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartWorkflowResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(string, tag = "3")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub version: u64,
+    /// The key was known, and nothing new was started.
+    #[prost(bool, tag = "5")]
+    pub duplicate: bool,
+}
+/// Starts each workflow whose latest version names the event.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PublishEventRequest {
+    #[prost(string, tag = "1")]
+    pub event: ::prost::alloc::string::String,
+    /// As in StartWorkflowRequest.
+    #[prost(string, tag = "2")]
+    pub input: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub dedup_key: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PublishEventResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub runs: ::prost::alloc::vec::Vec<publish_event_response::Started>,
+}
+/// Nested message and enum types in `PublishEventResponse`.
+pub mod publish_event_response {
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Started {
+        #[prost(string, tag = "1")]
+        pub workflow: ::prost::alloc::string::String,
+        /// Empty if the workflow has refused the input; `error` says why.
+        #[prost(string, tag = "2")]
+        pub run_id: ::prost::alloc::string::String,
+        #[prost(bool, tag = "3")]
+        pub duplicate: bool,
+        #[prost(string, tag = "4")]
+        pub error: ::prost::alloc::string::String,
+    }
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkflowRun {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub workflow: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    #[prost(enumeration = "workflow_run::State", tag = "4")]
+    pub state: i32,
+    /// Why it has failed or was cancelled; already there while `finally` runs.
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "7")]
+    pub created_ms: u64,
+    #[prost(uint64, tag = "8")]
+    pub started_ms: u64,
+    #[prost(uint64, tag = "9")]
+    pub ended_ms: u64,
+    /// Both are empty in lists.
+    #[prost(string, tag = "10")]
+    pub input: ::prost::alloc::string::String,
+    #[prost(string, tag = "11")]
+    pub output: ::prost::alloc::string::String,
+    #[prost(string, tag = "12")]
+    pub concurrency_key: ::prost::alloc::string::String,
+    /// `request`, `event:NAME`, `task:ID` (a task or a schedule) or `run:ID` (its parent).
+    #[prost(string, tag = "13")]
+    pub started_by: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "14")]
+    pub steps: ::core::option::Option<StepCounts>,
+}
+/// Nested message and enum types in `WorkflowRun`.
+pub mod workflow_run {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        Any = 0,
+        /// Behind other runs with its concurrency key.
+        Queued = 1,
+        Running = 2,
+        Paused = 3,
+        Succeeded = 4,
+        Failed = 5,
+        Cancelled = 6,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Any => "ANY",
+                Self::Queued => "QUEUED",
+                Self::Running => "RUNNING",
+                Self::Paused => "PAUSED",
+                Self::Succeeded => "SUCCEEDED",
+                Self::Failed => "FAILED",
+                Self::Cancelled => "CANCELLED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ANY" => Some(Self::Any),
+                "QUEUED" => Some(Self::Queued),
+                "RUNNING" => Some(Self::Running),
+                "PAUSED" => Some(Self::Paused),
+                "SUCCEEDED" => Some(Self::Succeeded),
+                "FAILED" => Some(Self::Failed),
+                "CANCELLED" => Some(Self::Cancelled),
+                _ => None,
+            }
+        }
+    }
+}
+/// The steps of a run by state, children included.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepCounts {
+    /// Waiting or ready.
+    #[prost(uint32, tag = "1")]
+    pub waiting: u32,
+    #[prost(uint32, tag = "2")]
+    pub running: u32,
+    #[prost(uint32, tag = "3")]
+    pub succeeded: u32,
+    #[prost(uint32, tag = "4")]
+    pub failed: u32,
+    #[prost(uint32, tag = "5")]
+    pub skipped: u32,
+    #[prost(uint32, tag = "6")]
+    pub omitted: u32,
+    #[prost(uint32, tag = "7")]
+    pub cancelled: u32,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkflowStep {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// As in WorkflowNode.
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub after: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Of a child: the step that has fanned out.
+    #[prost(string, tag = "4")]
+    pub parent: ::prost::alloc::string::String,
+    #[prost(enumeration = "workflow_step::State", tag = "5")]
+    pub state: i32,
+    /// Why it has ended as it has, or what it waits for; of an open approval, its prompt.
+    #[prost(string, tag = "6")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "7")]
+    pub started_ms: u64,
+    #[prost(uint64, tag = "8")]
+    pub ended_ms: u64,
+    #[prost(uint32, tag = "9")]
+    pub attempts: u32,
+    /// Only with `with_outputs`.
+    #[prost(string, tag = "10")]
+    pub output: ::prost::alloc::string::String,
+    /// The task that carries it out; its jobs are listed by this id.
+    #[prost(string, tag = "11")]
+    pub task_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "12")]
+    pub job_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "13")]
+    pub child_run_id: ::prost::alloc::string::String,
+    /// Number of its children.
+    #[prost(uint32, tag = "14")]
+    pub children: u32,
+    #[prost(bool, tag = "15")]
+    pub is_finally: bool,
+}
+/// Nested message and enum types in `WorkflowStep`.
+pub mod workflow_step {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        Any = 0,
+        /// For the steps before it.
+        Waiting = 1,
+        /// Held back by a pause or a limit.
+        Ready = 2,
+        /// Also while it sleeps or waits for a signal, a token or an approval.
+        Running = 3,
+        Succeeded = 4,
+        Failed = 5,
+        /// By its own `if`.
+        Skipped = 6,
+        /// Its `when` was not met.
+        Omitted = 7,
+        Cancelled = 8,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Any => "ANY",
+                Self::Waiting => "WAITING",
+                Self::Ready => "READY",
+                Self::Running => "RUNNING",
+                Self::Succeeded => "SUCCEEDED",
+                Self::Failed => "FAILED",
+                Self::Skipped => "SKIPPED",
+                Self::Omitted => "OMITTED",
+                Self::Cancelled => "CANCELLED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ANY" => Some(Self::Any),
+                "WAITING" => Some(Self::Waiting),
+                "READY" => Some(Self::Ready),
+                "RUNNING" => Some(Self::Running),
+                "SUCCEEDED" => Some(Self::Succeeded),
+                "FAILED" => Some(Self::Failed),
+                "SKIPPED" => Some(Self::Skipped),
+                "OMITTED" => Some(Self::Omitted),
+                "CANCELLED" => Some(Self::Cancelled),
+                _ => None,
+            }
+        }
+    }
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetWorkflowRunRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    /// Longest wait for the run's end; at most 50,000.
+    #[prost(uint64, tag = "2")]
+    pub wait_ms: u64,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetWorkflowRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub run: ::core::option::Option<WorkflowRun>,
+}
+/// Newest first.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListWorkflowRunsRequest {
+    #[prost(string, tag = "1")]
+    pub workflow: ::prost::alloc::string::String,
+    #[prost(enumeration = "workflow_run::State", tag = "2")]
+    pub state: i32,
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListWorkflowRunsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub runs: ::prost::alloc::vec::Vec<WorkflowRun>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+/// The steps of the definition in their order, and their children.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListWorkflowStepsRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    /// Only this one.
+    #[prost(string, tag = "2")]
+    pub step: ::prost::alloc::string::String,
+    #[prost(enumeration = "workflow_step::State", tag = "3")]
+    pub state: i32,
+    #[prost(bool, tag = "4")]
+    pub with_outputs: bool,
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "5")]
+    pub limit: u32,
+    #[prost(string, tag = "6")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListWorkflowStepsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub steps: ::prost::alloc::vec::Vec<WorkflowStep>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+/// Oldest first.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkflowHistoryRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+    #[prost(string, tag = "3")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WorkflowHistoryResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub entries: ::prost::alloc::vec::Vec<workflow_history_response::Entry>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `WorkflowHistoryResponse`.
+pub mod workflow_history_response {
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Entry {
+        #[prost(uint64, tag = "1")]
+        pub at_ms: u64,
+        /// Empty: the run itself.
+        #[prost(string, tag = "2")]
+        pub step: ::prost::alloc::string::String,
+        /// The new state in lower case, or what was done, such as `resumed`, `retried` or `signalled`.
+        #[prost(string, tag = "3")]
+        pub what: ::prost::alloc::string::String,
+        #[prost(string, tag = "4")]
+        pub reason: ::prost::alloc::string::String,
+        /// Who did it, if a client did.
+        #[prost(string, tag = "5")]
+        pub client_id: ::prost::alloc::string::String,
+    }
+}
+/// After the answer nothing of what was cancelled begins. `finally` still runs. TOO_LATE: it has ended otherwise.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelWorkflowRunRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    /// Only this step with its children; empty is the whole run.
+    #[prost(string, tag = "2")]
+    pub step: ::prost::alloc::string::String,
+    /// At most 1,024 bytes.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelWorkflowRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    /// Steps that have not left and never will.
+    #[prost(string, repeated, tag = "3")]
+    pub not_begun: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Steps of which an attempt may have reached its receiver or worker.
+    #[prost(string, repeated, tag = "4")]
+    pub may_be_out: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The lists may be cut short; these count all.
+    #[prost(uint32, tag = "5")]
+    pub not_begun_count: u32,
+    #[prost(uint32, tag = "6")]
+    pub may_be_out_count: u32,
+}
+/// No step of a paused run begins; those that have begun go on. TOO_LATE: it has ended.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PauseWorkflowRunRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    /// False resumes it.
+    #[prost(bool, tag = "2")]
+    pub paused: bool,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PauseWorkflowRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub run: ::core::option::Option<WorkflowRun>,
+}
+/// Takes up a run that has ended: failed and cancelled steps run again, with all that follows them and `finally`. CONFLICT: it has
+/// not ended.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryWorkflowRunRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    /// This step and all that follows it run again as well, even if they have succeeded.
+    #[prost(string, tag = "2")]
+    pub step: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryWorkflowRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub run: ::core::option::Option<WorkflowRun>,
+}
+/// A signal that comes before its step waits is kept. The first one counts. NOT_FOUND: no step waits for this name.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignalWorkflowRunRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub signal: ::prost::alloc::string::String,
+    /// The output of the step; empty is `null`.
+    #[prost(string, tag = "3")]
+    pub payload: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignalWorkflowRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// CONFLICT: the step does not wait for an approval yet. TOO_LATE: it has ended.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ApproveStepRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub step: ::prost::alloc::string::String,
+    /// False rejects, and the step fails.
+    #[prost(bool, tag = "3")]
+    pub approved: bool,
+    /// At most 1,024 bytes.
+    #[prost(string, tag = "4")]
+    pub comment: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ApproveStepResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// Ends a step of the kind `token`, for any client of the namespace that has the token. What comes before the step waits is kept.
+/// NOT_FOUND: there is no such token. TOO_LATE: the step has ended.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompleteStepRequest {
+    /// The id of the run, a dot, and more.
+    #[prost(string, tag = "1")]
+    pub token: ::prost::alloc::string::String,
+    /// Empty is `null`.
+    #[prost(string, tag = "2")]
+    pub output: ::prost::alloc::string::String,
+    /// Unless it is empty, the step fails for this reason; at most 1,024 bytes.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompleteStepResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
 }
 #[allow(clippy::all)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -1,0 +1,189 @@
+//! A definition after validation, in parts that can be stored and read one by one.
+
+use serde::{Deserialize, Serialize};
+
+use super::action::Work;
+use super::condition::Condition;
+use super::json::{Json, Kind, Node};
+use super::reader::Reader;
+use super::rules::{OnFailure, When};
+use super::schema::Schema;
+use super::template::{Scope, Template, Text};
+use super::{CHILDREN_MAX, StepNumber};
+use crate::Invalid;
+
+const KEY_BYTES_MAX: usize = 256;
+
+/// A valid workflow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Graph {
+    /// What concerns a run as a whole.
+    pub head: Head,
+    /// By number. Each comes after all that it waits for, otherwise as in the document; `finally` is the last.
+    pub steps: Vec<Step>,
+    /// By the same numbers. Apart from the steps, since one may have thousands.
+    pub edges: Vec<Edges>,
+    /// The steps that wait for no other, without `finally`.
+    pub roots: Vec<StepNumber>,
+}
+
+/// The neighbours of a step, in ascending order. `finally` has none.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Edges {
+    /// The steps that it waits for.
+    pub after: Vec<StepNumber>,
+    /// The steps that wait for it.
+    pub next: Vec<StepNumber>,
+}
+
+/// The part of a workflow whose size does not grow with its steps.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Head {
+    /// For people; at most 1,024 bytes.
+    pub description: String,
+    /// The events that start a run; at most 16.
+    pub events: Vec<String>,
+    /// Number of steps, with `finally`.
+    pub step_count: u32,
+    /// The step that runs when all others have ended, however they have.
+    pub finally: Option<StepNumber>,
+    /// Milliseconds from its start after which a run fails.
+    pub timeout_ms: Option<u64>,
+    /// The limit on runs at a time.
+    pub concurrency: Option<Concurrency>,
+    /// The steps that [`Head::output`] needs in its scope.
+    pub reads: Vec<StepNumber>,
+    pub(super) input: Schema,
+    pub(super) output: Option<Template>,
+}
+
+/// A limit on the runs of one workflow that have the same key. Further ones are queued.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Concurrency {
+    /// At least 1.
+    pub limit: u32,
+    pub(super) key: Text,
+}
+
+impl Head {
+    /// The input of a run, if it fits the schema. No bytes are `{}`.
+    pub fn input(&self, bytes: &[u8]) -> Result<Json, Invalid> {
+        let input = Json::value("input", if bytes.is_empty() { b"{}" } else { bytes })?;
+        self.input.check("input", input.node())?;
+        Ok(input)
+    }
+
+    /// The key of a run with this input, at most 256 bytes and possibly empty; `None` if runs are not limited.
+    pub fn concurrency_key(&self, input: &Json) -> Result<Option<String>, Invalid> {
+        let Some(concurrency) = &self.concurrency else { return Ok(None) };
+        let key = concurrency.key.render(&Scope { input: input.clone(), ..Scope::default() })?;
+        if key.len() > KEY_BYTES_MAX {
+            return Err(Invalid::new(format!("concurrency.key: {} bytes, the limit is {KEY_BYTES_MAX}", key.len())));
+        }
+        Ok(Some(key))
+    }
+
+    /// The output of a run whose steps have succeeded. An error fails the run.
+    pub fn output(&self, scope: &Scope) -> Result<Json, Invalid> {
+        self.output.as_ref().map_or_else(|| Ok(Json::default()), |output| output.render(scope))
+    }
+}
+
+/// One step of a workflow. An error of any of its methods fails the step, with the error's text as the reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Step {
+    /// 1 to 64 letters, digits, `_` and `-`.
+    pub id: String,
+    /// Number of the steps before it.
+    pub waits_for: u32,
+    /// How these must have ended.
+    pub when: When,
+    /// What its failure means, and that of each child.
+    pub on_failure: OnFailure,
+    /// The steps that it needs in [`Scope::steps`]; at most 32. All have ended when it begins.
+    pub reads: Vec<StepNumber>,
+    /// The steps that it needs in [`Scope::tokens`].
+    pub tokens: Vec<StepNumber>,
+    /// Present if children do the work.
+    pub fan: Option<Fan>,
+    /// Exactly one, except for dynamic children, each of which picks one.
+    pub work: Vec<Work>,
+    pub(super) condition: Option<Condition>,
+}
+
+/// How a step gets its children.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fan {
+    /// Most children that run at once, 1 to 10,000.
+    pub limit: u32,
+    /// Whether a template reads the step's output, the [`Json::list`] of its children's. Otherwise that is `null`.
+    pub gathers: bool,
+    pub(super) list: Template,
+    /// Names of the step's work, for dynamic children; empty for `for_each`.
+    pub(super) templates: Vec<String>,
+}
+
+/// One child of a step that fans out.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Child {
+    /// Position in [`Step::work`].
+    pub work: u8,
+    /// The value of `{{item}}`.
+    pub item: Json,
+}
+
+impl Step {
+    /// The name of its kind, for people.
+    pub fn kind(&self) -> &'static str {
+        if self.fan.as_ref().is_some_and(|fan| !fan.templates.is_empty()) { "children" } else { self.work[0].kind() }
+    }
+
+    /// Whether its own condition holds. If not, it is skipped.
+    pub fn is_wanted(&self, scope: &Scope) -> Result<bool, Invalid> {
+        self.condition.as_ref().map_or(Ok(true), |condition| condition.holds(scope))
+    }
+}
+
+impl Fan {
+    /// The closed set of children: at most 10,000, whose items have at most 64 KiB together.
+    pub fn children(&self, scope: &Scope) -> Result<Vec<Child>, Invalid> {
+        let list = self.list.render(scope)?;
+        let mut children = Vec::new();
+        if self.templates.is_empty() {
+            add_children(&mut children, 0, "for_each", list.node())?;
+            return Ok(children);
+        }
+        let names: Vec<_> = self.templates.iter().map(String::as_str).zip(0..).collect();
+        for entry in Reader::new("children", list.node()).list(CHILDREN_MAX)? {
+            let entry = entry.object(&["template", "item", "items"])?;
+            let work = entry.need("template")?.one_of(&names)?;
+            match (entry.get("item"), entry.get("items")) {
+                (Some(_), Some(items)) => return Err(items.invalid("cannot be given together with item")),
+                (None, Some(items)) => add_children(&mut children, work, &items.path, items.node)?,
+                (item, None) => {
+                    let item = item.map(|item| item.node.to_json()).unwrap_or_default();
+                    add_child(&mut children, Child { work, item })?;
+                }
+            }
+        }
+        Ok(children)
+    }
+}
+
+/// Adds a child for each item of a list, or for each number from 0 up to a count.
+fn add_children(children: &mut Vec<Child>, work: u8, path: &str, items: Node<'_>) -> Result<(), Invalid> {
+    let mut add = |item| add_child(children, Child { work, item });
+    match items.whole() {
+        Some(count) => (0..count).try_for_each(|number| add(Json::number(number))),
+        None if items.kind() == Kind::Array => items.items().try_for_each(|item| add(item.to_json())),
+        None => Err(Invalid::new(format!("{path}: must be a list or a count"))),
+    }
+}
+
+fn add_child(children: &mut Vec<Child>, child: Child) -> Result<(), Invalid> {
+    if children.len() == CHILDREN_MAX {
+        return Err(Invalid::new(format!("children: more than {CHILDREN_MAX} of them")));
+    }
+    children.push(child);
+    Ok(())
+}
