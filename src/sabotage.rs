@@ -82,10 +82,18 @@ pub enum Fault {
     DropExpired,
     /// The result of a job is not stored (`results`).
     ForgetResults,
+    /// A step begins when the first of those before it has ended (`shard::runs::tests`).
+    StepTooEarly,
+    /// What a command has no budget for is never done (`shard::runs::tests`).
+    LoseContinuation,
+    /// Templates get the output of another step (`shard::runs::tests`).
+    WrongOutput,
+    /// A waiting step that is cancelled is delivered anyway (`shard::runs::tests`).
+    CancelledRunGoesOn,
 }
 
 impl Fault {
-    pub const ALL: [Fault; 30] = [
+    pub const ALL: [Fault; 34] = [
         Fault::SkipFsync,
         Fault::IgnoreWatermark,
         Fault::SkipLease,
@@ -116,6 +124,10 @@ impl Fault {
         Fault::JumpQueue,
         Fault::DropExpired,
         Fault::ForgetResults,
+        Fault::StepTooEarly,
+        Fault::LoseContinuation,
+        Fault::WrongOutput,
+        Fault::CancelledRunGoesOn,
     ];
 
     pub fn name(self) -> &'static str {
@@ -150,6 +162,10 @@ impl Fault {
             Fault::JumpQueue => "jump-queue",
             Fault::DropExpired => "drop-expired",
             Fault::ForgetResults => "forget-results",
+            Fault::StepTooEarly => "step-too-early",
+            Fault::LoseContinuation => "lose-continuation",
+            Fault::WrongOutput => "wrong-output",
+            Fault::CancelledRunGoesOn => "cancelled-run-goes-on",
         }
     }
 

@@ -28,7 +28,7 @@ use super::gate::{CoolDowns, Evidence, Gate, Pass};
 use super::shares::Shares;
 use super::{CallbackSettings, Ticket, Waiters};
 use crate::task::locks::Mutex;
-use crate::task::{Callback, ClientNumber, Endpoint, Failure, FailureClass, NamespaceId, Protocol};
+use crate::task::{Callback, ClientNumber, Failure, FailureClass, NamespaceId, Protocol};
 
 /// The ways to a receiver that differ in how many attempts they carry, or in what their success shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ impl Way {
             Protocol::Http => Way::Http,
             Protocol::Udp if callback.options.acknowledge => Way::UdpAcknowledged,
             Protocol::Udp => Way::Udp,
-            Protocol::Queue => Way::Queue,
+            Protocol::Queue | Protocol::Workflow => Way::Queue,
         }
     }
 
@@ -145,7 +145,7 @@ impl Destinations {
     }
 
     /// The same for a queue, at which each client has a gate of its own.
-    pub fn admit_to_queue(&self, namespace: NamespaceId, queue: &Endpoint, ticket: Ticket) -> Option<Permit> {
+    pub fn admit_to_queue(&self, namespace: NamespaceId, queue: &impl std::fmt::Display, ticket: Ticket) -> Option<Permit> {
         self.admit_by(Way::Queue, &format!("{}/{}/{queue}", namespace.0, ticket.client.0), ticket)
     }
 
@@ -351,7 +351,7 @@ pub struct Permit {
 impl Permit {
     /// Whether an attempt to `callback` may use it: queues and receivers never take each other's places.
     pub fn suits(&self, callback: &Callback) -> bool {
-        (self.destination.way == Way::Queue) == callback.is_queue()
+        (self.destination.way == Way::Queue) == callback.is_long()
     }
 
     /// The attempt has its place in the order. Until then, if it was waited for, others of its shard wait behind it.

@@ -39,6 +39,7 @@ use super::socket::Socket;
 use super::trust::Trust;
 use super::{Attempt, CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, envelope, failures};
 use crate::sealing::Keyring;
+use crate::task::workflow::VALUE_BYTES_MAX;
 use crate::task::{Delivery, Failure, FailureClass, Headers, Secret};
 
 const REDIRECTS_MAX: usize = 5;
@@ -79,7 +80,8 @@ impl Http {
         Self { settings, connector, keyring, trust, kept: Clients::default(), for_once: Clients::default() }
     }
 
-    pub async fn deliver(&self, delivery: &Delivery, within: Duration) -> Attempt {
+    /// `output` gets the whole body of an answer that says yes.
+    pub async fn deliver(&self, delivery: &Delivery, within: Duration, mut output: Option<&mut Bytes>) -> Attempt {
         let callback = &delivery.policy.callback;
         let place = shown(callback.endpoint.as_str());
         let mut url = Url::parse(callback.endpoint.as_str())
@@ -112,6 +114,11 @@ impl Http {
             if wants_envelope && response.status().is_success() {
                 let ended = timeout_at(deadline, envelope_verdict(place, response)).await;
                 return ended.unwrap_or_else(|_| Err(failures::no_answer(place, within)));
+            }
+            if let Some(output) = output.take_if(|_| response.status().is_success()) {
+                let body = timeout_at(deadline, whole_body(place, response)).await;
+                *output = body.map_err(|_| failures::no_answer(place, within))??;
+                return Ok(());
             }
             let next = if callback.options.follow_redirects { redirect(&url, &response) } else { None };
             let Some(next) = next else { return verdict(place, response, deadline).await };
@@ -315,6 +322,20 @@ async fn envelope_verdict(place: &str, mut response: Response<Incoming>) -> Atte
         }
     }
     envelope::verdict(place, Bytes::from(body))
+}
+
+/// The output of a step. Part of one is worth nothing, so the attempt fails unless all of it comes.
+async fn whole_body(place: &str, mut response: Response<Incoming>) -> Result<Bytes, Failure> {
+    let mut body = Vec::new();
+    while let Some(frame) = response.frame().await {
+        let Ok(chunk) = frame.map_err(|error| failures::broken(place, &error))?.into_data() else { continue };
+        if body.len() + chunk.len() > VALUE_BYTES_MAX {
+            let text = format!("{place}: the answer is larger than the {VALUE_BYTES_MAX} bytes of a step's output");
+            return Err(Failure::new(FailureClass::TooLarge, text));
+        }
+        body.extend_from_slice(&chunk);
+    }
+    Ok(body.into())
 }
 
 /// What of the body comes at once, up to a bound.

@@ -41,9 +41,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use bytes::Bytes;
 use connect::Connector;
 use destinations::Destinations;
 pub use destinations::{CallbackCounts, Name as DestinationName, Permit};
+use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use grpc::Grpc;
 use guard::Guard;
@@ -156,19 +158,33 @@ struct CallbacksInner {
     queues: SetOnce<Arc<dyn Queues>>,
 }
 
-/// Runs attempts as jobs.
+/// Runs attempts as jobs, or likewise as workflow runs.
 pub trait Queues: Send + Sync + 'static {
     /// Submits the job unless the queue knows its key, and waits for its end, however long either takes. The future may be dropped
-    /// at any time: the job stays, and the next call with the same key finds it.
-    fn run(&self, origin: JobOrigin, delivery: Delivery) -> BoxFuture<'_, Result<(), Failure>>;
+    /// at any time: the job stays, and the next call with the same key finds it. Returns the job's result.
+    fn run(&self, origin: JobOrigin, delivery: Delivery) -> BoxFuture<'_, Result<Bytes, Failure>>;
 }
 
 /// What a job takes from its task besides the delivery.
 pub struct JobOrigin {
     pub owner: Owner,
     pub tags: Tags,
+    /// Present if the task is a step of a workflow.
+    pub step: Option<StepOrigin>,
     /// The job's deduplication key: the same for every delivery of one attempt, whichever node makes it.
     pub key: String,
+}
+
+/// What the job or the sub-workflow of a step takes from its run.
+#[derive(Debug, Clone, Copy)]
+pub struct StepOrigin {
+    pub run: TaskId,
+    /// Number of runs above that one.
+    pub depth: u32,
+    /// Of the sub-workflow; 0 is the latest.
+    pub version: u64,
+    /// Whatever has the key is to be cancelled, and nothing is to run under it later.
+    pub is_recall: bool,
 }
 
 /// How attempts leave.
@@ -181,6 +197,11 @@ enum Transports {
 /// same.
 pub trait Carrier: Send + Sync + 'static {
     fn carry(&self, delivery: Delivery, within: Duration) -> BoxFuture<'static, Result<(), Failure>>;
+
+    /// The same for a step of a workflow, with the body of the answer.
+    fn carry_for_output(&self, delivery: Delivery, within: Duration) -> BoxFuture<'static, Result<Bytes, Failure>> {
+        Box::pin(self.carry(delivery, within).map_ok(|()| Bytes::new()))
+    }
 }
 
 struct Sockets {
@@ -274,7 +295,7 @@ impl Callbacks {
     }
 
     /// The same for an attempt that becomes a job.
-    pub fn admit_to_queue(&self, namespace: NamespaceId, queue: &Endpoint, ticket: Ticket) -> Option<Permit> {
+    pub fn admit_to_queue(&self, namespace: NamespaceId, queue: &impl std::fmt::Display, ticket: Ticket) -> Option<Permit> {
         self.inner.job_places.admit_to_queue(namespace, queue, ticket)
     }
 
@@ -285,24 +306,34 @@ impl Callbacks {
 
     /// One attempt as a job. It has no time limit, and the breaker does not hear how it ends.
     pub async fn run_job(&self, permit: Permit, origin: JobOrigin, delivery: Delivery) -> Outcome {
+        let is_step = origin.step.is_some();
         let ended = self.inner.queues.wait().await.run(origin, delivery).await;
         drop(permit);
-        ended.map_or_else(Outcome::Failed, |()| Outcome::Acknowledged)
+        ended.map_or_else(Outcome::Failed, |output| if is_step { Outcome::Answered(output) } else { Outcome::Acknowledged })
     }
 
     /// One attempt.
-    pub async fn deliver(&self, mut permit: Permit, delivery: Delivery) -> Outcome {
+    pub async fn deliver(&self, permit: Permit, delivery: Delivery) -> Outcome {
+        self.attempt(permit, delivery, false).await
+    }
+
+    /// One attempt; `wants_output` for a step of a workflow.
+    pub async fn attempt(&self, mut permit: Permit, delivery: Delivery, wants_output: bool) -> Outcome {
+        let mut output = wants_output.then(Bytes::new);
         let inner = &self.inner;
         let policy = delivery.policy.clone();
         let callback = &policy.callback;
         let within = callback.options.timeout_ms.map_or(inner.settings.answer_timeout, Duration::from_millis);
         let (ended, pipelined) = match &inner.transports {
-            Transports::Sockets(sockets) => sockets.deliver(&delivery, within).await,
+            Transports::Sockets(sockets) => sockets.deliver(&delivery, within, output.as_mut()).await,
+            Transports::Carried(carrier) if wants_output => {
+                (carrier.carry_for_output(delivery, within).await.map(|body| output = Some(body)), true)
+            }
             Transports::Carried(carrier) => (carrier.carry(delivery, within).await, true),
         };
         permit.note(callback, &ended, pipelined);
         match ended {
-            Ok(()) => Outcome::Acknowledged,
+            Ok(()) => output.map_or(Outcome::Acknowledged, Outcome::Answered),
             Err(failure) => Outcome::Failed(failure),
         }
     }
@@ -321,7 +352,7 @@ impl CallbacksInner {
 
 impl Sockets {
     /// How it ended, and whether the receiver keeps many requests apart on one connection.
-    async fn deliver(&self, delivery: &Delivery, within: Duration) -> (Attempt, bool) {
+    async fn deliver(&self, delivery: &Delivery, within: Duration, output: Option<&mut Bytes>) -> (Attempt, bool) {
         let callback = &delivery.policy.callback;
         let ended = match callback.protocol {
             Protocol::Tcp => {
@@ -331,9 +362,9 @@ impl Sockets {
             }
             // In boxes: what they keep while they wait is large, and every attempt over TCP would carry room for it.
             Protocol::Grpc => Box::pin(self.grpc.deliver(delivery, within)).await,
-            Protocol::Http => Box::pin(self.http.deliver(delivery, within)).await,
+            Protocol::Http => Box::pin(self.http.deliver(delivery, within, output)).await,
             Protocol::Udp => Box::pin(self.udp.deliver(delivery, within)).await,
-            Protocol::Queue => unreachable!("an attempt that goes to a queue is run as a job"),
+            Protocol::Queue | Protocol::Workflow => unreachable!("an attempt that goes to a queue is run as a job"),
         };
         (ended, false)
     }

@@ -260,16 +260,16 @@ pub(super) async fn attempt(
     metrics: &Metrics,
     clock: &dyn Clock,
 ) -> Settle {
-    let Departure { attempt, delivery, permit, told, job } = departure;
+    let Departure { attempt, delivery, permit, told, job, wants_output } = departure;
     let protocol = delivery.policy.callback.protocol;
     let outcome = match job {
         Some(origin) => callbacks.run_job(permit, *origin, delivery).await,
-        None => callbacks.deliver(permit, delivery).await,
+        None => callbacks.attempt(permit, delivery, wants_output).await,
     };
     if let Some(told) = told {
         told.end(clock.now_ms(), &outcome, &metrics.events);
     }
-    metrics.attempt_ended(protocol, outcome == Outcome::Acknowledged);
+    metrics.attempt_ended(protocol, !matches!(outcome, Outcome::Failed(_)));
     if let Outcome::Failed(failure) = &outcome {
         tracing::debug!(?attempt, %failure, "an attempt failed");
     }

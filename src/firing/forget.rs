@@ -1,5 +1,5 @@
 //! Looks for what has been kept long enough, and asks for it to be removed: expired deduplication keys, senders of
-//! registrations that were not seen for long, old history, and what [`dead_letters`](super::dead_letters) finds. Has [`history`](super::history)
+//! registrations that were not seen for long, old history, expired workflow runs, and what [`dead_letters`](super::dead_letters) finds. Has [`history`](super::history)
 //! look along the way, which only tells.
 //!
 //! Finding is done here, from what is stored; whether each of them goes is decided by the state machine.
@@ -37,6 +37,7 @@ const SENDER_KEPT_MS: u64 = 10 * 60_000;
 pub(super) async fn run(group: GroupId, parts: &Arc<FiringParts>) -> Result<Infallible, StoreError> {
     let mut from = Key::dedup_end_range(group, 0).0;
     let mut letters = DeadLetterExpiry::of(group, parts);
+    let mut runs_from = None;
     let mut told = FullHistories::nothing(group);
     let mut owned = parts.proposer.slots().owned(group)?;
     loop {
@@ -61,12 +62,13 @@ pub(super) async fn run(group: GroupId, parts: &Arc<FiringParts>) -> Result<Infa
             }
         };
         let more_letters = letters.look(parts).await?;
+        let more_runs = super::runs::forget_expired(group, parts, &mut runs_from).await?;
         told.look(parts)?;
         if let Some(look) = blocking::in_place(|| look_for_first(group, &parts.store, FIRST_FAR_MS))? {
             // Whoever reads the timeline walks over a little more until it is done.
             let _ = parts.proposer.ask(group, Ask::Plain(Request::Look(look))).await;
         }
-        if !more && !more_letters {
+        if !more && !more_letters && !more_runs {
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }

@@ -596,6 +596,11 @@ impl Ledger {
         self.shard(group).led(term).is_some()
     }
 
+    /// Whether this node leads `group` in any term.
+    pub(super) fn fires_for(&self, group: GroupId) -> bool {
+        self.shard(group).leading.is_some()
+    }
+
     /// This node is not sure that it leads `group`, though the term goes on: nothing more is handed over or begins until
     /// [`Ledger::resume`]. Returns what ends by an error when it goes on or the term is over; `None` when the term is over
     /// already, or the node stops and nobody would go on.
@@ -1179,6 +1184,7 @@ impl Observer for Ledger {
                 | Effect::KeyChanged { .. }
                 | Effect::SealingChanged
                 | Effect::QuotasChanged
+                | Effect::Run(_)
                 | Effect::Work(_)
                 | Effect::Owns { .. }
                 | Effect::SlotsChanged

@@ -39,6 +39,7 @@ mod lines;
 mod panics;
 #[cfg(test)]
 mod races;
+pub mod runs;
 mod steps;
 #[cfg(test)]
 mod tests;

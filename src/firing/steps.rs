@@ -20,7 +20,7 @@ use bytes::Bytes;
 use super::ledger::{DueIds, Handed, Ledger};
 use super::lines::Timer;
 use crate::blocking;
-use crate::callback::{Callbacks, DestinationName, JobOrigin, Permit, Ticket};
+use crate::callback::{Callbacks, DestinationName, JobOrigin, Permit, StepOrigin, Ticket};
 use crate::clock::Clock;
 use crate::events::{Details, Events, Subject, What};
 use crate::metrics::Metrics;
@@ -30,6 +30,7 @@ use crate::store::StoreError;
 use crate::store::keys::Key;
 use crate::store::overlay::get_row;
 use crate::store::rows::{ClientRow, CursorRow, Payload, PolicyRow, Role, TaskRow};
+use crate::store::run_rows::{Duty, StepDuty};
 use crate::store::{Store, codec};
 use crate::task::{
     DeadLetterNotice, Delivery, Failure, FailureClass, Fence, GroupId, InstantMs, Outcome, Owner, Policy, PolicyId,
@@ -130,8 +131,10 @@ pub(super) struct Departure {
     pub delivery: Delivery,
     pub permit: Permit,
     pub told: Option<EventsOfAttempt>,
-    /// Present if it goes to a queue.
+    /// Present if it goes to a queue or a workflow.
     pub job: Option<Box<JobOrigin>>,
+    /// It is a step of a workflow.
+    pub wants_output: bool,
 }
 
 /// Whom the events of an attempt are about.
@@ -145,7 +148,7 @@ pub(super) struct EventsOfAttempt {
 }
 
 impl EventsOfAttempt {
-    /// `None` for the copy of a dead letter, which is no task of anybody's.
+    /// `None` for an internal task, which no client could look up.
     fn about(
         id: TaskId,
         task: &TaskRow,
@@ -155,7 +158,7 @@ impl EventsOfAttempt {
         now_ms: InstantMs,
         events: &Events,
     ) -> Option<Self> {
-        if matches!(task.role, Role::Copy(_)) {
+        if task.role.is_internal() {
             return None;
         }
         let (shown, shown_occurrence) = shard::shown_as(id, task, occurrence);
@@ -176,7 +179,7 @@ impl EventsOfAttempt {
     pub fn end(self, now_ms: InstantMs, outcome: &Outcome, events: &Events) {
         let Self { owner, subject, details, is_last } = self;
         let (what, failure) = match outcome {
-            Outcome::Acknowledged => (What::Acknowledged, String::new()),
+            Outcome::Acknowledged | Outcome::Answered(_) => (What::Acknowledged, String::new()),
             Outcome::Failed(failure) if is_last => (What::Dead, failure.to_string()),
             Outcome::Failed(failure) => (What::Retried, failure.to_string()),
         };
@@ -196,6 +199,7 @@ pub(super) struct Attempt {
 /// How a task goes on in the state instead of being delivered.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Move {
+    Wake(TaskId),
     CatchUp(CatchUp),
     Detach { id: TaskId, occurrence: u64 },
 }
@@ -203,6 +207,7 @@ pub(super) enum Move {
 impl Move {
     pub fn ask(self) -> Ask {
         match self {
+            Move::Wake(id) => Ask::Plain(Request::Wake(id)),
             Move::CatchUp(catch_up) => Ask::Plain(Request::CatchUp(catch_up)),
             Move::Detach { id, occurrence } => Ask::Detach { id, occurrence },
         }
@@ -311,6 +316,9 @@ impl Dispatcher {
             }
             Work::Judge(ready) => {
                 let Ready { id, due_ms, ref task, ref at, .. } = *ready;
+                if matches!(task.role.duty(), Some(Duty::Continue | Duty::Alarm { .. })) {
+                    return Ok(Some(Done::Moves(id, Move::Wake(id))));
+                }
                 let occurrence = at.occurrence;
                 let now_ms = self.with.clock.now_ms();
                 if task
@@ -323,7 +331,7 @@ impl Dispatcher {
                 let overlaps = task.recurrence.is_some_and(|recurrence| recurrence.overlap);
                 // An occurrence whose job may be running was not missed: the next one must not start beside it.
                 let may_have_job =
-                    callback.is_queue() && !overlaps && ledger.was_armed_before(group, term, at.armed_by_ms());
+                    callback.is_long() && !overlaps && ledger.was_armed_before(group, term, at.armed_by_ms());
                 if !may_have_job && shard::must_catch_up(task, at, now_ms) {
                     return Ok(Some(Done::Moves(id, Move::CatchUp(CatchUp { id, occurrence }))));
                 }
@@ -337,8 +345,8 @@ impl Dispatcher {
                     return Ok(Some(Done::Here));
                 }
                 let ticket = Ticket { client: task.owner.client, group, term, task: id, due_ms };
-                let permit = match callback.is_queue() {
-                    true => self.with.callbacks.admit_to_queue(task.owner.namespace, &callback.endpoint, ticket),
+                let permit = match callback.is_long() {
+                    true => self.with.callbacks.admit_to_queue(task.owner.namespace, &line_of(task, &ready.policy), ticket),
                     false => self.with.callbacks.admit(callback, ticket),
                 };
                 self.work.push_front(match permit {
@@ -423,17 +431,22 @@ impl Dispatcher {
             Role::Copy(copy) => {
                 Some(DeadLetterNotice { id: copy.letter, attempts: copy.attempts, failure: copy.failure.clone() })
             }
-            Role::Own | Role::StandIn { .. } => None,
+            Role::Own | Role::StandIn { .. } | Role::Run(_) => None,
         };
-        let job = policy.callback.is_queue().then(|| {
+        let step = step_origin(&task);
+        let job = policy.callback.is_long().then(|| {
             let key = format!("{shown}/{shown_occurrence}/{attempt}");
             // Replays, backfills and copies use these numbers again, and are jobs of their own.
             let key = match &task.role {
                 Role::Own => key,
                 Role::StandIn { .. } => format!("{key}/{id}"),
+                Role::Run(duty) => match **duty {
+                    Duty::Deliver(StepDuty { recalls: Some((task, attempt)), .. }) => format!("{task}/0/{attempt}"),
+                    _ => key,
+                },
                 Role::Copy(copy) => format!("{key}/{}", copy.letter),
             };
-            Box::new(JobOrigin { owner: task.owner, tags: task.tags.clone().unwrap_or_default(), key })
+            Box::new(JobOrigin { owner: task.owner, tags: task.tags.clone().unwrap_or_default(), step, key })
         });
         let delivery = Delivery {
             task: shown,
@@ -449,7 +462,7 @@ impl Dispatcher {
             dead_letter,
         };
         let attempt = Attempt { id, occurrence, attempt, dispatched_ms: now_ms };
-        Departure { attempt, delivery, permit, told, job }
+        Departure { attempt, delivery, permit, told, job, wants_output: step.is_some() }
     }
 
     /// What still stands at, or before, the instants that were handed over, which are armed.
@@ -468,6 +481,18 @@ impl Attempt {
         let Self { id, occurrence, attempt, dispatched_ms } = self;
         Settle { id, occurrence, attempt, outcome, dispatched_ms }
     }
+}
+
+fn step_origin(task: &TaskRow) -> Option<StepOrigin> {
+    let Duty::Deliver(StepDuty { run, depth, version, recalls, .. }) = task.role.duty()? else { return None };
+    Some(StepOrigin { run, depth, version, is_recall: recalls.is_some() })
+}
+
+/// The line in which an attempt waits to become a job or a run. None waits behind those that wait for it: a step not behind the runs
+/// above it, a recall not behind jobs.
+fn line_of(task: &TaskRow, policy: &Policy) -> String {
+    let level = step_origin(task).map(|step| (step.depth, step.is_recall));
+    format!("{}/{}/{level:?}", policy.callback.protocol, policy.callback.endpoint)
 }
 
 /// Where each of the due tasks stands. `None`: not at, or before, the instant given.

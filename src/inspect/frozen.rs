@@ -17,6 +17,7 @@ use super::rows::{decode_log, decode_state, kind};
 use super::tests::fill_in;
 use crate::raft::types::{LogEntry, VoteRow, decode_entry, encode_entry};
 use crate::shard::Batch;
+use crate::shard::runs::tests::sample_log;
 use crate::shard::work::tests::{World, replayed};
 use crate::store::codec::{Stored, decode, encode};
 use crate::store::engine::Family;
@@ -101,7 +102,7 @@ fn again(family: &str, key: &[u8], value: &[u8]) -> Vec<u8> {
         Parsed::Quota(_) => same::<QuotaRow>(value),
         Parsed::LabelUse(..) => same::<LabelUseRow>(value),
         // These have a test of their own, below.
-        Parsed::Work(_) => value.to_vec(),
+        Parsed::Work(_) | Parsed::Run(_) => value.to_vec(),
         // The log has one as well.
         Parsed::Membership | Parsed::NodeOpened => value.to_vec(),
     }
@@ -140,7 +141,18 @@ fn every_format_is_read_and_written_as_it_was() {
 /// must make the same rows of it. It is written only if it is missing.
 #[test]
 fn a_log_of_jobs_gives_the_rows_that_it_gave() {
-    const KINDS: usize = 16;
+    let log_of = |seed| World::after(300, &mut StdRng::seed_from_u64(seed)).unwrap().log;
+    check_log("format-15-work.txt", |kinds| kinds.len() == 16, log_of);
+}
+
+/// The same for workflows and their runs.
+#[test]
+fn a_log_of_runs_gives_the_rows_that_it_gave() {
+    let is_ours = |kind: &str| ["run", "step", "workflow"].iter().any(|start| kind.starts_with(start));
+    check_log("format-16-runs.txt", |kinds| kinds.iter().filter(|kind| is_ours(kind)).count() == 17, |_| sample_log());
+}
+
+fn check_log(file: &str, are_all: impl Fn(&BTreeSet<&str>) -> bool, log_of: impl Fn(u64) -> Vec<bytes::Bytes>) {
     let shown = |log: &[bytes::Bytes]| {
         let (mut text, mut kinds) = (String::new(), BTreeSet::new());
         for entry in log {
@@ -152,11 +164,11 @@ fn a_log_of_jobs_gives_the_rows_that_it_gave() {
             kinds.insert(kind(&parsed));
             writeln!(text, "{} {} {}", kind(&parsed), HEXLOWER.encode(key.as_ref()), HEXLOWER.encode(&value)).unwrap();
         }
-        (kinds.len() == KINDS).then_some(text)
+        are_all(&kinds).then_some(text)
     };
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/format-15-work.txt");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(file);
     if !path.exists() && std::env::var_os(UPDATE).is_some() {
-        let text = (0..100).find_map(|seed| shown(&World::after(300, &mut StdRng::seed_from_u64(seed)).unwrap().log));
+        let text = (0..100).find_map(|seed| shown(&log_of(seed)));
         std::fs::write(&path, text.expect("some log leaves rows of every kind")).unwrap();
     }
     let text = std::fs::read_to_string(&path).unwrap();

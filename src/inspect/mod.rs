@@ -12,6 +12,7 @@ mod folder;
 #[cfg(test)]
 mod frozen;
 pub mod rows;
+mod runs;
 mod summary;
 mod task;
 #[cfg(test)]

@@ -15,7 +15,7 @@ use data_encoding::HEXLOWER;
 use openraft::entry::EntryPayload;
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 
-use super::work;
+use super::{runs, work};
 use crate::raft::state_machine::decode_membership;
 use crate::raft::types::{LogId, Membership, ReplicaId, StoredMembership, Vote, VoteRow, decode_entry, term_of};
 use crate::shard::Batch;
@@ -169,7 +169,7 @@ pub enum StateRow {
     HistoryUse(HistoryUseRow),
     Quota(QuotaRow),
     Bulk(BulkRow),
-    /// Of a queue, a job or a worker, as it is shown.
+    /// Of a queue, a job, a worker, a workflow or a run, as it is shown.
     Work(String),
     LabelUse(LabelUseRow),
     NodeOpened,
@@ -205,6 +205,7 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::Usage(_) => StateRow::Usage(read(value)?),
         Parsed::HistoryUse(_) => StateRow::HistoryUse(read(value)?),
         Parsed::Quota(_) => StateRow::Quota(read(value)?),
+        Parsed::Run(key) => StateRow::Work(runs::shown(key, value)?),
         Parsed::Work(key) => StateRow::Work(work::shown(key, value)?),
         Parsed::Bulk(_) => StateRow::Bulk(read(value)?),
         Parsed::LabelUse(..) => StateRow::LabelUse(read(value)?),
@@ -245,6 +246,7 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::Usage(_) => "usage",
         Parsed::HistoryUse(_) => "history-use",
         Parsed::Quota(_) => "quota",
+        Parsed::Run(key) => runs::kind(key),
         Parsed::Work(key) => work::kind(key),
         Parsed::Bulk(_) => "bulk-changes",
         Parsed::ByLabel(..) => "by-label",
@@ -274,6 +276,7 @@ fn state_name(key: &Parsed) -> String {
         Parsed::Payload(PayloadId { task, version }) | Parsed::PayloadUses(PayloadId { task, version }) => {
             format!("{kind} {task} version={version}")
         }
+        Parsed::Run(key) => format!("{kind} {}", runs::name(key)),
         Parsed::Work(key) => format!("{kind} {}", work::name(key)),
         Parsed::Usage(of) | Parsed::HistoryUse(of) | Parsed::Quota(of) | Parsed::Bulk(of) => {
             format!("{kind} {}", owner(*of))
@@ -440,6 +443,7 @@ fn task(row: TaskRow) -> String {
     match role {
         Role::Own => {}
         Role::StandIn { task, occurrence, due_ms } => more(format!(" stands-in-for={task}.{occurrence} of={due_ms}")),
+        Role::Run(duty) => more(format!(" for-run={duty:?}")),
         Role::Copy(copy) => more(format!(" copy-of={}", copy.letter)),
     }
     out + &format!(" payload={}", payload_shown(&payload))

@@ -122,6 +122,7 @@ fn key_names(key: &Parsed, id: TaskId) -> bool {
         | Parsed::Bulk(_)
         | Parsed::LabelUse(..)
         | Parsed::NodeOpened => false,
+        Parsed::Run(key) => key.run() == Some(id),
         Parsed::Work(key) => key.job() == Some(id),
     }
 }
@@ -129,7 +130,7 @@ fn key_names(key: &Parsed, id: TaskId) -> bool {
 fn value_names(row: &StateRow, id: TaskId) -> bool {
     match row {
         StateRow::Task(row) => match &row.role {
-            Role::Own => false,
+            Role::Own | Role::Run(_) => false,
             Role::StandIn { task, .. } => *task == id,
             Role::Copy(copy) => copy.letter.task == id,
         },
@@ -176,6 +177,8 @@ fn tasks_of(request: &Request) -> Vec<TaskId> {
         Request::Register(register) => [Some(register.id), None],
         Request::Cancel(cancel) => [Some(cancel.id), None],
         Request::Settle(settle) => [Some(settle.id), None],
+        Request::Run(request) => [request.id(), None],
+        Request::Wake(id) => [Some(*id), None],
         Request::Edit(edit) => [Some(edit.id), None],
         Request::Pause(pause) => [Some(pause.id), None],
         Request::CatchUp(catch_up) => [Some(catch_up.id), None],
@@ -217,6 +220,8 @@ fn verb(request: &Request) -> &'static str {
         Request::Bulk(..) => "bulk",
         Request::Forget(_) => "forget",
         Request::Mark(_) => "mark",
+        Request::Run(_) => "workflow",
+        Request::Wake(_) => "wake",
         Request::Expire(_) => "expire",
         Request::Move(_) => "move slots",
         Request::Map(_) => "map slots",

@@ -26,6 +26,7 @@ use crate::callback::Callbacks;
 use crate::clock::Clock;
 use crate::firing::dead_letters::AuditNotes;
 use crate::firing::hand_over::hand_over;
+use crate::firing::runs::RunReporter;
 use crate::firing::{self, Firing, FiringSettings, Ledger};
 use crate::metrics::Metrics;
 use crate::placement::outcomes::Outcomes;
@@ -106,7 +107,8 @@ impl Foundation {
         } = parts;
         let ledger = Ledger::new(store.clone(), clock.clone(), firing, shards);
         let slots = SlotOwners::new(store.clone(), shards)?;
-        let first: [Arc<dyn Observer>; 2] = [slots.clone(), ledger.clone()];
+        let runs = Arc::new(RunReporter { ledger: ledger.clone(), metrics: metrics.clone() });
+let first: [Arc<dyn Observer>; 3] = [slots.clone(), ledger.clone(), runs];
         let observers: Vec<_> = first.into_iter().chain(observers).collect();
         let groups = Groups::start(groups::GroupsParts {
             cluster,

@@ -48,7 +48,7 @@ use crate::store::Store;
 use crate::store::rows::SaidHash;
 use crate::task::locks::Mutex;
 use crate::task::{
-    ClientId, DeadLetterId, DedupHash, Due, GroupId, Headers, InstantMs, Owner, Policy, Reach, Recurrence, SHARDS_MAX,
+    ClientId, DeadLetterId, DedupHash, Due, GroupId, Headers, InstantMs, Outcome, Owner, Policy, Reach, Recurrence, SHARDS_MAX,
     Tags, TaskId,
 };
 
@@ -173,6 +173,8 @@ impl Ask {
             }
             Ask::Edit { change: Change { payload: Some(payload), .. }, .. } => payload.len(),
             Ask::Plain(Request::Work(request)) => request.bytes(),
+            Ask::Plain(Request::Run(request)) => request.bytes(),
+            Ask::Settle(Settle { outcome: Outcome::Answered(output), .. }) => output.len(),
             Ask::Replay { payload_bytes, .. } => *payload_bytes,
             // Names for a hundred tasks, and what it takes to make them.
             Ask::Backfill { .. } => STAND_INS_MAX * BACKFILLED_BYTES,
@@ -182,6 +184,9 @@ impl Ask {
 
     /// Whether it is work that this node has not taken on yet, and need not.
     fn is_new(&self) -> bool {
+        if let Ask::Plain(Request::Run(request)) = self {
+return request.is_new();
+}
         if let Ask::Plain(Request::Work(request)) = self {
             return request.is_new();
         }
@@ -203,8 +208,9 @@ impl Ask {
             (Ask::Plain(Request::Move(asked)), DiskState::Low(_)) if asked.step != MoveStep::Ask => None,
             (Ask::Plain(Request::Map(asked)), DiskState::Low(_)) if !matches!(asked.step, MapStep::Begin(_)) => None,
             // Old work goes on.
+            (Ask::Plain(Request::Run(request)), DiskState::Low(_)) if !request.is_new() => None,
             (Ask::Plain(Request::Work(request)), DiskState::Low(_)) if !request.is_new() => None,
-            (Ask::Plain(Request::CatchUp(_)), _) => None,
+            (Ask::Plain(Request::CatchUp(_) | Request::Wake(_)), _) => None,
             (
                 Ask::Register { .. }
                 | Ask::Edit { .. }

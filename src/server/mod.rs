@@ -14,8 +14,8 @@
 //! - [`api`]: what can be asked for; [`problem`]: what can go wrong with it
 //! - [`routing`]: which node leads what, and how a request gets there
 //! - [`bulk`]: carries out changes of all tasks that a filter names
-//! - [`work`]: queues, jobs and workers
-//! - [`task_jobs`]: the jobs of tasks whose target is a queue
+//! - [`work`]: queues, jobs and workers; [`workflows`]: definitions and runs
+//! - [`task_jobs`]: the jobs and runs of tasks whose target is a queue or a workflow
 //! - [`quotas`]: how much somebody may have; [`notices`]: who is told when something has gone wrong; [`liveness`]: which nodes come and go
 //! - [`access`]: who somebody is, what it may do, and until when; [`guests`]: how many may be connected; [`tls`]: what they
 //!   speak in
@@ -44,6 +44,7 @@ pub mod task_jobs;
 pub mod tcp;
 pub mod tls;
 pub mod work;
+mod workflows;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -142,13 +143,15 @@ impl Service {
         }
     }
 
-    /// Refuses a queue as a target while some nodes may be of a release that knows none.
+    /// Refuses a queue or a workflow as a target while some nodes may be of a release that knows none.
     fn check_targets(&self, callback: Option<&CallbackConfig>, dlq: Option<&DlqPolicy>) -> Result<(), Problem> {
-        let names_queue = callback.is_some_and(|callback| callback.protocol() == Protocol::Queue)
-            || dlq.is_some_and(|dlq| dlq.destination.starts_with("queue://"));
-        if names_queue && self.store.formats().written() < Format::QUEUES {
-            let text = "a queue takes a cluster that has left the older release behind: boomtool cluster upgrade";
-            return Err(Problem::new(Code::Conflict, text));
+        for (protocol, name, since) in [(Protocol::Queue, "queue", Format::QUEUES), (Protocol::Workflow, "workflow", Format::WORKFLOWS)] {
+            let is_named = callback.is_some_and(|callback| callback.protocol() == protocol)
+                || dlq.and_then(|dlq| dlq.destination.split_once("://")).is_some_and(|(scheme, _)| scheme == name);
+            if is_named && self.store.formats().written() < since {
+                let text = format!("a {name} takes a cluster that has left the older release behind: boomtool cluster upgrade");
+                return Err(Problem::new(Code::Conflict, text));
+            }
         }
         Ok(())
     }

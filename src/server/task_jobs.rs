@@ -1,9 +1,9 @@
-//! The jobs of tasks whose target is a queue: each attempt submits one, and ends as that job ends.
+//! The jobs of tasks whose target is a queue: each attempt submits one, and ends as that job ends. The same goes for the runs
+//! of tasks whose target is a workflow.
 //!
 //! An attempt fails only on a definite answer. Whatever leaves open whether there is a job is asked again without end, because the
 //! next attempt would run a second job beside it.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,23 +14,28 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use super::Service;
-use super::access::caller::Caller;
 use super::access::sessions::Session;
+use super::api::operation::Operation;
 use super::problem::Problem;
+use super::work::state::from_leader;
 use super::work::{jobs, queues, submit};
+use super::workflows::{show, start};
 use crate::callback::{JobOrigin, Queues};
+use crate::task::workflow::Json;
 use crate::task::{
     Callback, ClientLimits, Delivery, Failure, FailureClass, Headers, Invalid, QueueName, Role, Roles, Tags, TaskId,
 };
 use crate::wire::convert::job_in_payload;
 use crate::wire::problems::Code;
-use crate::wire::proto::{GetJobRequest, Job, NewJob, RetryPolicy, job, run};
+use crate::wire::proto::{CancelJobRequest, CancelWorkflowRunRequest, GetJobRequest, GetWorkflowRunRequest, Job, NewJob, PlaceRunRequest, RetryPolicy, job, run, workflow_run};
 
 /// Requests that wait for the end of a job. They take places that workers need for polls, so other jobs are looked at after pauses.
 const WAITS_MAX: usize = 128;
 const WAIT_MS: u64 = 30_000;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// A recall submits the job that it cancels, so that a submission still under way finds the key taken. This keeps it from workers.
+const RECALLED_DELAY_MS: u64 = 3_600_000;
 
 /// The way from a node's attempts to the queues of the cluster.
 pub struct TaskJobs {
@@ -38,16 +43,21 @@ pub struct TaskJobs {
     waits: Semaphore,
 }
 
+/// The output of an attempt, or the class and text of its failure.
+type Ended = Result<Bytes, (FailureClass, String)>;
+
 impl Queues for TaskJobs {
-    fn run(&self, origin: JobOrigin, delivery: Delivery) -> BoxFuture<'_, Result<(), Failure>> {
+    fn run(&self, origin: JobOrigin, delivery: Delivery) -> BoxFuture<'_, Result<Bytes, Failure>> {
         async move {
-            let policy = delivery.policy.clone();
-            let (class, why) = match self.ended_job(origin, delivery).await {
-                Ok(job) if job.state() == job::State::Succeeded => return Ok(()),
-                Ok(job) => failure_of(&job),
-                Err(problem) => (FailureClass::BadStatus, problem.text),
+            let (policy, roles) = (delivery.policy.clone(), Roles::from_iter([Role::Producer]));
+            let session = Arc::new(Session::of_client(delivery.client.clone(), origin.owner, roles, ClientLimits::default()));
+            let ended = match policy.callback.is_queue() {
+                true => self.follow_job(&session, origin, delivery).boxed().await,
+                false => self.follow_run(&session, origin, delivery).boxed().await,
             };
-            Err(Failure::new(class, format!("queue://{}: {why}", policy.callback.endpoint)))
+            let Callback { protocol, endpoint, .. } = &policy.callback;
+            let ended = ended.unwrap_or_else(|problem| Err((FailureClass::BadStatus, problem.text)));
+            ended.map_err(|(class, why)| Failure::new(class, format!("{protocol}://{endpoint}: {why}")))
         }
         .boxed()
     }
@@ -58,19 +68,65 @@ impl TaskJobs {
         Arc::new(Self { service, waits: Semaphore::new(WAITS_MAX) })
     }
 
-    async fn ended_job(&self, origin: JobOrigin, delivery: Delivery) -> Result<Job, Problem> {
-        let Delivery { task, client, payload, headers, policy, .. } = delivery;
-        let caller = Caller {
-            client,
-            owner: origin.owner,
-            roles: Roles::from_iter([Role::Producer]),
-            everywhere: Roles::default(),
-            address: IpAddr::from([0; 4]),
-        };
-        let session = Arc::new(Session::of_node(caller, None, ClientLimits::default()));
+    async fn follow_job(&self, session: &Arc<Session>, origin: JobOrigin, delivery: Delivery) -> Result<Ended, Problem> {
+        let Delivery { task, payload, headers, policy, .. } = delivery;
+        let is_recall = origin.step.is_some_and(|step| step.is_recall);
         let (queue, job) = job_of(&policy.callback, payload, headers.as_deref(), &origin.tags, origin.key)?;
-        let job_id = self.submit(&session, &queue, job, task).boxed().await?;
-        self.wait_for_end(&session, &job_id).await
+        let delay_ms = if is_recall { RECALLED_DELAY_MS } else { 0 };
+        let job_id = self.submit(session, &queue, NewJob { delay_ms, ..job }, task).boxed().await?;
+        if is_recall {
+            self.cancel(session, job_id.parse()?, CancelJobRequest { job_id }).await;
+            return Ok(Ok(Bytes::new()));
+        }
+        if origin.step.is_some() {
+            start::link(&self.service, task, &job_id).await;
+        }
+        let look = |wait_ms| jobs::get(&self.service, session, GetJobRequest { job_id: job_id.clone(), all_runs: false, wait_ms }).boxed();
+        let job = self.wait_for_end(look, |job| !matches!(job.state(), job::State::Waiting | job::State::Running)).await?;
+        Ok(match job.state() {
+            job::State::Succeeded => Ok(job.runs.first().map(|run| run.result.clone()).unwrap_or_default()),
+            _ => Err(failure_of(&job)),
+        })
+    }
+
+    async fn follow_run(&self, session: &Arc<Session>, origin: JobOrigin, delivery: Delivery) -> Result<Ended, Problem> {
+        let (task, step) = (delivery.task, origin.step);
+        let request = PlaceRunRequest {
+            name: delivery.policy.callback.endpoint.to_string(),
+            version: step.map_or(0, |step| step.version),
+            input: delivery.payload,
+            dedup_key: origin.key,
+            started_by: step.map_or_else(|| format!("task:{task}"), |step| format!("run:{}", step.run)),
+            depth: step.map_or(0, |step| step.depth + 1),
+            recalled: step.is_some_and(|step| step.is_recall),
+            ..Default::default()
+        };
+        let run_id = until_definite(|| start::start(&self.service, session, request.clone()).boxed()).await?.run_id;
+        if request.recalled {
+            let reason = "the step that started it has ended".to_owned();
+            self.cancel(session, run_id.parse()?, CancelWorkflowRunRequest { run_id, reason, step: String::new() }).await;
+            return Ok(Ok(Bytes::new()));
+        }
+        drop(request);
+        if step.is_some() {
+            start::link(&self.service, task, &run_id).await;
+        }
+        let look = |wait_ms| show::get(&self.service, session, GetWorkflowRunRequest { run_id: run_id.clone(), wait_ms }).boxed();
+        let answer = self.wait_for_end(look, |answer| answer.run.as_ref().is_some_and(|run| run.ended_ms > 0)).await?;
+        let run = answer.run.unwrap_or_default();
+        let what = match run.state() {
+            workflow_run::State::Succeeded => return Ok(Ok(run.output.into())),
+            workflow_run::State::Cancelled => "was cancelled",
+            _ => "failed",
+        };
+        Ok(Err((FailureClass::BadStatus, format!("run {run_id} {what}: {}", run.reason))))
+    }
+
+    /// Returns when the job or run is cancelled, has ended otherwise, or is gone.
+    async fn cancel<O: Operation>(&self, session: &Arc<Session>, id: TaskId, request: O) {
+let service = &self.service;
+let ask = || from_leader(service, session, service.slots().group_of(id.slot()), request.clone(), &service.work.asked).boxed();
+        let _ = until_definite(ask).await;
     }
 
     /// The id of the job, once the queue has it.
@@ -102,18 +158,17 @@ impl TaskJobs {
         }
     }
 
-    async fn wait_for_end(&self, session: &Arc<Session>, job_id: &str) -> Result<Job, Problem> {
+    /// `look` reads a job or a run, after waiting for its end for so many milliseconds.
+    async fn wait_for_end<T, F: Future<Output = Result<T, Problem>>>(&self, look: impl Fn(u64) -> F, has_ended: fn(&T) -> bool) -> Result<T, Problem> {
         let mut pause = PAUSE_MIN;
         loop {
             // Counted from before the request, so that one wait follows another without a gap.
             let paused = sleep(pause);
             let place = self.waits.try_acquire().ok();
-            let wait_ms = if place.is_some() { WAIT_MS } else { 0 };
-            let request = GetJobRequest { job_id: job_id.to_owned(), all_runs: false, wait_ms };
-            match jobs::get(&self.service, session, request).boxed().await {
-                Ok(job) if matches!(job.state(), job::State::Waiting | job::State::Running) => {}
+            match look(if place.is_some() { WAIT_MS } else { 0 }).await {
+                Ok(found) if !has_ended(&found) => {}
                 Err(problem) if problem.code != Code::NotFound => {
-                    tracing::debug!(job_id, why = problem.text, "cannot look at a job; trying again");
+                    tracing::debug!(why = problem.text, "cannot look at a job or a run; trying again");
                 }
                 ended => return ended,
             }
@@ -124,11 +179,25 @@ impl TaskJobs {
     }
 }
 
+async fn until_definite<T, F: Future<Output = Result<T, Problem>>>(ask: impl Fn() -> F) -> Result<T, Problem> {
+    let mut pause = PAUSE_MIN;
+    loop {
+        match ask().await {
+            Err(problem) if !start::is_definite(&problem) && problem.code != Code::TooLate => {
+                tracing::debug!(why = problem.text, "no definite answer about a job or a run; asking again");
+            }
+            answer => return answer,
+        }
+        sleep(pause).await;
+        pause = longer(pause);
+    }
+}
+
 fn longer(pause: Duration) -> Duration {
     (pause * 3 / 2).min(PAUSE_MAX)
 }
 
-/// Refuses a task whose job the queue would refuse.
+/// Refuses a task whose job the queue would refuse, or whose payload no workflow would take.
 pub(super) fn check(
     service: &Service,
     session: &Session,
@@ -137,6 +206,9 @@ pub(super) fn check(
     headers: Option<&Headers>,
     tags: &Tags,
 ) -> Result<(), Problem> {
+    if !callback.is_queue() {
+return Ok(Json::value("payload", &payload).map(drop)?);
+}
     // With a key, as each attempt will have one.
     let (queue, job) = job_of(callback, payload, headers, tags, "key".to_owned())?;
     let settings = queues::settings(service, session.caller.owner.namespace, &queue)?.unwrap_or_default();

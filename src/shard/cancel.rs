@@ -11,7 +11,7 @@ impl Shard<'_, '_> {
     pub(super) fn cancel(&mut self, cancel: Cancel) -> Result<Reply, StoreError> {
         let Cancel { id, reach, claim } = cancel;
         let stand_in = self.cancel_stand_ins(id, reach)?;
-        let Some(task) = self.reached(id, reach)? else { return Ok(stand_in.unwrap_or(Reply::NotFound)) };
+        let Some(task) = self.reached(id, reach)? else { return Ok(self.abort_run(id, reach)?.or(stand_in).unwrap_or(Reply::NotFound)) };
         let at = self.cursor(id, &task)?;
         let claim = if self.was_armed(&at) || claim != Claim::Unknown { claim } else { Claim::NotDispatched };
         let attempts = if claim == Claim::NotDispatched { at.attempt - 1 } else { at.attempt };

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::runs::{RunReply, RunRequest};
 use super::slots::{Floors, Map, Move};
 use super::work::{WorkReply, WorkRequest};
 use crate::sealing::{KeyName, WrappedKey};
@@ -170,6 +171,10 @@ pub enum Request {
     Bulk(Owner, u64, Box<BulkStep>),
     /// Since [`Format::QUEUES`].
     Work(Box<WorkRequest>),
+    /// Since [`Format::WORKFLOWS`], as the next one.
+    Run(Box<RunRequest>),
+    /// A task of a run that is not delivered has come due.
+    Wake(TaskId),
 }
 
 /// An event in the life of a bulk change.
@@ -559,5 +564,6 @@ pub enum Reply {
     TooManyOpen {
         open_max: usize,
     },
+    Run(RunReply),
     Work(WorkReply),
 }

@@ -9,16 +9,16 @@ use super::{Shard, TIMELINE_ROW_BYTES};
 use crate::store::StoreError;
 use crate::store::format::Format;
 use crate::store::keys::{Key, TagKind};
-use crate::store::rows::{CursorRow, LabelUseRow, Role, TaskRow, TimelineRow};
+use crate::store::rows::{CursorRow, LabelUseRow, TaskRow, TimelineRow};
 use crate::task::{GroupId, InstantMs, Owner, Tags, TaskId};
 
 /// By the key of its uses: how many tasks with a label have come to where they stand in this batch, and how many have gone
 /// from there. Stored once, at its end.
 pub(super) type LabelChanges = BTreeMap<Key, (LabelUseRow, LabelUseRow)>;
 
-/// By which a task is found. A copy is no task of the client's.
+/// By which a task is found. An internal one is not.
 fn tags(task: &TaskRow) -> Option<&Tags> {
-    task.tags.as_ref().filter(|_| !matches!(task.role, Role::Copy(_)))
+    task.tags.as_ref().filter(|_| !task.role.is_internal())
 }
 
 /// As they are looked for: like `key=value`.

@@ -26,7 +26,7 @@
 //! becomes a task of its own, a stand-in, and the task goes on to the next; a dead letter that is played again is a
 //! stand-in too.
 //!
-//! Jobs have states of their own: see [`work`].
+//! Jobs have states of their own: see [`work`]. So have workflows: see [`runs`].
 //!
 //! A storage error inside `apply` is the node's end. A request that cannot be understood does not decode, which is
 //! one: skipping it would let replicas differ.
@@ -43,6 +43,7 @@ mod labels;
 mod payloads;
 mod recur;
 mod register;
+pub mod runs;
 mod schedule;
 mod sender;
 mod set_back;
@@ -125,6 +126,8 @@ pub enum Effect {
     Trouble(Box<Trouble>),
     /// Something has happened to a queue, a job or a worker.
     Work(Box<WorkEffect>),
+    /// A workflow run has changed.
+    Run(Box<runs::RunNews>),
 }
 
 /// An occurrence that is dead, or due instants that were missed.
@@ -193,6 +196,7 @@ pub fn apply(
         senders,
         entry,
         partitions: BTreeMap::new(),
+        run_units: 0,
         effects,
     };
     let mut replies = Vec::with_capacity(requests.len());
@@ -242,6 +246,8 @@ struct Shard<'a, 'b> {
     entry: rows::Applied,
     /// Those whose jobs this batch changes; stored once, at the end.
     partitions: BTreeMap<Partition, PartitionRow>,
+    /// The work that this batch has done for workflow runs.
+    run_units: usize,
     effects: Vec<Effect>,
 }
 
@@ -284,6 +290,8 @@ impl Shard<'_, '_> {
             Request::Bulk(owner, number, step) => self.bulk(owner, number, *step),
             Request::Work(request) => self.work(*request).map(Reply::Work),
             Request::Edit(edit) => self.edit(edit),
+            Request::Run(request) => self.run_request(*request).map(Reply::Run),
+            Request::Wake(id) => self.wake_run(id),
             Request::Pause(pause) => self.pause(pause),
             Request::CatchUp(catch_up) => self.catch_up(catch_up),
             Request::Detach(detach) => self.detach(detach),
@@ -334,8 +342,7 @@ impl Shard<'_, '_> {
 
     /// A task within reach. What is not is not found rather than forbidden: ids of others are not confirmed.
     fn reached(&self, id: TaskId, reach: Reach) -> Result<Option<TaskRow>, StoreError> {
-        // The copy of a dead letter is ours.
-        Ok(self.task(id)?.filter(|task| reach.holds(task.owner) && !matches!(task.role, Role::Copy(_))))
+        Ok(self.task(id)?.filter(|task| reach.holds(task.owner) && !task.role.is_internal()))
     }
 
     /// Puts a new task into the state, at its first occurrence.
@@ -404,8 +411,10 @@ impl Shard<'_, '_> {
         };
         self.meta.begins.schedule(at.due_ms);
         self.rows.put_once(Key::timeline(self.group, at.due_ms, id), &row, TIMELINE_ROW_BYTES);
+if task.role.is_indexed_by_client() {
         let mine = Key::by_client(self.group, task.owner, at.due_ms, id);
         self.rows.put_once(mine, &row, TIMELINE_ROW_BYTES);
+}
         self.schedule_labels(id, task, at.due_ms, &row)?;
         if *at != first_cursor(task) {
             self.rows.put(Key::cursor(self.group, id), at);
@@ -416,7 +425,9 @@ impl Shard<'_, '_> {
     /// To be called while the task is stored as it was when it was scheduled.
     fn unschedule(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
         self.rows.delete_once(Key::timeline(self.group, at.due_ms, id));
+if task.role.is_indexed_by_client() {
         self.rows.delete_once(Key::by_client(self.group, task.owner, at.due_ms, id));
+}
         self.unschedule_labels(id, task, at)?;
         if *at != first_cursor(task) {
             self.rows.delete(Key::cursor(self.group, id));
@@ -481,7 +492,7 @@ fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
 /// The task and occurrence in whose name this one goes out.
 pub fn shown_as(id: TaskId, task: &TaskRow, occurrence: u64) -> (TaskId, u64) {
     match &task.role {
-        Role::Own => (id, occurrence),
+        Role::Own | Role::Run(_) => (id, occurrence),
         Role::StandIn { task, occurrence, .. } => (*task, *occurrence),
         Role::Copy(copy) => (copy.letter.task, copy.occurrence),
     }
@@ -490,7 +501,7 @@ pub fn shown_as(id: TaskId, task: &TaskRow, occurrence: u64) -> (TaskId, u64) {
 /// When the occurrence that goes out was due.
 pub fn shown_due(task: &TaskRow, occurrence: u64) -> InstantMs {
     match &task.role {
-        Role::Own => occurrence_due(task, occurrence),
+        Role::Own | Role::Run(_) => occurrence_due(task, occurrence),
         Role::StandIn { due_ms, .. } => *due_ms,
         Role::Copy(copy) => copy.due_ms,
     }

@@ -7,7 +7,7 @@ use crate::store::StoreError;
 use crate::store::format::Format;
 use crate::store::keys::Key;
 use crate::store::rows::{CopyOf, CopyState, CursorRow, DeadLetterRow, Ended, NEVER, Role, TaskRow};
-use crate::task::{DeadLetterId, Failure, Outcome, TaskId};
+use crate::task::{DeadLetterId, Failure, Outcome, Protocol, TaskId};
 
 impl Shard<'_, '_> {
     pub(super) fn settle(&mut self, settle: Settle) -> Result<Reply, StoreError> {
@@ -17,8 +17,11 @@ impl Shard<'_, '_> {
         if (at.occurrence, at.attempt) != (occurrence, attempt) {
             return Ok(Reply::Stale);
         }
+        if self.settle_step(id, &task, &at, &outcome)? {
+return Ok(Reply::Settled);
+}
         match outcome {
-            Outcome::Acknowledged => {
+            Outcome::Acknowledged | Outcome::Answered(_) => {
                 if let Role::Copy(copy) = &task.role {
                     self.copy_ended(copy, CopyState::Delivered)?;
                 } else {
@@ -64,8 +67,9 @@ impl Shard<'_, '_> {
             step *= 2;
         }
         let due_ms = super::shown_due(task, at.occurrence);
-        // In older formats `queue://` is plain text.
+        // In older formats `queue://` and `workflow://` are plain text.
         let copy = policy.for_copy().filter(|copy| !copy.callback.is_queue() || self.meta.format >= Format::QUEUES);
+        let copy = copy.filter(|copy| copy.callback.protocol != Protocol::Workflow || self.meta.format >= Format::WORKFLOWS);
         // Those of one recurring task share a payload.
         let own_bytes = if shown == id && task.recurrence.is_none() { task.payload.size() } else { 0 };
         let row = DeadLetterRow {

@@ -109,6 +109,8 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         Request::Backfill(backfill) => of(backfill.id.slot()),
         Request::Replay(replay) => of(replay.letter.task.slot()),
         Request::Purge(purge) => of(purge.letter.task.slot()),
+        Request::Run(request) => [request.slot(), None, None],
+        Request::Wake(id) => of(id.slot()),
         Request::Work(request) => [request.slot(), None, None],
         // What looks after the shard finds rows by itself, and is told apart where it matters.
         Request::Administer(_)
@@ -135,7 +137,7 @@ impl Shard<'_, '_> {
         }
         Some(match request {
             // Whoever has it now dispatches it again.
-            Request::Settle(_) | Request::CatchUp(_) | Request::Detach(_) => Reply::Stale,
+            Request::Settle(_) | Request::CatchUp(_) | Request::Detach(_) | Request::Wake(_) => Reply::Stale,
             _ => Reply::Elsewhere,
         })
     }

@@ -31,6 +31,7 @@
 //!      26 label use    owner, text
 //!      27 bulk changes owner                (group 0 only)
 //!      28 to 42        queues, jobs and workers: see work_keys.rs
+//!      50 to 66        workflows and runs: see run_keys.rs
 //! ```
 //!
 //! What is indexed by client begins with its owner, which is the client's number and that of the namespace, so that a page of
@@ -42,6 +43,7 @@
 //! changes its meaning.
 
 use super::rows::PayloadId;
+use super::run_keys::{self, At, Part, RunKey, RunPrefix};
 use super::work_keys::{self, WorkKey, WorkPrefix};
 use crate::task::{
     ClientNumber, DeadLetterId, DedupHash, GroupId, InstantMs, NamespaceName, Owner, PolicyId, Slot, TaskId,
@@ -104,7 +106,7 @@ pub fn is_read_alone(key: &[u8]) -> bool {
         LABEL_USE,
         BULK,
     ];
-    key.get(2).is_some_and(|tag| READ_ALONE.contains(tag) || work_keys::READ_ALONE.contains(tag))
+    key.get(2).is_some_and(|tag| READ_ALONE.contains(tag) || work_keys::READ_ALONE.contains(tag) || run_keys::is_read_alone(*tag))
 }
 
 /// What history is forgotten by.
@@ -377,6 +379,21 @@ impl Key {
         (from, until)
     }
 
+    pub fn run(group: GroupId, key: &RunKey) -> Self {
+        Self::behind_group(group, key.bytes())
+    }
+
+    pub fn run_part(group: GroupId, part: Part, id: TaskId, at: impl Into<At>) -> Self {
+        Self::run(group, &RunKey::Part(part, id, at.into()))
+    }
+
+    /// The first key with this beginning, and one behind the last.
+    pub fn run_range(group: GroupId, prefix: RunPrefix) -> (Self, Self) {
+        let from = Self::behind_group(group, prefix.bytes());
+        let until = from.join(&[u8::MAX; 40]);
+        (from, until)
+    }
+
     fn behind_group(group: GroupId, mut bytes: Vec<u8>) -> Self {
         bytes.splice(..0, group.0.to_be_bytes());
         Self(bytes)
@@ -558,6 +575,7 @@ pub enum Parsed {
     HistoryUse(Owner),
     Quota(Owner),
     Bulk(Owner),
+    Run(RunKey),
     Work(WorkKey),
     NodeOpened,
 }
@@ -578,6 +596,7 @@ impl Parsed {
             Self::DeadLetter(letter) | Self::LetterOfClient(_, letter) => Some(letter.task.slot()),
             Self::Dedup(hash) | Self::Sender(hash) | Self::Schedule(hash) => Some(hash.slot()),
             Self::Payload(id) | Self::PayloadUses(id) => Some(id.task.slot()),
+            Self::Run(key) => key.slot(),
             Self::Work(key) => key.slot(),
             Self::Policy(_)
             | Self::DedupEnd(..)
@@ -701,6 +720,7 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         QUOTA => Parsed::Quota(Owner::from_bytes(rest.try_into().ok()?)),
         USAGE => Parsed::Usage(Owner::from_bytes(rest.try_into().ok()?)),
         HISTORY_USE => Parsed::HistoryUse(Owner::from_bytes(rest.split_first_chunk::<8>()?.1.try_into().ok()?)),
+        tag if run_keys::TAGS.contains(&tag) => Parsed::Run(RunKey::parse(tag, rest)?),
         tag => Parsed::Work(WorkKey::parse(tag, rest)?),
     };
     Some((GroupId(group), parsed))

@@ -35,6 +35,8 @@ pub mod memory;
 pub mod overlay;
 mod rocks;
 pub mod rows;
+pub mod run_keys;
+pub mod run_rows;
 pub mod space;
 mod synced;
 pub mod syncer;

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::codec::{Stored, read_fields, stored, write_fields};
 use super::error::StoreError;
 use super::format::Format;
+use super::run_rows::Duty;
 use crate::sabotage::Fault;
 use crate::sealing::WrappedKey;
 use crate::task::{
@@ -173,6 +174,24 @@ pub enum Role {
     StandIn { task: TaskId, occurrence: u64, due_ms: InstantMs },
     /// It takes the copy of a dead letter to its destination.
     Copy(Box<CopyOf>),
+    /// A workflow run has made it; since [`Format::WORKFLOWS`].
+    Run(Box<Duty>),
+}
+
+impl Role {
+    /// Whether clients neither list nor change the task.
+    pub fn is_internal(&self) -> bool {
+        matches!(self, Self::Copy(_) | Self::Run(_))
+    }
+
+    pub fn duty(&self) -> Option<Duty> {
+        if let Self::Run(duty) = self { Some(**duty) } else { None }
+    }
+
+    /// Whether the task is in its client's timeline. Of a run only its own task is, by which it ends when its client is removed.
+    pub fn is_indexed_by_client(&self) -> bool {
+        matches!(self.duty(), None | Some(Duty::Continue))
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

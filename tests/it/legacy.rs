@@ -482,7 +482,7 @@ fn callbacks_come_by_every_protocol_of_the_original() {
             Protocol::Http => format!("http://{address}/callback"),
             Protocol::Grpc => format!("http://{address}"),
             Protocol::Tcp | Protocol::Udp => address.to_string(),
-            Protocol::Queue => unreachable!("a queue has no receiver"),
+            Protocol::Queue | Protocol::Workflow => unreachable!("a queue has no receiver"),
         };
         let client_id = format!("by-{protocol}");
         let answer = node.admin().put_client(ClientRegistrationRequest {

@@ -345,8 +345,8 @@ impl Receiver {
                 Protocol::Grpc => connections.spawn(grpc::serve(listener, shared)),
                 Protocol::Http => connections.spawn(http::serve(listener, shared)),
                 Protocol::Udp => unreachable!("taken above"),
-                Protocol::Queue => {
-                    return Err(io::Error::new(io::ErrorKind::InvalidInput, "a queue has workers, not receivers"));
+                Protocol::Queue | Protocol::Workflow => {
+                    return Err(io::Error::new(io::ErrorKind::InvalidInput, "queues and workflows have no receivers"));
                 }
             };
             address

@@ -80,6 +80,8 @@ pub enum Outcome {
     Acknowledged,
     /// It did not, or nobody knows.
     Failed(Failure),
+    /// It said yes to a step of a workflow, with this output.
+    Answered(Bytes),
 }
 
 /// Why an attempt failed. The text says what happened, for a person to act on.

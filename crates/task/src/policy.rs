@@ -10,7 +10,7 @@ use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{InstantMs, Invalid, QueueName};
+use super::{InstantMs, Invalid, QueueName, WorkflowName};
 
 const ENDPOINT_BYTES_MAX: usize = 2048;
 const ENVELOPE_SUFFIX: &str = "#envelope";
@@ -37,6 +37,8 @@ pub enum Protocol {
     Udp,
     /// A job for each attempt: the name of a queue in the task's namespace.
     Queue,
+    /// A run for each attempt, with the payload as its input: the name of a workflow in the task's namespace.
+    Workflow,
 }
 
 impl Protocol {
@@ -48,6 +50,7 @@ impl Protocol {
             Protocol::Http => "http",
             Protocol::Udp => "udp",
             Protocol::Queue => "queue",
+Protocol::Workflow => "workflow",
         }
     }
 }
@@ -201,12 +204,17 @@ impl Callback {
         self.endpoint.0.is_empty()
     }
 
-    /// Whether attempts become jobs, and so may be out for hours.
+    /// Whether attempts become jobs or workflow runs, and so may be out for hours.
+    pub fn is_long(&self) -> bool {
+        matches!(self.protocol, Protocol::Queue | Protocol::Workflow)
+    }
+
+    /// Whether attempts become jobs.
     pub fn is_queue(&self) -> bool {
         self.protocol == Protocol::Queue
     }
 
-    /// From a URL: `tcp://`, `udp://`, `grpc://`, `queue://`, `http://` or `https://`. `None` when it is none of these.
+    /// From a URL: `tcp://`, `udp://`, `grpc://`, `queue://`, `workflow://`, `http://` or `https://`. `None` when it is none of these.
     pub fn from_url(url: &str) -> Option<Result<Self, Invalid>> {
         let (scheme, rest) = url.split_once("://")?;
         Some(match scheme {
@@ -214,6 +222,7 @@ impl Callback {
             "udp" => Self::new(Protocol::Udp, rest),
             "grpc" => Self::new(Protocol::Grpc, rest),
             "queue" => Self::new(Protocol::Queue, rest),
+"workflow" => Self::new(Protocol::Workflow, rest),
             "http" | "https" => Self::new(Protocol::Http, url),
             _ => return None,
         })
@@ -245,10 +254,12 @@ impl Callback {
             Protocol::Grpc => endpoint.strip_prefix("grpc://").unwrap_or(endpoint),
             Protocol::Http => endpoint,
             Protocol::Queue => endpoint.strip_prefix("queue://").unwrap_or(endpoint),
+Protocol::Workflow => endpoint.strip_prefix("workflow://").unwrap_or(endpoint),
         };
         match protocol {
             Protocol::Tcp => check_host_port(endpoint)?,
             Protocol::Queue => drop(endpoint.parse::<QueueName>()?),
+Protocol::Workflow => drop(endpoint.parse::<WorkflowName>()?),
             Protocol::Udp => check_host_port(endpoint.strip_suffix(ENVELOPE_SUFFIX).unwrap_or(endpoint))?,
             Protocol::Http | Protocol::Grpc => {
                 let rest = endpoint.strip_prefix("http://").or_else(|| endpoint.strip_prefix("https://"));

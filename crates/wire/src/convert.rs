@@ -26,6 +26,7 @@ pub fn callback_from(message: &proto::CallbackConfig) -> Result<Callback, Invali
         Ok(callback_config::Protocol::Http) => Protocol::Http,
         Ok(callback_config::Protocol::Udp) => Protocol::Udp,
         Ok(callback_config::Protocol::Queue) => Protocol::Queue,
+Ok(callback_config::Protocol::Workflow) => Protocol::Workflow,
         Err(_) => return Err(Invalid::new(format!("callback.protocol: {} is unknown", message.protocol))),
     };
     let options = CallbackOptions {
@@ -52,6 +53,7 @@ pub fn callback_shown(callback: &Callback) -> proto::CallbackConfig {
         Protocol::Http => callback_config::Protocol::Http,
         Protocol::Udp => callback_config::Protocol::Udp,
         Protocol::Queue => callback_config::Protocol::Queue,
+Protocol::Workflow => callback_config::Protocol::Workflow,
     };
     let CallbackOptions { secret: _, timeout_ms, acknowledge, http2, follow_redirects } = callback.options;
     proto::CallbackConfig {
@@ -76,7 +78,7 @@ pub fn url_shown(callback: &Callback) -> String {
 
 /// The endpoint without secrets. An `@` in the name of a queue marks none.
 fn endpoint_shown(callback: &Callback) -> String {
-    if callback.is_queue() { callback.endpoint.to_string() } else { without_password(callback.endpoint.as_str()) }
+    if callback.is_long() { callback.endpoint.to_string() } else { without_password(callback.endpoint.as_str()) }
 }
 
 /// An address without the name and the password that may stand in it.
@@ -134,7 +136,7 @@ pub fn dead_letter_to(destination: &str) -> proto::DlqPolicy {
 
 /// Without a password, for whoever looks.
 pub fn dead_letter_shown(destination: &str) -> proto::DlqPolicy {
-    if destination.starts_with("queue://") {
+    if destination.starts_with("queue://") || destination.starts_with("workflow://") {
         return dead_letter_to(destination);
     }
     proto::DlqPolicy { destination: without_password(destination) }

@@ -107,6 +107,7 @@ macro_rules! for_each_operation {
             DeleteWorkflowRequest: DeleteWorkflowRequest => DeleteWorkflowResponse, changes, Change, |_, _| Target::CLUSTER;
             StartWorkflowRequest: StartWorkflowRequest => StartWorkflowResponse, |ask| keyed(&ask.dedup_key), Register, |_, _| Target::Any;
             PublishEventRequest: PublishEventRequest => PublishEventResponse, |ask| keyed(&ask.dedup_key), Register, |_, _| Target::Any;
+            PlaceRunRequest: PlaceRunRequest => PlaceRunResponse, places_run, Steer, |ask, asker| asker.run_place(ask);
             GetWorkflowRunRequest: GetWorkflowRunRequest => GetWorkflowRunResponse, reads, See, |ask, asker| asker.job(&ask.run_id, Access::Read);
             ListWorkflowRunsRequest: ListWorkflowRunsRequest => ListWorkflowRunsResponse, reads, See, |_, _| Target::Page;
             ListWorkflowStepsRequest: ListWorkflowStepsRequest => ListWorkflowStepsResponse, reads, See, |ask, asker| asker.job(&ask.run_id, Access::Read);
@@ -161,6 +162,10 @@ fn submits(request: &proto::SubmitJobsRequest) -> Effect {
 
 fn all_keyed(jobs: &[proto::NewJob]) -> Effect {
     if jobs.iter().any(|job| job.dedup_key.is_empty()) { Effect::Change } else { Effect::SameAgain }
+}
+
+fn places_run(request: &proto::PlaceRunRequest) -> Effect {
+    if request.ask() == proto::place_run_request::Ask::Catalog { Effect::Nothing } else { keyed(&request.dedup_key) }
 }
 
 fn of_partition(request: &proto::PartitionRequest) -> Effect {

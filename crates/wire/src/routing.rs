@@ -136,6 +136,13 @@ impl Asker<'_> {
         self.leader(slot(), Access::Read)
     }
 
+    pub(crate) fn run_place(&self, request: &proto::PlaceRunRequest) -> Target {
+        if request.ask() == proto::place_run_request::Ask::Catalog {
+            return Target::KNOWN;
+        }
+        self.leader(u16::try_from(request.slot).ok().filter(|slot| *slot < SLOTS).map(Slot), Access::Read)
+    }
+
     pub(crate) fn dead_letter(&self, id: &str, access: Access) -> Target {
         self.leader(id.parse().ok().map(|id: DeadLetterId| id.task.slot()), access)
     }

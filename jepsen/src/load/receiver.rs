@@ -52,7 +52,7 @@ impl Receivers {
         let endpoint = match protocol {
             Protocol::Http | Protocol::Grpc => format!("http://{address}"),
             Protocol::Tcp | Protocol::Udp => address.to_string(),
-            Protocol::Queue => unreachable!("a queue has no receiver"),
+            Protocol::Queue | Protocol::Workflow => unreachable!("a queue has no receiver"),
         };
         Callback::new(protocol, &endpoint).expect("an address is a valid endpoint")
     }

@@ -96,7 +96,7 @@ async fn attempt(callbacks: &Callbacks, delivery: Delivery) -> Result<(), Failur
 async fn attempt_with(callbacks: &Callbacks, ticket: Ticket, delivery: Delivery) -> Result<(), Failure> {
     let permit = callbacks.admit(&delivery.policy.callback, ticket).expect("nobody waits");
     match callbacks.deliver(permit, delivery).await {
-        Outcome::Acknowledged => Ok(()),
+        Outcome::Acknowledged | Outcome::Answered(_) => Ok(()),
         Outcome::Failed(failure) => Err(failure),
     }
 }

@@ -336,6 +336,7 @@ impl Observer for Ending {
                 | Effect::Ended { .. }
                 | Effect::Owns { .. }
                 | Effect::QuotasChanged
+                | Effect::Run(_)
                 | Effect::Work(_)
                 | Effect::SlotsChanged
                 | Effect::Marked { .. }

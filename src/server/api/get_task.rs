@@ -43,6 +43,8 @@ fn get(
 ) -> Result<GetTaskResponse, Problem> {
     let found = shard::read_task(&service.store, group, id)?;
     let found = found.filter(|(task, _)| session.caller.reach(Right::See).holds(task.owner));
+    // The payload of a step may hold a callback token.
+    let found = found.filter(|(task, _)| task.role.duty().is_none());
     let found = found.map(|found| shard::read_payload(&service.store, group, id, found)).transpose();
     let history = if with_history { history(service, session, group, id)? } else { Vec::new() };
     // Of a slot that is on its way, not all may be here, and this is not the one to say so.

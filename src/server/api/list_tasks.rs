@@ -27,7 +27,7 @@ use crate::shard;
 use crate::store::format::Format;
 use crate::store::keys::{Key, Parsed, TagKind, parse_state};
 use crate::store::overlay::{Rows, get_row};
-use crate::store::rows::{CursorRow, LabelUseRow, NEVER, PolicyRow, Role, ShardMetaRow, TaskRow, TimelineRow};
+use crate::store::rows::{CursorRow, LabelUseRow, NEVER, PolicyRow, ShardMetaRow, TaskRow, TimelineRow};
 use crate::store::{Store, StoreError, codec};
 use crate::task::{GroupId, InstantMs, Invalid, Owner, PolicyId, Reach, Right, Tags, TaskId};
 use crate::wire::convert::url_shown;
@@ -415,7 +415,7 @@ impl Filter {
             && self.is_schedule.is_none_or(|wanted| wanted == task.schedule.is_some())
             && self.recurring.is_none_or(|wanted| wanted == task.recurrence.is_some())
             && in_time
-            && !matches!(task.role, Role::Copy(_))
+            && !task.role.is_internal()
     }
 }
 

@@ -17,6 +17,7 @@
 //! - jobs: [`submit_jobs`], [`get_job`], [`list_jobs`], [`cancel_job`], [`retry_job`]; for workers: [`poll`], [`heartbeat`],
 //!   [`finish_job`], [`worker_beat`]; for operators: [`put_queue`], [`list_queues`], [`purge_queue`], [`list_workers`],
 //!   [`drain_worker`]; between nodes: [`partition`]; what they share: [`super::work`]
+//! - [`workflows`] and their runs, with [`list_runs`]
 //! - [`usage`]: how much somebody has; [`shard_map`]: who leads what
 
 mod administration;
@@ -47,6 +48,7 @@ mod list_keys;
 mod list_labels;
 mod list_namespaces;
 mod list_queues;
+mod list_runs;
 mod list_tasks;
 mod list_workers;
 pub(super) mod operation;
@@ -79,6 +81,7 @@ mod update_task;
 mod upgrade;
 mod usage;
 mod worker_beat;
+mod workflows;
 
 use std::sync::Arc;
 

@@ -260,7 +260,7 @@ fn registration(
         )
     })?;
     policy.check_payload(task.payload.len())?;
-    if policy.callback.is_queue() {
+    if policy.callback.is_long() {
         task_jobs::check(service, session, &policy.callback, task.payload.clone(), headers.as_deref(), &tags)?;
     }
     let Place { mut group, mut numbered } = place;

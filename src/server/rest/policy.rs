@@ -100,6 +100,7 @@ impl Callback {
             Protocol::Grpc => "grpc://",
             Protocol::Udp => "udp://",
             Protocol::Queue => "queue://",
+Protocol::Workflow => "workflow://",
             // It is a URL already.
             Protocol::Http => "",
         };

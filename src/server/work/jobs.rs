@@ -164,7 +164,7 @@ pub(in crate::server) async fn get_here(
     let group = service.slots().group_of(id.slot());
     if request.wait_ms > 0 {
         // Before it is read, or its end could be missed. `upkeep` removes what nobody waits for any more.
-        let mut ended = service.work.awaited.lock().entry(id).or_default().subscribe();
+        let mut ended = service.work.await_news(id);
         let job: Option<JobRow> = read(&service.store, group, &WorkKey::Job(id))?;
         if job.is_some_and(|job| is_visible(session, &job) && !job.state.has_ended()) {
             let _ = tokio::time::timeout(wait(request.wait_ms)?.min(WAIT_SLICE), ended.changed()).await;

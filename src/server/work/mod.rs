@@ -35,6 +35,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 
+use super::workflows::cache::Blueprints;
 use crate::raft::Observer;
 use crate::shard::Effect;
 use crate::shard::work::WorkEffect;
@@ -44,11 +45,11 @@ use crate::task::{GroupId, InstantMs, Invalid, NamespaceId, Partition, TaskId};
 use crate::wire::operations::WAIT_MS_MAX;
 
 /// Longest wait of one request between nodes; a longer one is made of several.
-const WAIT_SLICE: Duration = Duration::from_secs(5);
+pub(super) const WAIT_SLICE: Duration = Duration::from_secs(5);
 /// Requests of each of three kinds that this node has under way at other nodes: together fewer than a connection carries.
 const ASKED_MAX: usize = 4_000;
 
-/// What a node keeps in memory about queues. It hears of everything that is applied.
+/// What a node keeps in memory about queues and workflows. It hears of everything that is applied.
 pub struct Work {
     /// Where matchers run.
     threads: Handle,
@@ -56,17 +57,18 @@ pub struct Work {
     matchers: Mutex<HashMap<(GroupId, Partition), mpsc::UnboundedSender<matcher::Message>>>,
     /// By shard: no deadline lies before this instant. Without an entry nothing is known.
     deadlines: Mutex<HashMap<GroupId, InstantMs>>,
-    /// Jobs whose end somebody waits for. The sender is dropped at that end.
+    /// Jobs whose end somebody waits for, and runs whose next change. The sender is dropped then.
     awaited: Mutex<HashMap<TaskId, watch::Sender<()>>>,
-    /// Signalled when the queues or the workers of a namespace change.
+    /// Signalled when the queues, the workers or the workflows of a namespace change.
     registries: Mutex<HashMap<NamespaceId, watch::Sender<()>>>,
     pollers: poll::Pollers,
     /// Counts requests that may go to any partition.
     turn: AtomicUsize,
     /// Places among [`ASKED_MAX`]: for what is answered at once, for polls that wait, and for waits for the end of a job.
-    asked: Arc<Semaphore>,
+    pub(super) asked: Arc<Semaphore>,
     peeks: Arc<Semaphore>,
-    waits: Arc<Semaphore>,
+    pub(super) waits: Arc<Semaphore>,
+    pub(super) blueprints: Blueprints,
 }
 
 impl Work {
@@ -84,7 +86,13 @@ impl Work {
             asked: places(),
             peeks: places(),
             waits: places(),
+blueprints: Blueprints::default(),
         })
+    }
+
+    /// Closed when the job ends, or the run changes.
+    pub(super) fn await_news(&self, id: TaskId) -> watch::Receiver<()> {
+        self.awaited.lock().entry(id).or_default().subscribe()
     }
 
     fn registry_changes(&self, namespace: NamespaceId) -> watch::Receiver<()> {
@@ -116,6 +124,7 @@ impl Observer for Work {
         for effect in effects {
             match effect {
                 Effect::Work(effect) => self.hear(group, **effect),
+                Effect::Run(news) => drop(self.awaited.lock().remove(&news.id)),
                 Effect::Owns { .. } | Effect::SetBack => self.replaced(group),
                 _ => {}
             }
@@ -140,7 +149,7 @@ pub(super) fn wait(wait_ms: u64) -> Result<Duration, Invalid> {
 }
 
 /// Rounded down.
-fn millis(span: Duration) -> u64 {
+pub(super) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 

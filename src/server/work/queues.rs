@@ -61,14 +61,19 @@ pub(super) fn check_room(service: &Service, namespace: NamespaceId) -> Result<()
 }
 
 pub(in crate::server) async fn catch_up(service: &Service, namespace: NamespaceId, wanted: u64) -> Result<(), Problem> {
+    caught_up(service, namespace, || Ok(version(service, namespace)? >= wanted)).await
+}
+
+/// Waits until this node's copy of a namespace's queues or workflows is recent enough.
+pub(in crate::server) async fn caught_up(service: &Service, namespace: NamespaceId, is_recent: impl Fn() -> Result<bool, Problem>) -> Result<(), Problem> {
     let mut changes = service.work.registry_changes(namespace);
     let caught_up = async {
-        while version(service, namespace)? < wanted {
+        while !is_recent()? {
             let _ = changes.changed().await;
         }
         Ok(())
     };
-    let behind = |_| Err(Problem::overloaded("this node has not heard the queue's latest settings yet", BEHIND_RETRY));
+    let behind = |_| Err(Problem::overloaded("this node has not heard the latest settings yet", BEHIND_RETRY));
     tokio::time::timeout(CATCH_UP_WITHIN, caught_up).await.unwrap_or_else(behind)
 }
 

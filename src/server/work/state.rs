@@ -123,7 +123,7 @@ pub(in crate::server) async fn change(
 
 /// The answer of the group's leader. If that is another node, the request takes one of `places`, and runs to its end even if the
 /// caller gives up: a node closes the connection of a peer that takes back many requests.
-pub(super) async fn from_leader<O: Operation>(
+pub(in crate::server) async fn from_leader<O: Operation>(
     service: &Arc<Service>,
     session: &Arc<Session>,
     group: GroupId,

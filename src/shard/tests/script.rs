@@ -464,6 +464,7 @@ fn reply_and_effects(reply: &Reply, effects: &[Effect]) -> String {
             Effect::SealingChanged => ", sealing changed".into(),
             Effect::Owns { slots, .. } => format!(", owns {} slots", slots.len()),
             Effect::SlotsChanged => ", slots changed".into(),
+            Effect::Run(news) => format!(", {news:?}"),
             Effect::Work(effect) => format!(", {effect:?}"),
             Effect::QuotasChanged => ", quotas changed".into(),
             Effect::Marked { mark } => format!(", marked {mark}"),

@@ -200,7 +200,7 @@ fn callback(protocol: Protocol, endpoint: &str) -> Result<Callback, Invalid> {
         Protocol::Udp => {
             Callback::new(protocol, endpoint)?.with(CallbackOptions { acknowledge: true, ..CallbackOptions::default() })
         }
-        Protocol::Tcp | Protocol::Grpc | Protocol::Queue => Callback::new(protocol, endpoint),
+        Protocol::Tcp | Protocol::Grpc | Protocol::Queue | Protocol::Workflow => Callback::new(protocol, endpoint),
     }
 }
 

@@ -492,7 +492,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -780,6 +780,10 @@ pub mod boomerang_envelope {
         CompleteStepRequest(super::CompleteStepRequest),
         #[prost(message, tag = "161")]
         CompleteStepResponse(super::CompleteStepResponse),
+        #[prost(message, tag = "162")]
+        PlaceRunRequest(super::PlaceRunRequest),
+        #[prost(message, tag = "163")]
+        PlaceRunResponse(super::PlaceRunResponse),
     }
 }
 /// What goes beyond a status and a text, where it is known. Part of every answer.
@@ -2046,6 +2050,9 @@ pub mod callback_config {
         Udp = 3,
         /// The endpoint is the name of a queue, in which each attempt becomes a job. Since the cluster writes format 15.
         Queue = 20,
+        /// The endpoint is the name of a workflow. Each attempt starts a run, with the payload as its input, and ends as that run ends.
+        /// Since the cluster writes format 16.
+        Workflow = 21,
     }
     impl Protocol {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -2059,6 +2066,7 @@ pub mod callback_config {
                 Self::Http => "HTTP",
                 Self::Udp => "UDP",
                 Self::Queue => "QUEUE",
+                Self::Workflow => "WORKFLOW",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2069,6 +2077,7 @@ pub mod callback_config {
                 "HTTP" => Some(Self::Http),
                 "UDP" => Some(Self::Udp),
                 "QUEUE" => Some(Self::Queue),
+                "WORKFLOW" => Some(Self::Workflow),
                 _ => None,
             }
         }
@@ -4543,6 +4552,105 @@ pub struct StartWorkflowResponse {
     /// The key was known, and nothing new was started.
     #[prost(bool, tag = "5")]
     pub duplicate: bool,
+}
+/// Between nodes: one leader's part of starting a run.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlaceRunRequest {
+    #[prost(enumeration = "place_run_request::Ask", tag = "1")]
+    pub ask: i32,
+    #[prost(uint32, tag = "2")]
+    pub slot: u32,
+    /// With FIND in the key's own slot: the slot that is noted for its run, unless one is.
+    #[prost(uint32, optional, tag = "3")]
+    pub reserve: ::core::option::Option<u32>,
+    /// Number of the last change to the namespace's workflows that the sender knows.
+    #[prost(uint64, tag = "4")]
+    pub serial: u64,
+    /// These four as in StartWorkflowRequest.
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub version: u64,
+    #[prost(bytes = "bytes", tag = "7")]
+    pub input: ::prost::bytes::Bytes,
+    #[prost(string, tag = "8")]
+    pub dedup_key: ::prost::alloc::string::String,
+    #[prost(string, tag = "9")]
+    pub started_by: ::prost::alloc::string::String,
+    /// Number of runs above it.
+    #[prost(uint32, tag = "10")]
+    pub depth: u32,
+    /// If it is new, it is cancelled from the outset.
+    #[prost(bool, tag = "11")]
+    pub recalled: bool,
+}
+/// Nested message and enum types in `PlaceRunRequest`.
+pub mod place_run_request {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Ask {
+        /// Of the leader of group 0: the serial of the namespace's workflows.
+        Catalog = 0,
+        /// What the slot knows of the idempotency key.
+        Find = 1,
+        Start = 2,
+    }
+    impl Ask {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Catalog => "CATALOG",
+                Self::Find => "FIND",
+                Self::Start => "START",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "CATALOG" => Some(Self::Catalog),
+                "FIND" => Some(Self::Find),
+                "START" => Some(Self::Start),
+                _ => None,
+            }
+        }
+    }
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlaceRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    /// These three as in StartWorkflowResponse, if there is a run.
+    #[prost(string, tag = "3")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub version: u64,
+    #[prost(bool, tag = "5")]
+    pub duplicate: bool,
+    /// The slot in which the run with this key belongs.
+    #[prost(uint32, optional, tag = "6")]
+    pub reserved: ::core::option::Option<u32>,
+    #[prost(uint64, tag = "7")]
+    pub serial: u64,
 }
 /// Starts each workflow whose latest version names the event.
 #[allow(clippy::all)]

@@ -1,0 +1,90 @@
+//! What a leader does for workflow runs besides firing their tasks: it tells events and metrics of them, and has expired ones removed.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+
+use super::FiringParts;
+use super::ledger::Ledger;
+use crate::blocking;
+use crate::events::{Details, Subject, What};
+use crate::metrics::Metrics;
+use crate::propose::Ask;
+use crate::raft::Observer;
+use crate::shard::runs::{RunNews, RunRequest};
+use crate::shard::{Effect, Request};
+use crate::store::StoreError;
+use crate::store::keys::{Key, Parsed, parse_state};
+use crate::store::rows::ShardMetaRow;
+use crate::store::run_keys::RunPrefix;
+use crate::task::workflow::StepState;
+use crate::task::{GroupId, InstantMs, Tags};
+
+const FORGOTTEN_AT_ONCE: usize = 64;
+
+/// The source of the events and metrics of runs, for the shards that this node leads.
+pub struct RunReporter {
+    pub ledger: Arc<Ledger>,
+    pub metrics: Arc<Metrics>,
+}
+
+impl RunReporter {
+    fn tell(&self, now_ms: InstantMs, what: What, news: &RunNews, failure: &str) {
+        let events = &self.metrics.events;
+        let subject = events.have_room(now_ms, news.owner).then(|| {
+            Subject::new(news.id, news.owner, &news.client, Tags::new(news.workflow.as_str(), []).ok().as_ref())
+        });
+        events.tell(now_ms, what, news.owner, subject, Details { failure: failure.to_owned(), ..Details::default() });
+    }
+
+    fn report(&self, news: &RunNews) {
+        let now_ms = self.ledger.now_ms();
+        if news.is_new {
+            self.metrics.runs_started.inc();
+            self.tell(now_ms, What::RunStarted, news, "");
+        }
+        if let Some((verdict, reason)) = &news.end {
+            match verdict {
+                StepState::Succeeded => self.metrics.runs_succeeded.inc(),
+                StepState::Cancelled => self.metrics.runs_cancelled.inc(),
+                _ => self.metrics.runs_failed.inc(),
+            };
+            self.tell(now_ms, What::RunEnded, news, reason);
+        } else if !news.is_new {
+            self.tell(now_ms, What::RunChanged, news, "");
+        }
+    }
+}
+
+impl Observer for RunReporter {
+    fn applied(&self, group: GroupId, _: &ShardMetaRow, effects: &[Effect]) {
+        for effect in effects {
+            if let Effect::Run(news) = effect
+                && self.ledger.fires_for(group)
+            {
+                self.report(news);
+            }
+        }
+    }
+
+    fn replaced(&self, _: GroupId) {}
+}
+
+/// Has rows of some expired runs removed, and returns whether there may be more. `from` is where the look before found the first: what
+/// was removed before it would only slow this one.
+pub(super) async fn forget_expired(group: GroupId, parts: &FiringParts, from: &mut Option<Key>) -> Result<bool, StoreError> {
+    let (first, _) = Key::run_range(group, RunPrefix::Expiries);
+    let until = first.join(&parts.clock.now_ms().to_be_bytes());
+    let start = from.take().filter(|from| *from < until).unwrap_or(first);
+    let rows = blocking::in_place(|| parts.store.scan_state(&start, &until, FORGOTTEN_AT_ONCE))?;
+    *from = rows.first().map(|(key, _)| Key::from_stored(key.clone()));
+    let mut asked = Vec::new();
+    for (key, _) in &rows {
+        if let Some((_, Parsed::Run(key))) = parse_state(key)
+            && let Some(id) = key.run()
+        {
+            asked.push(parts.proposer.ask(group, Ask::Plain(Request::Run(Box::new(RunRequest::Forget(id))))));
+        }
+    }
+    Ok(join_all(asked).await.iter().any(Result::is_ok))
+}

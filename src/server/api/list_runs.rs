@@ -1,0 +1,95 @@
+//! A page of workflow runs, newest first. The workflow has an index; the state and the caller's reach pass over a bounded number of rows.
+
+use std::sync::Arc;
+
+use prost::Message;
+
+use super::operation::{Operation, PartRead, Respond};
+use super::tasks::since;
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::server::routing::leader::in_the_background;
+use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_bytes, read_all};
+use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
+use crate::server::work::page_limit;
+use crate::server::workflows::show::shown;
+use crate::store::format::Format;
+use crate::store::keys::Key;
+use crate::store::overlay::get_row;
+use crate::store::run_keys::{self, RunPrefix};
+use crate::store::run_rows::RunRow;
+use crate::task::{GroupId, Right, TaskId};
+use crate::wire::proto::workflow_run::State;
+use crate::wire::proto::{ListWorkflowRunsRequest, ListWorkflowRunsResponse, WorkflowRun};
+
+/// Of the cursors.
+const INDEX: char = 'r';
+/// Runs that one node looks at for one page.
+const LOOKED_AT_MAX: usize = 5_000;
+
+impl Operation for ListWorkflowRunsRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        let service = service.clone();
+        // What this connection asks for next does not wait for it.
+        tokio::spawn(async move { respond(read_all(&service, session, self).await.map(answer)) });
+    }
+
+    async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        let other = service.clone();
+        let work = async move {
+            since(&other, Format::WORKFLOWS)?;
+            gather(&other, &session, &self).await.map(answer)
+        };
+        in_the_background(service, respond, work).await;
+    }
+
+    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(service, session, self, groups)
+    }
+
+    fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
+        frame_bytes_max
+    }
+}
+
+impl InParts for ListWorkflowRunsRequest {
+    type Item = WorkflowRun;
+
+    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<WorkflowRun>, Problem> {
+        let wanted = State::try_from(self.state).map_err(|_| Problem::invalid("state: has an unknown number"))?;
+        let from = match self.next_token.as_str() {
+            "" => Place::new(),
+            token => place_behind(INDEX, token).ok_or_else(|| Problem::invalid("next_token: is not one of this list"))?,
+        };
+        let list = RunPrefix::Listed(run_keys::list(session.caller.owner.namespace, &self.workflow));
+        let lanes = groups.iter().map(|&group| Lane { group, prefix: Key::run_range(group, list).0, from: Place::new(), until: None });
+        let owners = Some(service.proposer.slots().as_ref());
+        let mut scan = Scan::new(&service.store, Range { lanes: lanes.collect(), from, owners, with_values: false })?;
+        let (mut part, room, mut bytes) = (Part::default(), self.room(service), 0);
+        for _ in 0..LOOKED_AT_MAX {
+            let Some((group, place, _)) = scan.next()? else { return Ok(Part { more_behind: None, ..part }) };
+            let id = TaskId::from_stored(place.last_chunk().copied().unwrap_or_default());
+            let row: Option<RunRow> = get_row(&service.store, &Key::run_part(group, run_keys::Part::Run, id, 0))?;
+            let row = row.filter(|row| row.progress.phase.is_visible() && session.caller.reach(Right::See).holds(row.spec.owner));
+            if let Some(run) = row.map(|row| shown(id, row)).filter(|run| [State::Any, run.state()].contains(&wanted)) {
+                bytes += ITEM_BYTES + run.encoded_len();
+                if part.items.len() == room.items || bytes > room.bytes && !part.items.is_empty() {
+                    break;
+                }
+                part.items.push((place.clone(), run));
+            }
+            part.more_behind = Some(place);
+        }
+        Ok(part)
+    }
+
+    fn room(&self, service: &Service) -> Room {
+        Room { items: page_limit(self.limit), bytes: page_bytes(service) }
+    }
+}
+
+fn answer(part: Part<WorkflowRun>) -> ListWorkflowRunsResponse {
+    let next_token = part.more_behind.map_or_else(String::new, |place| token(INDEX, &place));
+    ListWorkflowRunsResponse { runs: part.items.into_iter().map(|(_, run)| run).collect(), next_token, ..Default::default() }
+}

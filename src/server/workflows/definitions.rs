@@ -1,0 +1,166 @@
+//! The definitions of workflows. They lie in group 0, and each node reads its own copy. Like queues they belong to their namespace:
+//! all its producers may read and start them, but replace or delete only their own.
+
+use std::sync::Arc;
+
+use prost::Message;
+
+use super::parse::parse;
+use super::state::propose;
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::server::routing::pages::{ITEM_BYTES, page_bytes};
+use crate::server::work::page_limit;
+use crate::shard::runs::{Blueprint, RunRefusal, RunReply, RunRequest};
+use crate::store::StoreError;
+use crate::store::codec::{self, Stored};
+use crate::store::keys::{Key, Parsed, parse_state};
+use crate::store::overlay::get_row;
+use crate::store::run_keys::{RunKey, RunPrefix};
+use crate::store::run_rows::{CatalogRow, KeptVersion, Summary, VersionRow, WorkflowRow};
+use crate::task::workflow::{Document, Graph, Head};
+use crate::task::{Callback, GroupId, NamespaceId, Right, Secret, WorkflowName};
+use crate::wire::problems::Code;
+use crate::wire::proto;
+use crate::wire::workflows::nodes;
+
+fn read<T: Stored>(service: &Service, key: &RunKey) -> Result<Option<T>, StoreError> {
+    get_row(&service.store, &Key::run(GroupId::CLUSTER, key))
+}
+
+/// The number of the last change to a namespace's workflows that this node knows.
+pub(super) fn serial(service: &Service, namespace: NamespaceId) -> Result<u64, Problem> {
+    Ok(read::<CatalogRow>(service, &RunKey::Catalog(namespace))?.map_or(0, |catalog| catalog.serial))
+}
+
+fn unknown(name: &WorkflowName) -> Problem {
+    Problem::new(Code::NotFound, format!("workflow '{name}' is not known"))
+}
+
+/// One version, of which 0 is the latest; and the number of the latest.
+fn kept(service: &Service, namespace: NamespaceId, name: &WorkflowName, version: u64) -> Result<(KeptVersion, u64), Problem> {
+    let row: WorkflowRow = read(service, &RunKey::Workflow(namespace, name.clone()))?.ok_or_else(|| unknown(name))?;
+    let found = row.kept.iter().rfind(|kept| version == 0 || kept.version == version);
+    let gone = || Problem::new(Code::NotFound, format!("workflow '{name}' has no version {version}, or no longer keeps it"));
+    Ok((*found.ok_or_else(gone)?, row.latest.version))
+}
+
+fn compiled(service: &Service, namespace: NamespaceId, name: &WorkflowName, wanted: KeptVersion) -> Result<(VersionRow, Graph), Problem> {
+    let row: Option<VersionRow> = read(service, &RunKey::Version(namespace, name.clone(), wanted.version))?;
+    // The workflow may have been deleted and stored anew since.
+    let is_same = kept(service, namespace, name, wanted.version)?.0 == wanted;
+    let row = row.filter(|_| is_same).ok_or(RunRefusal::Busy)?;
+    let graph = Document::from_json(&row.document)?.compile(name, row.secret.as_ref())?;
+    Ok((row, graph))
+}
+
+/// A version as runs take it, and its number.
+pub(super) async fn blueprint(service: &Service, namespace: NamespaceId, name: &WorkflowName, version: u64) -> Result<(Arc<Blueprint>, u64), Problem> {
+    let (kept, _) = kept(service, namespace, name, version)?;
+    let compile = || compiled(service, namespace, name, kept).map(|(_, graph)| Blueprint::from(graph));
+    Ok((service.work.blueprints.get_or_compile((namespace, kept.serial), compile).await?, kept.version))
+}
+
+/// The latest versions of at most `limit` workflows, by name.
+pub(super) fn latest(service: &Service, namespace: NamespaceId, behind: Option<WorkflowName>, limit: usize) -> Result<Vec<(WorkflowName, Summary)>, StoreError> {
+    let (first, until) = Key::run_range(GroupId::CLUSTER, RunPrefix::Workflows(namespace));
+    let from = behind.map_or(first, |name| Key::run(GroupId::CLUSTER, &RunKey::Workflow(namespace, name)).join(&[0]));
+    let decode = |(key, value): &(Vec<u8>, Vec<u8>)| match parse_state(key) {
+        Some((_, Parsed::Run(RunKey::Workflow(_, name)))) => Ok((name, codec::decode::<WorkflowRow>(value)?.latest)),
+        _ => Err(StoreError::damaged(WorkflowRow::NAME, "its key cannot be read")),
+    };
+    service.store.scan_state(&from, &until, limit)?.iter().map(decode).collect()
+}
+
+fn shown(name: &WorkflowName, summary: Summary, latest_version: u64) -> proto::Workflow {
+    let Summary { version, client, created_ms, description, step_count, events } = summary;
+    let (name, client_id) = (name.to_string(), client.to_string());
+    proto::Workflow { name, version, latest_version, description, client_id, created_ms, step_count, events }
+}
+
+fn sealed(service: &Service, secret: Option<Secret>) -> Option<Secret> {
+    let mut callback = Callback::of_client();
+    callback.options.secret = secret;
+    service.keyring.seal(callback).options.secret
+}
+
+pub(in crate::server) async fn put(service: &Arc<Service>, session: &Arc<Session>, request: proto::PutWorkflowRequest) -> Result<proto::PutWorkflowResponse, Problem> {
+    let name: WorkflowName = request.name.parse()?;
+    let plain = (!request.secret.is_empty()).then(|| Secret::new(&request.secret)).transpose()?;
+    let (its_name, secret, validate_only) = (name.clone(), sealed(service, plain.clone()), request.validate_only);
+    let compile = move |service: &Service, session: &Session| {
+        let document = parse(&request.text)?;
+        let graph = document.compile(&its_name, secret.as_ref())?;
+        let nodes = if validate_only { nodes(&graph) } else { Vec::new() };
+        let Head { description, step_count, events, .. } = graph.head;
+        let (client, created_ms) = (session.caller.client.clone(), service.clock.now_ms());
+        let summary = Summary { version: 0, client, created_ms, description, step_count, events };
+        Ok((VersionRow { summary, document: document.as_str().to_owned(), secret }, nodes))
+    };
+    let (mut row, graph) = service.read_page(session.clone(), compile).await?;
+    let answer = |summary: Summary, created| {
+        let latest = summary.version;
+        proto::PutWorkflowResponse { workflow: Some(shown(&name, summary, latest)), created, ..Default::default() }
+    };
+    if validate_only {
+        return Ok(proto::PutWorkflowResponse { graph, ..answer(row.summary, false) });
+    }
+    let (owner, reach) = (session.caller.owner, session.caller.reach(Right::Change));
+    // If another version comes in between, this one is not stored, and is tried again on top of it.
+    loop {
+        let known: Option<WorkflowRow> = read(service, &RunKey::Workflow(owner.namespace, name.clone()))?;
+        if known.as_ref().is_some_and(|known| !reach.holds(known.owner)) {
+            return Err(RunRefusal::Foreign.into());
+        }
+        let latest = known.map_or(0, |known| known.latest.version);
+        if let Some(before) = read::<VersionRow>(service, &RunKey::Version(owner.namespace, name.clone(), latest))?
+            && before.document == row.document
+            && before.secret.as_ref().and_then(|secret| service.keyring.open(secret).ok()) == plain
+        {
+            return Ok(answer(before.summary, false));
+        }
+        row.summary.version = latest + 1;
+        let put = RunRequest::Put { owner, reach, name: name.clone(), version: Box::new(row.clone()) };
+        match propose(service, GroupId::CLUSTER, put).await? {
+            RunReply::Refused(RunRefusal::Busy) => {}
+            RunReply::Refused(refusal) => return Err(refusal.into()),
+            _ => return Ok(answer(row.summary, true)),
+        }
+    }
+}
+
+pub(in crate::server) async fn delete(service: &Service, session: &Session, request: proto::DeleteWorkflowRequest) -> Result<proto::DeleteWorkflowResponse, Problem> {
+    let name: WorkflowName = request.name.parse()?;
+    let (namespace, reach) = (session.caller.owner.namespace, session.caller.reach(Right::Change));
+    match propose(service, GroupId::CLUSTER, RunRequest::Delete { namespace, reach, name: name.clone() }).await? {
+        RunReply::Refused(RunRefusal::NotFound) => Err(unknown(&name)),
+        RunReply::Refused(refusal) => Err(refusal.into()),
+        _ => Ok(Default::default()),
+    }
+}
+
+pub(in crate::server) fn get(service: &Service, session: &Session, request: &proto::GetWorkflowRequest) -> Result<proto::GetWorkflowResponse, Problem> {
+    let (namespace, name) = (session.caller.owner.namespace, request.name.parse::<WorkflowName>()?);
+    let (wanted, latest) = kept(service, namespace, &name, request.version)?;
+    let (row, graph) = compiled(service, namespace, &name, wanted)?;
+    let workflow = Some(shown(&name, row.summary, latest));
+    Ok(proto::GetWorkflowResponse { workflow, definition: row.document, graph: nodes(&graph), ..Default::default() })
+}
+
+pub(in crate::server) fn list(service: &Service, session: &Session, request: &proto::ListWorkflowsRequest) -> Result<proto::ListWorkflowsResponse, Problem> {
+    let behind = (!request.next_token.is_empty()).then(|| request.next_token.parse::<WorkflowName>()).transpose();
+    let behind = behind.map_err(|_| Problem::invalid("next_token: is not one of this list"))?;
+    let (limit, mut bytes, mut page) = (page_limit(request.limit), 0, proto::ListWorkflowsResponse::default());
+    for (name, summary) in latest(service, session.caller.owner.namespace, behind, limit + 1)? {
+        let version = summary.version;
+        let workflow = shown(&name, summary, version);
+        bytes += ITEM_BYTES + workflow.encoded_len();
+        if let Some(last) = page.workflows.last().filter(|_| page.workflows.len() == limit || bytes > page_bytes(service)) {
+            page.next_token = last.name.clone();
+            break;
+        }
+        page.workflows.push(workflow);
+    }
+    Ok(page)
+}

@@ -1,0 +1,253 @@
+//! The way of a new run to its slot: that of its concurrency key, else that of its idempotency key, else any. The node that is asked
+//! finds the slot; the slot's leader reads the definition from its own copy of group 0, and proposes it in parts.
+
+use std::sync::Arc;
+
+use futures::FutureExt;
+use rand::RngExt;
+
+use super::definitions::{blueprint, latest, serial};
+use super::state::propose;
+use crate::server::Service;
+use crate::server::access::auth::random_bytes;
+use crate::server::access::sessions::Session;
+use crate::server::api::tasks::since;
+use crate::server::problem::Problem;
+use crate::server::work::at_most;
+use crate::server::work::queues::caught_up;
+use crate::server::work::state::from_leader;
+use crate::shard::runs::{Blueprint, NewRun, RunRefusal, RunReply, RunRequest};
+use crate::store::format::Format;
+use crate::store::run_keys::hash_of;
+use crate::store::run_rows::{Gate, RunSpec};
+use crate::task::workflow::Json;
+use crate::task::{DedupHash, GroupId, SLOTS, Slot, TaskId, WorkflowName};
+use crate::wire::problems::Code;
+use crate::wire::proto::detail::UsedUp;
+use crate::wire::proto::place_run_request::Ask;
+use crate::wire::proto::publish_event_response::Started;
+use crate::wire::proto::{self, PlaceRunRequest, PlaceRunResponse, StartWorkflowRequest, StartWorkflowResponse};
+use crate::{blocking, random};
+
+/// Most runs above a run.
+const DEPTH_MAX: u32 = 8;
+const KEY_BYTES_MAX: usize = 256;
+const SECRET_BYTES: usize = 16;
+
+/// A start that fits its workflow.
+struct Checked {
+    workflow: WorkflowName,
+    version: u64,
+    blueprint: Arc<Blueprint>,
+    input: Json,
+    gate: Option<Gate>,
+}
+
+async fn check(service: &Service, session: &Session, request: &PlaceRunRequest) -> Result<Checked, Problem> {
+    if request.depth > DEPTH_MAX {
+        return Err(Problem::invalid(format!("workflow: sub-workflows are nested more than {DEPTH_MAX} deep")));
+    }
+    at_most("started_by", request.started_by.len(), KEY_BYTES_MAX)?;
+    let (namespace, workflow) = (session.caller.owner.namespace, request.name.parse::<WorkflowName>()?);
+    let (blueprint, version) = blueprint(service, namespace, &workflow, request.version).await?;
+    let head = &blueprint.head.head;
+    let input = head.input(&request.input)?;
+    let gate = head.concurrency_key(&input)?.zip(head.concurrency.as_ref()).map(|(key, concurrency)| Gate {
+        hash: hash_of(&[&namespace.0.to_be_bytes(), request.name.as_bytes(), key.as_bytes()]),
+        key,
+        limit: concurrency.limit,
+    });
+    Ok(Checked { workflow, version, blueprint, input, gate })
+}
+
+fn idempotency_key(session: &Session, request: &PlaceRunRequest) -> Option<DedupHash> {
+    let PlaceRunRequest { name, started_by, dedup_key, .. } = request;
+    let owner = session.caller.owner.to_bytes();
+    (!dedup_key.is_empty()).then(|| hash_of(&[&owner, name.as_bytes(), started_by.as_bytes(), dedup_key.as_bytes()]))
+}
+
+fn slot(number: u32) -> Result<Slot, Problem> {
+    let slot = u16::try_from(number).ok().filter(|number| *number < SLOTS);
+    slot.map(Slot).ok_or_else(|| Problem::invalid("slot: there is none of this number"))
+}
+
+/// A slot of the shard whose turn it is, so that runs that come together share log entries.
+fn any_slot(service: &Service) -> Slot {
+    let (group, slots, mut random) = (service.any_shard(1), service.slots(), random::source());
+    let mut drawn = (0..SLOTS).map(|_| Slot(random.random_range(0..SLOTS)));
+    drawn.find(|slot| slots.group_of(*slot) == group).unwrap_or(Slot(0))
+}
+
+/// Returns when this node knows every definition that was acknowledged before.
+async fn refresh(service: &Arc<Service>, session: &Arc<Session>) -> Result<(), Problem> {
+    since(service, Format::WORKFLOWS)?;
+    if service.router.is_alone() {
+        return Ok(());
+    }
+    let request = PlaceRunRequest { ask: Ask::Catalog.into(), ..Default::default() };
+    let answer = from_leader(service, session, GroupId::CLUSTER, request, &service.work.asked).boxed().await?;
+    catch_up(service, session, answer.serial).await
+}
+
+async fn catch_up(service: &Service, session: &Session, wanted: u64) -> Result<(), Problem> {
+    let namespace = session.caller.owner.namespace;
+    caught_up(service, namespace, || Ok(serial(service, namespace)? >= wanted)).await
+}
+
+async fn ask_at(service: &Arc<Service>, session: &Arc<Session>, slot: Slot, ask: Ask, request: &PlaceRunRequest) -> Result<PlaceRunResponse, Problem> {
+    let request = PlaceRunRequest { ask: ask.into(), slot: slot.0.into(), ..request.clone() };
+    from_leader(service, session, service.slots().group_of(slot), request, &service.work.asked).boxed().await
+}
+
+/// The run that an answer names, or the one in the slot that it points to.
+async fn run_behind(service: &Arc<Service>, session: &Arc<Session>, request: &PlaceRunRequest, mut answer: PlaceRunResponse) -> Result<Option<StartWorkflowResponse>, Problem> {
+    if let Some(reserved) = answer.reserved {
+        answer = ask_at(service, session, slot(reserved)?, Ask::Find, request).await?;
+    }
+    let PlaceRunResponse { run_id, version, duplicate, .. } = answer;
+    Ok((!run_id.is_empty()).then(|| StartWorkflowResponse { run_id, version, duplicate, ..Default::default() }))
+}
+
+/// The run that has the request's idempotency key, if any has.
+pub(in crate::server) async fn find(service: &Arc<Service>, session: &Arc<Session>, request: &PlaceRunRequest) -> Result<Option<StartWorkflowResponse>, Problem> {
+    let Some(key) = idempotency_key(session, request) else { return Ok(None) };
+    let answer = ask_at(service, session, key.slot(), Ask::Find, request).await?;
+    run_behind(service, session, request, answer).await
+}
+
+/// Starts a run from any node. The request says what is to run; where is found out here.
+pub(in crate::server) async fn start(service: &Arc<Service>, session: &Arc<Session>, mut request: PlaceRunRequest) -> Result<StartWorkflowResponse, Problem> {
+    at_most("dedup_key", request.dedup_key.len(), KEY_BYTES_MAX)?;
+    refresh(service, session).await?;
+    let Checked { version, gate, .. } = match check(service, session, &request).await {
+        Ok(checked) => checked,
+        // The run may have started before the definition changed.
+        Err(problem) => return find(service, session, &request).await?.ok_or(problem),
+    };
+    (request.version, request.serial) = (version, serial(service, session.caller.owner.namespace)?);
+    let key_slot = idempotency_key(session, &request).map(DedupHash::slot);
+    let run_slot = gate.map(|gate| gate.hash.slot()).or(key_slot).unwrap_or_else(|| any_slot(service));
+    let mut earlier = None;
+    if let Some(key_slot) = key_slot.filter(|key_slot| *key_slot != run_slot) {
+        request.reserve = Some(run_slot.0.into());
+        let answer = ask_at(service, session, key_slot, Ask::Find, &request).await?;
+        earlier = (answer.reserved != request.reserve).then_some(answer);
+    }
+    let answer = match earlier {
+        Some(answer) => answer,
+        None => ask_at(service, session, run_slot, Ask::Start, &request).await?,
+    };
+    let taken = || Problem::new(Code::Conflict, "dedup_key: was used for a start with another concurrency key");
+    run_behind(service, session, &request, answer).await?.ok_or_else(taken)
+}
+
+pub(in crate::server) async fn by_request(service: &Arc<Service>, session: &Arc<Session>, request: StartWorkflowRequest) -> Result<StartWorkflowResponse, Problem> {
+    let StartWorkflowRequest { name, version, input, dedup_key } = request;
+    let (input, started_by) = (input.into(), "request".to_owned());
+    start(service, session, PlaceRunRequest { name, version, input, dedup_key, started_by, ..Default::default() }).await
+}
+
+pub(in crate::server) async fn by_event(service: &Arc<Service>, session: &Arc<Session>, request: proto::PublishEventRequest) -> Result<proto::PublishEventResponse, Problem> {
+    let proto::PublishEventRequest { event, input, dedup_key } = request;
+    event.parse::<WorkflowName>().map_err(|invalid| Problem::invalid(invalid.0.replacen("workflow", "event", 1)))?;
+    at_most("dedup_key", dedup_key.len(), KEY_BYTES_MAX)?;
+    Json::value("input", input.as_bytes())?;
+    refresh(service, session).await?;
+    let mut workflows = blocking::in_place(|| latest(service, session.caller.owner.namespace, None, usize::MAX))?;
+    workflows.retain(|(_, summary)| summary.events.contains(&event));
+    let common = PlaceRunRequest { input: input.into(), dedup_key, started_by: format!("event:{event}"), ..Default::default() };
+    let mut runs = Vec::new();
+    for (name, _) in workflows {
+        let workflow = name.to_string();
+        let started = match start(service, session, PlaceRunRequest { name: workflow.clone(), ..common.clone() }).await {
+            Ok(run) => Started { workflow, run_id: run.run_id, duplicate: run.duplicate, error: String::new() },
+            Err(problem) if is_definite(&problem) => Started { workflow, error: problem.text, ..Default::default() },
+            Err(problem) if runs.is_empty() => return Err(problem),
+            Err(problem) => {
+                return Err(Problem::maybe_done(format!("the workflows before '{name}' have got the event; then: {}", problem.text)));
+            }
+        };
+        runs.push(started);
+    }
+    Ok(proto::PublishEventResponse { runs, ..Default::default() })
+}
+
+/// Whether a start was refused for good, and there is no run. A full quota is not waited for: the parent run may be what fills it.
+pub(in crate::server) fn is_definite(problem: &Problem) -> bool {
+    let is_too_fast = problem.detail.as_ref().is_some_and(|detail| detail.used_up() == UsedUp::RegistrationsPerSecond);
+    !is_too_fast && matches!(problem.code, Code::InvalidRequest | Code::NotFound | Code::Conflict | Code::LimitReached)
+}
+
+/// The part of a start that one leader does.
+pub(in crate::server) async fn place(service: &Service, session: &Session, request: PlaceRunRequest) -> Result<PlaceRunResponse, Problem> {
+    let (here, mut answer) = (slot(request.slot)?, PlaceRunResponse::default());
+    let reply = match request.ask() {
+        Ask::Catalog => return Ok(PlaceRunResponse { serial: serial(service, session.caller.owner.namespace)?, ..answer }),
+        Ask::Find => {
+            let key = idempotency_key(session, &request).ok_or_else(|| Problem::invalid("dedup_key: is empty"))?;
+            let find = RunRequest::Find { slot: here, key, reserve: request.reserve.map(slot).transpose()? };
+            propose(service, service.slots().group_of(here), find).await?
+        }
+        Ask::Start => store(service, session, here, request).await?,
+    };
+    match reply {
+        RunReply::Done => {}
+        RunReply::Started { id, version, duplicate } => {
+            (answer.run_id, answer.version, answer.duplicate) = (id.to_string(), version, duplicate);
+        }
+        RunReply::Reserved(slot) => answer.reserved = Some(slot.0.into()),
+        RunReply::Refused(refusal) => return Err(refusal.into()),
+    }
+    Ok(answer)
+}
+
+async fn store(service: &Service, session: &Session, slot: Slot, request: PlaceRunRequest) -> Result<RunReply, Problem> {
+    catch_up(service, session, request.serial).await?;
+    // The sender has checked the same, so the definition has changed since: it has to look again.
+    let checked = check(service, session, &request).await.ok();
+    let checked = checked.filter(|checked| checked.gate.as_ref().is_none_or(|gate| gate.hash.slot() == slot));
+    let Checked { workflow, version, blueprint, input, gate } = checked.ok_or(RunRefusal::Busy)?;
+    let (owner, head) = (session.caller.owner, blueprint.head.clone());
+    let mut room = service.quotas.room(service, owner, 1, input.as_str().len()).await;
+    let place = room.place(input.as_str().len());
+    let spec = RunSpec {
+        owner,
+        client: session.caller.client.clone(),
+        workflow,
+        version,
+        dedup: idempotency_key(session, &request),
+        started_by: request.started_by,
+        depth: request.depth,
+        gate,
+        secret: if blueprint.has_tokens { random_bytes(SECRET_BYTES) } else { Vec::new() },
+        step_count: head.head.step_count,
+        finally: head.head.finally,
+        timeout_ms: head.head.timeout_ms,
+    };
+    let new = NewRun {
+        spec,
+        head,
+        input: input.as_str().to_owned().into(),
+        plans: blueprint.parts[0].clone(),
+        without_room: place.is_err() && !request.recalled,
+        is_recalled: request.recalled,
+    };
+    let (group, id) = (service.slots().group_of(slot), TaskId::new(service.clock.now_ms(), slot, random::source().random()));
+    let mut reply = propose(service, group, RunRequest::Start(id, Box::new(new))).await?;
+    for part in &blueprint.parts[1..] {
+        if reply == RunReply::Done {
+            reply = propose(service, group, RunRequest::Load(id, part.clone())).await?;
+        }
+    }
+    match (reply, place) {
+        (RunReply::Refused(RunRefusal::NoRoom), Err(lack)) => Err(lack.into()),
+        (reply, _) => Ok(reply),
+    }
+}
+
+/// Notes the job or run that a step's task has started. It is only for people to see, so a failure is passed over.
+pub(in crate::server) async fn link(service: &Service, task: TaskId, to: &str) {
+    if let Ok(to) = to.parse() {
+        let _ = propose(service, service.slots().group_of(task.slot()), RunRequest::Link { task, to }).await;
+    }
+}

@@ -1,0 +1,177 @@
+//! The replicated state of workflows as this room uses it: reading the rows of a run, waiting for it, and proposing changes.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+
+use crate::blocking;
+use crate::propose::Ask;
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::api::tasks::since;
+use crate::server::problem::Problem;
+use crate::shard::runs::{RunRefusal, RunReply, RunRequest};
+use crate::shard::{Reply, Request};
+use crate::store::codec::Stored;
+use crate::store::format::Format;
+use crate::store::keys::Key;
+use crate::store::overlay::get_row;
+use crate::store::run_keys::{At, Part};
+use crate::store::run_rows::{ITEMS_PER_PAGE, ItemsRow, PlanRow, RunRow, StepRow, ValueRow};
+use crate::task::workflow::{Step, StepNumber, Work};
+use crate::task::{GroupId, Invalid, Owner, Right, TaskId};
+use crate::wire::problems::Code;
+
+const BUSY_RETRY: Duration = Duration::from_millis(100);
+
+impl From<RunRefusal> for Problem {
+    fn from(refusal: RunRefusal) -> Self {
+        match refusal {
+            RunRefusal::NotFound => Self::new(Code::NotFound, "the run is not known: it was never started, or is no longer kept"),
+            RunRefusal::Foreign => Self::new(Code::Conflict, "a workflow of another client has this name"),
+            RunRefusal::Busy => Self::overloaded("another change is under way; nothing was done", BUSY_RETRY),
+            RunRefusal::NoRoom => Self::new(Code::LimitReached, "the quota of its client is used up"),
+            RunRefusal::TooLate(why) => Self::new(Code::TooLate, format!("{why}; nothing was changed")),
+            RunRefusal::Conflict(why) => Self::new(Code::Conflict, format!("{why}; nothing was changed")),
+            RunRefusal::Limit(most, of) => Self::new(Code::LimitReached, format!("the limit of {most} {of} is reached")),
+        }
+    }
+}
+
+/// Proposes a request to a group that this node leads.
+pub(super) async fn propose(service: &Service, group: GroupId, request: RunRequest) -> Result<RunReply, Problem> {
+    since(service, Format::WORKFLOWS)?;
+    match service.proposer.ask(group, Ask::Plain(Request::Run(Box::new(request)))).await? {
+        Reply::Run(reply) => Ok(reply),
+        other => unreachable!("a request about workflows is never answered with {other:?}"),
+    }
+}
+
+pub(super) fn run_id(text: &str) -> Result<TaskId, Problem> {
+    text.parse().map_err(|Invalid(why)| Problem::invalid(why.replacen("task_id", "run_id", 1)))
+}
+
+/// A run on the leader of its shard. Its rows are read one after another, and it may go on meanwhile.
+pub(super) struct Run<'a> {
+    pub service: &'a Service,
+    pub group: GroupId,
+    pub id: TaskId,
+    pub row: RunRow,
+}
+
+impl<'a> Run<'a> {
+    /// A run that is within the caller's reach for this right.
+    pub fn open(service: &'a Service, session: &Session, id: &str, right: Right) -> Result<Self, Problem> {
+        Self::open_if(service, run_id(id)?, |owner| session.caller.reach(right).holds(owner))
+    }
+
+    pub fn open_if(service: &'a Service, id: TaskId, is_reached: impl Fn(Owner) -> bool) -> Result<Self, Problem> {
+        let group = service.slots().group_of(id.slot());
+        service.still_owns(group, id.slot())?;
+        let row: Option<RunRow> = get_row(&service.store, &Key::run_part(group, Part::Run, id, 0))?;
+        service.still_owns(group, id.slot())?;
+        let row = row.filter(|row| row.progress.phase.is_visible() && is_reached(row.spec.owner));
+        Ok(Self { service, group, id, row: row.ok_or(RunRefusal::NotFound)? })
+    }
+
+    /// The run as it is now.
+    pub fn again(&self) -> Result<Self, Problem> {
+        self.service.still_owns(self.group, self.id.slot())?;
+        Self::open_if(self.service, self.id, |_| true)
+    }
+
+    /// Refuses what was read since the run was opened, if rows may have been missed because it has moved, expired or been retried.
+    pub fn check_unchanged(&self) -> Result<(), Problem> {
+        if self.again()?.row.progress.retries == self.row.progress.retries { Ok(()) } else { Err(RunRefusal::Busy.into()) }
+    }
+
+    /// Waits until the run is as wanted; false if the time runs out first.
+    pub async fn wait_until(&mut self, within: Duration, is_wanted: impl Fn(&Run<'_>) -> Result<bool, Problem>) -> Result<bool, Problem> {
+        let until = Instant::now() + within;
+        loop {
+            // Before it is read, or a change could be missed.
+            let mut changed = self.service.work.await_news(self.id);
+            *self = self.again()?;
+            let is_so = is_wanted(self)?;
+            if is_so || Instant::now() >= until {
+                return Ok(is_so);
+            }
+            let _ = timeout_at(until, changed.changed()).await;
+        }
+    }
+
+    fn get<T: Stored>(&self, part: Part, at: impl Into<At>) -> Result<Option<T>, Problem> {
+        Ok(get_row(&self.service.store, &Key::run_part(self.group, part, self.id, at))?)
+    }
+
+    /// A row that is only missing if the run has moved, expired or been retried since it was opened.
+    pub fn need<T: Stored>(&self, part: Part, at: impl Into<At>) -> Result<T, Problem> {
+        Ok(self.get(part, at)?.ok_or(RunRefusal::Busy)?)
+    }
+
+    pub fn plan(&self, step: StepNumber) -> Result<PlanRow, Problem> {
+        self.need(Part::Plan, step)
+    }
+
+    pub fn step(&self, at: At) -> Result<StepRow, Problem> {
+        Ok(self.get(Part::Step, at)?.unwrap_or_else(|| StepRow::new(at)))
+    }
+
+    pub fn json(&self, part: Part, at: impl Into<At>) -> Result<String, Problem> {
+        let value: Option<ValueRow> = self.get(part, at)?;
+        Ok(value.map_or_else(|| "null".to_owned(), |value| String::from_utf8_lossy(&value.0).into_owned()))
+    }
+
+    /// The work of a step, or that which a child has picked.
+    pub fn work<'s>(&self, at: At, step: &'s Step) -> Result<&'s Work, Problem> {
+        let Some(index) = at.child.filter(|_| step.work.len() > 1) else { return Ok(&step.work[0]) };
+        let ItemsRow(items) = self.need(Part::Items, At::child(at.step, index / ITEMS_PER_PAGE))?;
+        let child = items.get((index % ITEMS_PER_PAGE) as usize).ok_or(RunRefusal::Busy)?;
+        Ok(&step.work[usize::from(child.work)])
+    }
+
+    /// The first step of the definition that is wanted.
+    pub fn find(&self, is_wanted: impl Fn(&Step) -> bool) -> Result<Option<(StepNumber, Step)>, Problem> {
+        for number in 0..self.row.spec.step_count {
+            let step = self.plan(number)?.step;
+            if is_wanted(&step) {
+                return Ok(Some((number, step)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The step or child of a name like `resize` or `resize[3]`.
+    pub fn named(&self, name: &str) -> Result<(At, Step), Problem> {
+        let unknown = || Problem::new(Code::NotFound, "step: the run has none of this name");
+        let (id, child) = match name.strip_suffix(']').and_then(|name| name.split_once('[')) {
+            Some((id, index)) => (id, Some(index.parse::<u32>().map_err(|_| unknown())?)),
+            None => (name, None),
+        };
+        let (number, step) = self.find(|step| step.id == id)?.ok_or_else(unknown)?;
+        let children = self.step(number.into())?.children();
+        if child.is_some_and(|index| index >= children) {
+            return Err(unknown());
+        }
+        Ok((At { step: number, child }, step))
+    }
+
+    /// The same for a request in which no name means the whole run; to be called on the runtime.
+    pub fn named_if_any(&self, name: &str) -> Result<Option<At>, Problem> {
+        (!name.is_empty()).then(|| blocking::in_place(|| self.named(name)).map(|(at, _)| at)).transpose()
+    }
+
+    /// Shows `look` the steps from `from` on, each followed by its children, until it returns false. Returns where that was.
+    pub fn scan(&self, from: At, mut look: impl FnMut(At, &PlanRow, StepRow) -> Result<bool, Problem>) -> Result<Option<At>, Problem> {
+        for number in from.step..self.row.spec.step_count {
+            let plan = self.plan(number)?;
+            let children = (0..self.step(number.into())?.children()).map(|index| At::child(number, index));
+            for at in std::iter::once(At::from(number)).chain(children).filter(|at| *at >= from) {
+                if !look(at, &plan, self.step(at)?)? {
+                    return Ok(Some(at));
+                }
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,158 @@
+//! What clients do to a run, on the leader of its shard. What depends only on the run's definition is checked here, the rest by the
+//! shard.
+
+use bytes::Bytes;
+
+use super::show::whole;
+use super::state::{Run, propose};
+use crate::blocking;
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::server::routing::pages::{ITEM_BYTES, page_bytes};
+use crate::server::work::{WAIT_SLICE, at_most};
+use crate::shard::runs::{RunRefusal, RunReply, RunRequest, Steer, Wait};
+use crate::store::run_keys::{At, hash_of};
+use crate::store::run_rows::Phase;
+use crate::task::workflow::{Json, NOTE_BYTES_MAX, StepNumber, StepState, Work, approval};
+use crate::task::{Right, TaskId};
+use crate::wire::problems::Code;
+use crate::wire::proto::{self, CancelWorkflowRunResponse};
+
+async fn steer(run: &Run<'_>, session: &Session, steer: Steer) -> Result<(), Problem> {
+    match propose(run.service, run.group, RunRequest::Steer(run.id, session.caller.client.clone(), steer)).await? {
+        RunReply::Refused(refusal) => Err(refusal.into()),
+        _ => Ok(()),
+    }
+}
+
+/// A problem that comes after the change, and so must not say that nothing was done.
+fn unconfirmed(problem: Problem) -> Problem {
+    Problem::maybe_done(format!("the change is stored, but its outcome could not be read ({})", problem.code.name()))
+}
+
+/// Answers only when all that it concerns has ended, which for a large run takes several log entries.
+pub(in crate::server) async fn cancel(service: &Service, session: &Session, request: proto::CancelWorkflowRunRequest) -> Result<CancelWorkflowRunResponse, Problem> {
+    at_most("reason", request.reason.len(), NOTE_BYTES_MAX)?;
+    let run = Run::open(service, session, &request.run_id, Right::Change)?;
+    let only = run.named_if_any(&request.step)?;
+    let reason = if request.reason.is_empty() { format!("cancelled by {}", session.caller.client) } else { request.reason };
+    steer(&run, session, Steer::Cancel(only, reason)).await?;
+    let mut now = run.again().map_err(unconfirmed)?;
+    let stopped = now.wait_until(WAIT_SLICE, |run| match only {
+        Some(at) => Ok(run.step(at)?.state.has_ended()),
+        None => Ok(matches!(run.row.progress.phase, Phase::Closing | Phase::Ended)),
+    });
+    if !stopped.await.map_err(unconfirmed)? {
+        return Err(Problem::maybe_done("the steps are still being cancelled; ask again to learn which had begun"));
+    }
+    let answer = blocking::in_place(|| cancelled_steps(&run, only)).map_err(unconfirmed)?;
+    if only.is_some() && answer.not_begun_count + answer.may_be_out_count == 0 {
+        return Err(RunRefusal::TooLate("the step has ended").into());
+    }
+    Ok(answer)
+}
+
+fn cancelled_steps(run: &Run<'_>, only: Option<At>) -> Result<CancelWorkflowRunResponse, Problem> {
+    let (mut answer, mut bytes) = (CancelWorkflowRunResponse::default(), 0);
+    run.scan(only.unwrap_or_default(), |at, plan, row| {
+        let is_meant = only.is_none_or(|only| only == at || only == At::from(at.step));
+        if is_meant && row.state == StepState::Cancelled {
+            let (names, count) = match row.attempts {
+                0 => (&mut answer.not_begun, &mut answer.not_begun_count),
+                _ => (&mut answer.may_be_out, &mut answer.may_be_out_count),
+            };
+            let name = at.name(&plan.step.id);
+            *count += 1;
+            bytes += ITEM_BYTES + name.len();
+            names.extend((bytes <= page_bytes(run.service)).then_some(name));
+        }
+        Ok(is_meant)
+    })?;
+    run.check_unchanged()?;
+    Ok(answer)
+}
+
+pub(in crate::server) async fn pause(service: &Service, session: &Session, request: proto::PauseWorkflowRunRequest) -> Result<proto::PauseWorkflowRunResponse, Problem> {
+    let run = Run::open(service, session, &request.run_id, Right::Change)?;
+    steer(&run, session, Steer::Pause(request.paused)).await?;
+    let run = run.again().and_then(|run| whole(&run)).map_err(unconfirmed)?;
+    Ok(proto::PauseWorkflowRunResponse { run: Some(run), ..Default::default() })
+}
+
+pub(in crate::server) async fn retry(service: &Service, session: &Session, request: proto::RetryWorkflowRunRequest) -> Result<proto::RetryWorkflowRunResponse, Problem> {
+    let mut run = Run::open(service, session, &request.run_id, Right::Change)?;
+    let from = match run.named_if_any(&request.step)? {
+        Some(At { step, child: None }) => Some(step),
+        Some(child) if [run.step(child)?.state, run.step(child.step.into())?.state].contains(&StepState::Succeeded) => {
+            return Err(Problem::invalid("step: this child runs again only with all others; name their step"));
+        }
+        // A failed child of a failed step runs again in any case.
+        _ => None,
+    };
+    let room = service.quotas.room(service, run.row.spec.owner, 1, 0).await.whole()?;
+    steer(&run, session, Steer::Retry(from)).await?;
+    drop(room);
+    run.wait_until(WAIT_SLICE, |run| Ok(run.row.progress.rewind.is_none())).await.map_err(unconfirmed)?;
+    Ok(proto::RetryWorkflowRunResponse { run: Some(whole(&run).map_err(unconfirmed)?), ..Default::default() })
+}
+
+/// Refuses what would fail the step, so that its sender can mend it.
+fn output(work: &Work, field: &str, text: String) -> Result<Bytes, Problem> {
+    Json::value(field, text.as_bytes())?;
+    Ok(work.output(text.as_bytes())?.as_str().to_owned().into())
+}
+
+pub(in crate::server) async fn signal(service: &Service, session: &Session, request: proto::SignalWorkflowRunRequest) -> Result<proto::SignalWorkflowRunResponse, Problem> {
+    let run = Run::open(service, session, &request.run_id, Right::Change)?;
+    let found = blocking::in_place(|| run.find(|step| step.work[0].signal() == Some(request.signal.as_str())))?;
+    let (number, step) = found.ok_or_else(|| Problem::new(Code::NotFound, "signal: no step of the run waits for this name"))?;
+    let payload = output(&step.work[0], "payload", request.payload)?;
+    steer(&run, session, Steer::Resolve(number.into(), Wait::Signal, Ok(payload))).await?;
+    Ok(Default::default())
+}
+
+pub(in crate::server) async fn approve(service: &Service, session: &Session, request: proto::ApproveStepRequest) -> Result<proto::ApproveStepResponse, Problem> {
+    let proto::ApproveStepRequest { run_id, step, approved, comment } = request;
+    at_most("comment", comment.len(), NOTE_BYTES_MAX)?;
+    let run = Run::open(service, session, &run_id, Right::Change)?;
+    let (at, step) = blocking::in_place(|| run.named(&step))?;
+    let (work, by) = (run.work(at, &step)?, session.caller.client.as_str());
+    if !work.is_approval() || step.fan.is_some() && at.child.is_none() {
+        return Err(Problem::invalid("step: is no approval"));
+    }
+    if !work.may_approve(by) {
+        return Err(Problem::unauthorized(format!("client '{by}' is not among the approvers of this step")));
+    }
+    let result = match approved {
+        true => Ok(approval(by, &comment).as_str().to_owned().into()),
+        false if comment.is_empty() => Err(format!("rejected by {by}")),
+        false => Err(format!("rejected by {by}: {comment}")),
+    };
+    steer(&run, session, Steer::Resolve(at, Wait::Approval, result)).await?;
+    Ok(Default::default())
+}
+
+fn parts_of_token(token: &str) -> Option<(TaskId, StepNumber)> {
+    let mut parts = token.split('.');
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+}
+
+pub(in crate::server) async fn complete(service: &Service, session: &Session, request: proto::CompleteStepRequest) -> Result<proto::CompleteStepResponse, Problem> {
+    at_most("error", request.error.len(), NOTE_BYTES_MAX)?;
+    let unknown = || Problem::new(Code::NotFound, "token: no step has it");
+    let (id, number) = parts_of_token(&request.token).ok_or_else(unknown)?;
+    let run = Run::open_if(service, id, |owner| owner.namespace == session.caller.owner.namespace);
+    let run = run.map_err(|problem| if problem.code == Code::NotFound { unknown() } else { problem })?;
+    // By their hashes, so that the time it takes says nothing about the right one.
+    let is_right = hash_of(&[run.row.spec.token(id, number).as_bytes()]) == hash_of(&[request.token.as_bytes()]);
+    if !is_right || run.row.spec.secret.is_empty() {
+        return Err(unknown());
+    }
+    let result = match request.error.is_empty() {
+        true => Ok(output(&run.plan(number)?.step.work[0], "output", request.output)?),
+        false => Err(request.error),
+    };
+    steer(&run, session, Steer::Resolve(number.into(), Wait::Token, result)).await?;
+    Ok(Default::default())
+}

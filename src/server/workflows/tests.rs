@@ -1,0 +1,198 @@
+//! The operations of workflows on a node without sockets.
+
+use serde_json::{Value, json};
+
+use crate::server::api::rig::{Receivers, Rig, check, in_an_hour};
+use crate::store::format::Format;
+use crate::wire::problems::Code;
+use crate::wire::proto::workflow_run::State;
+use crate::wire::proto::{self, StartWorkflowRequest, WorkflowRun, WorkflowStep};
+
+const URL: &str = "http://receiver/";
+
+async fn rig() -> Rig {
+    let rig = Rig::start().await.with_all_shards().await;
+    rig.set_receivers(Receivers::Accept);
+    rig
+}
+
+fn putting(name: &str, definition: &Value) -> proto::PutWorkflowRequest {
+    proto::PutWorkflowRequest { name: name.into(), text: definition.to_string(), ..Default::default() }
+}
+
+fn starting(name: &str) -> StartWorkflowRequest {
+    StartWorkflowRequest { name: name.into(), ..Default::default() }
+}
+
+fn one_call() -> Value {
+    json!({"steps": [{"id": "a", "callback": URL}]})
+}
+
+async fn put(rig: &Rig, name: &str, definition: Value) -> u64 {
+    rig.ask(&rig.client(), putting(name, &definition)).await.unwrap().workflow.unwrap().version
+}
+
+async fn run(rig: &Rig, definition: Value) -> String {
+    put(rig, "w", definition).await;
+    rig.ask(&rig.client(), starting("w")).await.unwrap().run_id
+}
+
+async fn ended(rig: &Rig, run_id: &str) -> WorkflowRun {
+    let get = proto::GetWorkflowRunRequest { run_id: run_id.into(), wait_ms: 50_000 };
+    rig.ask(&rig.client(), get).await.unwrap().run.unwrap()
+}
+
+/// All of them, read in pages of two.
+async fn steps(rig: &Rig, run_id: &str) -> Vec<WorkflowStep> {
+    let mut list = proto::ListWorkflowStepsRequest { run_id: run_id.into(), limit: 2, ..Default::default() };
+    let mut steps = Vec::new();
+    loop {
+        let page = rig.ask(&rig.client(), list.clone()).await.unwrap();
+        steps.extend(page.steps);
+        if page.next_token.is_empty() {
+            return steps;
+        }
+        list.next_token = page.next_token;
+    }
+}
+
+/// Completes the only job of the queue `q`, and returns its payload.
+async fn work(rig: &Rig, result: &'static str) -> Value {
+    let poll = proto::PollRequest { queues: vec!["q".into()], worker_id: "w".into(), slots: 1, wait_ms: 5_000, free: None };
+    let proto::Lease { job, token, .. } = rig.ask(&rig.admin(), poll).await.unwrap().leases.remove(0);
+    let (job, outcome) = (job.unwrap(), proto::finish_job_request::Outcome::Complete.into());
+    let finish = proto::FinishJobRequest { job_id: job.job_id, token, outcome, result: result.into(), ..Default::default() };
+    rig.ask(&rig.admin(), finish).await.unwrap();
+    serde_json::from_slice(&job.work.unwrap().payload).unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_keeps_its_version_and_a_workflow_its_owner() {
+    let rig = rig().await;
+    let run_id = run(&rig, json!({"steps": [{"id": "a", "signal": "go"}], "output": "{{steps.a.output}}"})).await;
+    assert_eq!([put(&rig, "w", one_call()).await, put(&rig, "w", one_call()).await], [2, 2]);
+    let first = rig.ask(&rig.client(), proto::GetWorkflowRequest { name: "w".into(), version: 1 }).await.unwrap();
+    assert_eq!((first.graph[0].kind.as_str(), first.workflow.unwrap().latest_version), ("signal", 2));
+    let delete = proto::DeleteWorkflowRequest { name: "w".into() };
+    check("put", &rig.refusal(&rig.stranger(), putting("w", &one_call())).await, Code::Conflict, "another client");
+    check("delete", &rig.refusal(&rig.stranger(), delete.clone()).await, Code::Conflict, "another client");
+    rig.ask(&rig.client(), delete).await.unwrap();
+    assert_eq!(rig.ask(&rig.client(), proto::ListWorkflowsRequest::default()).await.unwrap().workflows, []);
+
+    let signal = proto::SignalWorkflowRunRequest { run_id: run_id.clone(), signal: "go".into(), payload: "7".into() };
+    check("signal", &rig.refusal(&rig.stranger(), signal.clone()).await, Code::NotFound, "not known");
+    rig.ask(&rig.client(), signal).await.unwrap();
+    assert_eq!(ended(&rig, &run_id).await.output, "7");
+    let anew = ended(&rig, &run(&rig, one_call()).await).await;
+    assert_eq!((anew.version, anew.state()), (1, State::Succeeded), "the deleted version 1 has run");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idempotency_key_holds_whatever_becomes_of_the_concurrency_key() {
+    let rig = rig().await;
+    let start = async |key: &str, customer: u32| {
+        let input = json!({"customer": customer}).to_string();
+        let request = StartWorkflowRequest { input, dedup_key: key.into(), ..starting("w") };
+        rig.ask(&rig.client(), request).await.unwrap().run_id
+    };
+    put(&rig, "w", one_call()).await;
+    let old = start("old", 1).await;
+    put(&rig, "w", json!({"concurrency": {"key": "{{input.customer}}", "limit": 1}, "steps": [{"id": "a", "signal": "go"}]})).await;
+    let (first, second) = (start("first", 1).await, start("second", 1).await);
+    assert_eq!([start("old", 1).await, start("first", 1).await, start("first", 2).await], [old, first.clone(), first.clone()]);
+    let queued = proto::ListWorkflowRunsRequest { workflow: "w".into(), state: State::Queued.into(), ..Default::default() };
+    let queued = rig.ask(&rig.client(), queued).await.unwrap().runs;
+    assert_eq!(queued.into_iter().map(|run| run.run_id).collect::<Vec<_>>(), [second]);
+    put(&rig, "w", one_call()).await;
+    assert_eq!(start("first", 1).await, first, "without a concurrency key");
+    rig.ask(&rig.client(), proto::DeleteWorkflowRequest { name: "w".into() }).await.unwrap();
+    assert_eq!(start("first", 1).await, first, "without a definition");
+}
+
+#[tokio::test(start_paused = true)]
+async fn outputs_pass_through_jobs_tokens_and_sub_workflows() {
+    let rig = rig().await;
+    put(&rig, "echo", json!({"steps": [{"id": "nap", "sleep": 100}], "output": "{{input.n}}"})).await;
+    let definition = json!({"output": ["{{steps.sub.output}}", "{{steps.paid.output}}"], "steps": [
+        {"id": "job", "queue": "q", "payload": "{{steps.paid.token}}"},
+        {"id": "paid", "after": ["job"], "token": {}},
+        {"id": "ok", "approval": {"prompt": "Go?", "approvers": ["orders"]}},
+        {"id": "sub", "after": ["paid", "ok"], "for_each": "{{steps.job.output}}", "workflow": "echo", "input": {"n": "{{item}}"}},
+    ]});
+    let run_id = run(&rig, definition).await;
+    let token = work(&rig, "[4, 5]").await.as_str().unwrap().to_owned();
+    let complete = |token| proto::CompleteStepRequest { token, output: "6".into(), error: String::new() };
+    check("a guess", &rig.refusal(&rig.stranger(), complete(token.replace(".1.", ".2."))).await, Code::NotFound, "token");
+    rig.ask(&rig.stranger(), complete(token.clone())).await.unwrap();
+    check("twice", &rig.refusal(&rig.stranger(), complete(token)).await, Code::TooLate, "has ended");
+    let approve = proto::ApproveStepRequest { run_id: run_id.clone(), step: "ok".into(), approved: true, ..Default::default() };
+    check("approval", &rig.refusal(&rig.admin(), approve.clone()).await, Code::Unauthorized, "approvers");
+    rig.ask(&rig.client(), approve).await.unwrap();
+    assert_eq!(ended(&rig, &run_id).await.output, "[[4,5],6]");
+    let names: Vec<_> = steps(&rig, &run_id).await.into_iter().map(|step| step.id).collect();
+    assert_eq!(names, ["job", "paid", "ok", "sub", "sub[0]", "sub[1]"]);
+    let history = rig.ask(&rig.client(), proto::WorkflowHistoryRequest { run_id, ..Default::default() }).await.unwrap();
+    assert!(history.entries.iter().any(|entry| entry.what == "approved" && entry.client_id == "orders"), "{history:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancel_names_the_steps_and_reaches_jobs_and_child_runs() {
+    let rig = rig().await;
+    put(&rig, "child", json!({"steps": [{"id": "a", "signal": "never"}]})).await;
+    let all = json!([{"id": "job", "queue": "q"}, {"id": "sub", "workflow": "child"}, {"id": "z", "after": ["job"], "callback": URL}]);
+    let run_id = run(&rig, json!({"steps": all, "finally": {"callback": URL}})).await;
+    let linked = async || Some(steps(&rig, &run_id).await).filter(|all| !all[0].job_id.is_empty() && !all[1].child_run_id.is_empty());
+    let begun = rig.until("the job and the child run", linked).await;
+    assert_eq!(rig.ask(&rig.admin(), proto::ListTasksRequest::default()).await.unwrap().tasks, []);
+    let cancel = proto::CancelWorkflowRunRequest { run_id: run_id.clone(), ..Default::default() };
+    let answer = rig.ask(&rig.client(), cancel).await.unwrap();
+    assert_eq!([answer.may_be_out.join(" "), answer.not_begun.join(" ")], ["job sub", "z"]);
+    assert_eq!(ended(&rig, &run_id).await.steps.unwrap().succeeded, 1, "finally has not run");
+    assert_eq!(ended(&rig, &begun[1].child_run_id).await.state(), State::Cancelled);
+    let job = proto::GetJobRequest { job_id: begun[0].job_id.clone(), all_runs: false, wait_ms: 50_000 };
+    assert_eq!(rig.ask(&rig.client(), job).await.unwrap().job.unwrap().state(), proto::job::State::Cancelled);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_larger_than_one_command_fails_and_is_retried() {
+    let rig = rig().await;
+    rig.set_receivers(Receivers::Refuse);
+    let first = std::iter::once(json!({"id": "a", "callback": URL}));
+    let all: Value = first.chain((0..300).map(|n| json!({"id": format!("s{n}"), "after": ["a"], "callback": URL}))).collect();
+    let run_id = run(&rig, json!({"steps": all})).await;
+    assert_eq!(ended(&rig, &run_id).await.state(), State::Failed);
+    rig.set_receivers(Receivers::Accept);
+    rig.ask(&rig.client(), proto::RetryWorkflowRunRequest { run_id: run_id.clone(), step: String::new() }).await.unwrap();
+    assert_eq!(ended(&rig, &run_id).await.steps.unwrap().succeeded, 301);
+}
+
+fn task_for(workflow: &str) -> proto::Task {
+    let protocol = proto::callback_config::Protocol::Workflow.into();
+    let callback = Some(proto::CallbackConfig { protocol, endpoint: workflow.into(), ..Default::default() });
+    proto::Task { callback, delay_ms: 1, payload: "{}".into(), ..in_an_hour() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn tasks_and_events_start_runs_and_nesting_has_an_end() {
+    let rig = rig().await;
+    put(&rig, "w", one_call()).await;
+    let task_id = rig.ask(&rig.client(), task_for("w")).await.unwrap().task_id;
+    let listed = async || rig.ask(&rig.client(), proto::ListWorkflowRunsRequest::default()).await.unwrap().runs.pop();
+    assert_eq!(rig.until("the task's run", listed).await.started_by, format!("task:{task_id}"));
+
+    put(&rig, "ping", json!({"events": ["serve"], "steps": [{"id": "a", "workflow": "pong"}]})).await;
+    put(&rig, "pong", json!({"steps": [{"id": "a", "workflow": "ping"}]})).await;
+    let event = proto::PublishEventRequest { event: "serve".into(), ..Default::default() };
+    let started = rig.ask(&rig.client(), event).await.unwrap().runs;
+    assert_eq!((started.len(), ended(&rig, &started[0].run_id).await.state()), (1, State::Failed));
+    let failed = proto::ListWorkflowRunsRequest { state: State::Failed.into(), ..Default::default() };
+    assert_eq!(rig.ask(&rig.client(), failed).await.unwrap().runs.len(), 9);
+}
+
+#[tokio::test(start_paused = true)]
+async fn there_are_no_workflows_before_the_upgrade() {
+    let rig = Rig::start_in(Format::QUEUES).await;
+    check("put", &rig.refusal(&rig.client(), putting("w", &one_call())).await, Code::Conflict, "upgrade");
+    check("start", &rig.refusal(&rig.client(), starting("w")).await, Code::Conflict, "upgrade");
+    check("a task", &rig.refusal(&rig.client(), task_for("w")).await, Code::Conflict, "upgrade");
+}

@@ -1,0 +1,76 @@
+//! The definitions of workflows, in group 0. Touches: workflow, version, catalog.
+
+use super::{RunRefusal, RunReply};
+use crate::shard::work::WorkEffect;
+use crate::shard::{Effect, Shard};
+use crate::store::StoreError;
+use crate::store::keys::Key;
+use crate::store::run_keys::RunKey;
+use crate::store::run_rows::{CatalogRow, KeptVersion, VersionRow, WorkflowRow};
+use crate::task::{NamespaceId, Owner, Reach, WorkflowName};
+
+/// Per namespace, as is the next.
+const WORKFLOWS_MAX: u64 = 1_000;
+const BYTES_MAX: u64 = 128 * 1024 * 1024;
+/// Per workflow; one more takes the place of the oldest.
+const VERSIONS_MAX: usize = 100;
+
+impl Shard<'_, '_> {
+    pub(super) fn put_workflow(&mut self, owner: Owner, reach: Reach, name: WorkflowName, row: &VersionRow) -> Result<RunReply, StoreError> {
+        let (namespace, version, bytes) = (owner.namespace, row.summary.version, row.document.len() as u64);
+        let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
+        let known: Option<WorkflowRow> = self.rows.get(&key)?;
+        let (owner, mut kept) = known.map_or((owner, Default::default()), |known| (known.owner, known.kept));
+        if !reach.holds(owner) {
+            return Ok(RunReply::Refused(RunRefusal::Foreign));
+        }
+        if version != kept.back().map_or(1, |latest| latest.version + 1) {
+            return Ok(RunReply::Refused(RunRefusal::Busy));
+        }
+        let mut catalog = self.next_catalog(namespace)?;
+        let dropped = if kept.len() == VERSIONS_MAX { kept.pop_front() } else { None };
+        catalog.workflows += u64::from(kept.is_empty());
+        catalog.bytes = catalog.bytes + bytes - dropped.map_or(0, |dropped| dropped.bytes);
+        if catalog.workflows > WORKFLOWS_MAX {
+            return Ok(RunReply::Refused(RunRefusal::Limit(WORKFLOWS_MAX, "workflows in a namespace")));
+        }
+        if catalog.bytes > BYTES_MAX {
+            return Ok(RunReply::Refused(RunRefusal::Limit(BYTES_MAX, "bytes of definitions in a namespace")));
+        }
+        if let Some(dropped) = dropped {
+            self.rows.delete(Key::run(self.group, &RunKey::Version(namespace, name.clone(), dropped.version)));
+        }
+        kept.push_back(KeptVersion { version, serial: catalog.serial, bytes });
+        self.rows.put(key, &WorkflowRow { owner, latest: row.summary.clone(), kept });
+        self.rows.put(Key::run(self.group, &RunKey::Version(namespace, name, version)), row);
+        self.put_catalog(namespace, catalog);
+        Ok(RunReply::Done)
+    }
+
+    pub(super) fn delete_workflow(&mut self, namespace: NamespaceId, reach: Reach, name: &WorkflowName) -> Result<RunReply, StoreError> {
+        let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
+        let Some(known) = self.rows.get::<WorkflowRow>(&key)? else { return Ok(RunReply::Refused(RunRefusal::NotFound)) };
+        if !reach.holds(known.owner) {
+            return Ok(RunReply::Refused(RunRefusal::Foreign));
+        }
+        let mut catalog = self.next_catalog(namespace)?;
+        catalog.workflows -= 1;
+        for kept in known.kept {
+            catalog.bytes -= kept.bytes;
+            self.rows.delete(Key::run(self.group, &RunKey::Version(namespace, name.clone(), kept.version)));
+        }
+        self.rows.delete(key);
+        self.put_catalog(namespace, catalog);
+        Ok(RunReply::Done)
+    }
+
+    fn next_catalog(&self, namespace: NamespaceId) -> Result<CatalogRow, StoreError> {
+        let catalog: CatalogRow = self.rows.get(&Key::run(self.group, &RunKey::Catalog(namespace)))?.unwrap_or_default();
+        Ok(CatalogRow { serial: catalog.serial + 1, ..catalog })
+    }
+
+    fn put_catalog(&mut self, namespace: NamespaceId, catalog: CatalogRow) {
+        self.rows.put(Key::run(self.group, &RunKey::Catalog(namespace)), &catalog);
+        self.effects.push(Effect::Work(Box::new(WorkEffect::Registry(namespace))));
+    }
+}
