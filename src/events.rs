@@ -49,6 +49,12 @@ pub enum What {
     WorkerUp,
     /// A worker has missed three beats.
     WorkerDead,
+    /// A run of a workflow has started.
+    RunStarted,
+    /// A run, or some of its steps, have changed their state.
+    RunChanged,
+    /// A run has ended.
+    RunEnded,
 }
 
 /// The task that an event is about.

@@ -33,6 +33,7 @@ pub mod fuzz;
 pub mod operations;
 pub mod problems;
 pub mod routing;
+pub mod workflows;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;

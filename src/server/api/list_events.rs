@@ -174,6 +174,9 @@ fn shown_what(what: What) -> event::What {
         What::NodeDown => event::What::NodeDown,
         What::WorkerUp => event::What::WorkerUp,
         What::WorkerDead => event::What::WorkerDead,
+        What::RunStarted => event::What::RunStarted,
+        What::RunChanged => event::What::RunChanged,
+        What::RunEnded => event::What::RunEnded,
     }
 }
 

@@ -70,9 +70,15 @@ enum What {
     WorkerUp,
     /// A worker has missed three beats
     WorkerDead,
+    /// A run of a workflow has started
+    RunStarted,
+    /// A run, or some of its steps, have changed their state
+    RunChanged,
+    /// A run has ended
+    RunEnded,
 }
 
-const NAMES: [(What, event::What); 17] = [
+const NAMES: [(What, event::What); 20] = [
     (What::Unknown, event::What::Unknown),
     (What::Registered, event::What::Registered),
     (What::Changed, event::What::Changed),
@@ -90,6 +96,9 @@ const NAMES: [(What, event::What); 17] = [
     (What::NodeDown, event::What::NodeDown),
     (What::WorkerUp, event::What::WorkerUp),
     (What::WorkerDead, event::What::WorkerDead),
+    (What::RunStarted, event::What::RunStarted),
+    (What::RunChanged, event::What::RunChanged),
+    (What::RunEnded, event::What::RunEnded),
 ];
 
 /// Something that has happened

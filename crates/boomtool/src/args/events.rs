@@ -73,6 +73,12 @@ pub enum WhatArg {
     WorkerUp,
     /// A worker has missed three beats
     WorkerDead,
+    /// A run of a workflow has started
+    RunStarted,
+    /// A run, or some of its steps, have changed their state
+    RunChanged,
+    /// A run has ended
+    RunEnded,
 }
 
 impl WhatArg {
@@ -95,6 +101,9 @@ impl WhatArg {
             Self::NodeDown => What::NodeDown,
             Self::WorkerUp => What::WorkerUp,
             Self::WorkerDead => What::WorkerDead,
+            Self::RunStarted => What::RunStarted,
+            Self::RunChanged => What::RunChanged,
+            Self::RunEnded => What::RunEnded,
         }
     }
 }

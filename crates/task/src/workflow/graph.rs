@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::action::Work;
 use super::condition::Condition;
-use super::json::{Json, Kind, Node};
+use super::json::{Json, Kind};
 use super::reader::Reader;
 use super::rules::{OnFailure, When};
 use super::schema::Schema;
@@ -144,46 +144,60 @@ impl Step {
     }
 }
 
-impl Fan {
-    /// The closed set of children: at most 10,000, whose items have at most 64 KiB together.
-    pub fn children(&self, scope: &Scope) -> Result<Vec<Child>, Invalid> {
-        let list = self.list.render(scope)?;
-        let mut children = Vec::new();
-        if self.templates.is_empty() {
-            add_children(&mut children, 0, "for_each", list.node())?;
-            return Ok(children);
+/// The items of children that do the same work.
+pub(super) enum Items {
+    /// The numbers from 0 up to this one, without it.
+    Count(u64),
+    Listed(Vec<Json>),
+}
+
+impl Items {
+    fn read(given: &Reader<'_>) -> Result<Self, Invalid> {
+        if given.node.kind() == Kind::Array {
+            return Ok(Self::Listed(given.node.items().map(|item| item.to_json()).collect()));
         }
-        let names: Vec<_> = self.templates.iter().map(String::as_str).zip(0..).collect();
-        for entry in Reader::new("children", list.node()).list(CHILDREN_MAX)? {
-            let entry = entry.object(&["template", "item", "items"])?;
-            let work = entry.need("template")?.one_of(&names)?;
-            match (entry.get("item"), entry.get("items")) {
-                (Some(_), Some(items)) => return Err(items.invalid("cannot be given together with item")),
-                (None, Some(items)) => add_children(&mut children, work, &items.path, items.node)?,
-                (item, None) => {
-                    let item = item.map(|item| item.node.to_json()).unwrap_or_default();
-                    add_child(&mut children, Child { work, item })?;
-                }
+        given.node.whole().map(Self::Count).ok_or_else(|| given.invalid("must be a list or a count"))
+    }
+
+    fn count(&self) -> u64 {
+        match self {
+            Self::Count(count) => *count,
+            Self::Listed(items) => items.len() as u64,
+        }
+    }
+}
+
+impl Fan {
+    /// The closed set of children: at most 10,000, whose items have less than 128 KiB together.
+    pub fn children(&self, scope: &Scope) -> Result<Vec<Child>, Invalid> {
+        let mut children = Vec::new();
+        for (work, items) in self.groups(&self.list.render(scope)?)? {
+            let child = |item| Child { work, item };
+            match items {
+                Items::Count(count) => children.extend((0..count).map(Json::number).map(child)),
+                Items::Listed(items) => children.extend(items.into_iter().map(child)),
             }
         }
         Ok(children)
     }
-}
 
-/// Adds a child for each item of a list, or for each number from 0 up to a count.
-fn add_children(children: &mut Vec<Child>, work: u8, path: &str, items: Node<'_>) -> Result<(), Invalid> {
-    let mut add = |item| add_child(children, Child { work, item });
-    match items.whole() {
-        Some(count) => (0..count).try_for_each(|number| add(Json::number(number))),
-        None if items.kind() == Kind::Array => items.items().try_for_each(|item| add(item.to_json())),
-        None => Err(Invalid::new(format!("{path}: must be a list or a count"))),
+    /// The children that `list` asks for, checked but not yet made.
+    pub(super) fn groups(&self, list: &Json) -> Result<Vec<(u8, Items)>, Invalid> {
+        let names: Vec<_> = self.templates.iter().map(String::as_str).zip(0..).collect();
+        let list = Reader::new(if names.is_empty() { "for_each" } else { "children" }, list.node());
+        let group = |entry: &Reader<'_>| {
+            let entry = entry.object(&["template", "item", "items"])?;
+            let items = match (entry.get("item"), entry.get("items")) {
+                (Some(_), Some(items)) => return Err(items.invalid("cannot be given together with item")),
+                (None, Some(items)) => Items::read(&items)?,
+                (item, None) => Items::Listed(vec![item.map(|item| item.node.to_json()).unwrap_or_default()]),
+            };
+            Ok((entry.need("template")?.one_of(&names)?, items))
+        };
+        let groups = if names.is_empty() { vec![(0, Items::read(&list)?)] } else { list.each(CHILDREN_MAX, group)? };
+        if groups.iter().map(|(_, items)| items.count()).fold(0, u64::saturating_add) > CHILDREN_MAX as u64 {
+            return Err(list.invalid(format!("more than {CHILDREN_MAX} children")));
+        }
+        Ok(groups)
     }
-}
-
-fn add_child(children: &mut Vec<Child>, child: Child) -> Result<(), Invalid> {
-    if children.len() == CHILDREN_MAX {
-        return Err(Invalid::new(format!("children: more than {CHILDREN_MAX} of them")));
-    }
-    children.push(child);
-    Ok(())
 }

@@ -1,0 +1,246 @@
+//! JSON that stays text. A tree such as `serde_json::Value` cannot be stored by bincode, and how it orders keys and rounds and
+//! prints numbers depends on the library's version and features. Here a value is passed on digit for digit.
+
+use std::borrow::Cow;
+use std::cmp::Ordering;
+
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+
+use super::{DEPTH_MAX, VALUE_BYTES_MAX};
+use crate::Invalid;
+
+/// Valid JSON without blanks between its tokens. The default is `null`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Json(String);
+
+impl Default for Json {
+    fn default() -> Self {
+        Self("null".to_owned())
+    }
+}
+
+impl Json {
+    /// A value of at most 64 KiB; no bytes are `null`. An error begins with `field`.
+    pub fn value(field: &str, bytes: &[u8]) -> Result<Self, Invalid> {
+        check_size(field, bytes.len(), VALUE_BYTES_MAX)?;
+        match as_json(bytes) {
+            Some(text) => Self::compact(field, text),
+            None if bytes.is_empty() => Ok(Self::default()),
+            None => Err(Invalid::new(format!("{field}: is not JSON"))),
+        }
+    }
+
+    /// The same, but what is not JSON becomes a string.
+    pub(super) fn value_or_text(field: &str, bytes: &[u8]) -> Result<Self, Invalid> {
+        Self::value(field, bytes).or_else(|error| match bytes.len() > VALUE_BYTES_MAX || as_json(bytes).is_some() {
+            true => Err(error),
+            false => Self::value(field, Self::string(&String::from_utf8_lossy(bytes)).0.as_bytes()),
+        })
+    }
+
+    /// `text`, which must be valid JSON, without its blanks.
+    pub(super) fn compact(field: &str, mut text: &str) -> Result<Self, Invalid> {
+        let (mut out, mut depth) = (String::with_capacity(text.len()), 0);
+        while let Some(first) = text.as_bytes().first() {
+            match first {
+                b'[' | b'{' if depth == DEPTH_MAX => {
+                    return Err(Invalid::new(format!("{field}: is nested more than {DEPTH_MAX} levels deep")));
+                }
+                b'[' | b'{' => depth += 1,
+                b']' | b'}' => depth -= 1,
+                _ => {}
+            }
+            let (token, rest) = text.split_at(if *first == b'"' { string_len(text.as_bytes()) } else { 1 });
+            if !first.is_ascii_whitespace() {
+                out.push_str(token);
+            }
+            text = rest;
+        }
+        Ok(Self(out))
+    }
+
+    /// A string with this content.
+    pub fn string(text: &str) -> Self {
+        Self(serde_json::to_string(text).expect("a text always encodes"))
+    }
+
+    pub(super) fn number(number: u64) -> Self {
+        Self(number.to_string())
+    }
+
+    /// The outputs of a step's children as one list. No more of them are taken once it exceeds 64 KiB.
+    pub fn list(items: impl IntoIterator<Item = Self>) -> Result<Self, Invalid> {
+        let mut out = String::from("[");
+        for item in items {
+            if out.len() > 1 {
+                out.push(',');
+            }
+            out.push_str(&item.0);
+            check_size("the outputs of the children", out.len() + 1, VALUE_BYTES_MAX)?;
+        }
+        Ok(Self(out + "]"))
+    }
+
+    /// Its text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    pub(super) fn node(&self) -> Node<'_> {
+        Node(&self.0)
+    }
+}
+
+fn as_json(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes).ok().filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
+}
+
+pub(super) fn check_size(field: &str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
+    if bytes > bytes_max { Err(Invalid::new(format!("{field}: more than {bytes_max} bytes"))) } else { Ok(()) }
+}
+
+/// Length of the string at the start of `bytes`, with its quotes.
+fn string_len(bytes: &[u8]) -> usize {
+    let mut at = 1;
+    while bytes[at] != b'"' {
+        at += if bytes[at] == b'\\' { 2 } else { 1 };
+    }
+    at + 1
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Null,
+    Boolean,
+    Number,
+    String,
+    Array,
+    Object,
+}
+
+/// A value inside a [`Json`]: the text from its first byte on. Its end is looked for only when needed, so following a path reads
+/// no byte twice.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Node<'a>(&'a str);
+
+impl<'a> Node<'a> {
+    pub fn kind(self) -> Kind {
+        match self.0.as_bytes()[0] {
+            b'n' => Kind::Null,
+            b't' | b'f' => Kind::Boolean,
+            b'"' => Kind::String,
+            b'[' => Kind::Array,
+            b'{' => Kind::Object,
+            _ => Kind::Number,
+        }
+    }
+
+    /// Its JSON.
+    pub fn text(self) -> &'a str {
+        let (bytes, mut at, mut depth) = (self.0.as_bytes(), 0, 0);
+        while at < bytes.len() {
+            match bytes[at] {
+                b',' | b':' | b']' | b'}' if depth == 0 => break,
+                b'[' | b'{' => depth += 1,
+                b']' | b'}' => depth -= 1,
+                b'"' => at += string_len(&bytes[at..]) - 1,
+                _ => {}
+            }
+            at += 1;
+        }
+        &self.0[..at]
+    }
+
+    pub fn to_json(self) -> Json {
+        Json(self.text().to_owned())
+    }
+
+    /// The content of a string, the JSON of anything else. A string with half a surrogate pair keeps its escapes.
+    pub fn plain(self) -> Cow<'a, str> {
+        let text = self.text();
+        if self.kind() != Kind::String {
+            return text.into();
+        }
+        let decoded = text.contains('\\').then(|| serde_json::from_str::<String>(text).ok()).flatten();
+        decoded.map_or(Cow::Borrowed(&text[1..text.len() - 1]), Cow::Owned)
+    }
+
+    pub fn whole(self) -> Option<u64> {
+        self.text().parse().ok()
+    }
+
+    pub fn float(self) -> Option<f64> {
+        self.text().parse().ok()
+    }
+
+    /// The order of two numbers, exact for integers.
+    pub fn compare(self, other: Self) -> Option<Ordering> {
+        match (self.text().parse::<i128>(), other.text().parse::<i128>()) {
+            (Ok(left), Ok(right)) => Some(left.cmp(&right)),
+            _ => self.float()?.partial_cmp(&other.float()?),
+        }
+    }
+
+    /// The items of a list, or keys and values of an object in turn; nothing unless it is of this kind.
+    fn parts(self, kind: Kind) -> impl Iterator<Item = Self> {
+        let mut last: Option<Self> = None;
+        std::iter::from_fn(move || {
+            let rest = match last {
+                None if self.kind() != kind || self.0[1..].starts_with([']', '}']) => return None,
+                None => &self.0[1..],
+                Some(last) => last.0[last.text().len()..].strip_prefix([',', ':'])?,
+            };
+            last = Some(Self(rest));
+            last
+        })
+    }
+
+    pub fn items(self) -> impl Iterator<Item = Self> {
+        self.parts(Kind::Array)
+    }
+
+    pub fn fields(self) -> impl Iterator<Item = (Cow<'a, str>, Self)> {
+        let mut parts = self.parts(Kind::Object);
+        std::iter::from_fn(move || Some((parts.next()?.plain(), parts.next()?)))
+    }
+
+    /// The first field with this key, or the item at this position.
+    pub fn get(self, key: &str) -> Option<Self> {
+        match self.kind() {
+            Kind::Array => self.items().nth(key.parse().ok()?),
+            _ => self.fields().find(|(name, _)| name == key).map(|(_, value)| value),
+        }
+    }
+
+    /// The same value with sorted keys and uniform escapes.
+    pub fn canonical(self) -> Json {
+        Json(self.rewritten(|number| number.text().to_owned()))
+    }
+
+    /// A text that equal values share, even `1` and `1.0`.
+    pub fn identity(self) -> String {
+        self.rewritten(|number| match (number.text().parse::<i128>(), number.float().unwrap_or_default()) {
+            (Ok(integer), _) => integer.to_string(),
+            (_, float) if float.fract() == 0.0 && float.abs() < 1e38 => (float as i128).to_string(),
+            (_, float) => format!("#{:x}", float.to_bits()),
+        })
+    }
+
+    fn rewritten(self, number: fn(Self) -> String) -> String {
+        match self.kind() {
+            Kind::Null | Kind::Boolean => self.text().to_owned(),
+            Kind::Number => number(self),
+            Kind::String => Json::string(&self.plain()).0,
+            Kind::Array => {
+                format!("[{}]", self.items().map(|item| item.rewritten(number)).collect::<Vec<_>>().join(","))
+            }
+            Kind::Object => {
+                let mut fields: Vec<_> = self.fields().collect();
+                fields.sort_by(|left, right| left.0.cmp(&right.0));
+                let fields = fields.iter().map(|(key, value)| Json::string(key).0 + ":" + &value.rewritten(number));
+                format!("{{{}}}", fields.collect::<Vec<_>>().join(","))
+            }
+        }
+    }
+}
