@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use crate::lease::{self, Lease};
 use crate::log::Log;
 
+pub(crate) const RESULT_BYTES_MAX: usize = 64 << 10;
 const PROGRESS_BYTES_MAX: usize = 4 << 10;
 
 /// What does the work of jobs.
@@ -28,6 +29,8 @@ pub enum Outcome {
     Done(Bytes),
     /// With the exit code of a process; any but 0 is a failure.
     Exited(i32),
+    /// With exit code 0, and a result of at most 64 KiB that the process has printed.
+    Printed(Bytes),
     /// With a failure, which uses up an attempt.
     Failed(Failure),
     /// Because it had to stop, with the exit code if it was a process.

@@ -12,13 +12,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, info, warn};
 
-use crate::job::{Claimed, Failure, Job, Outcome, Runner};
+use crate::job::{Claimed, Failure, Job, Outcome, RESULT_BYTES_MAX, Runner};
 use crate::lease::{self, Lease, Reason, now};
 use crate::link::{Backoff, Link};
 use crate::log::{self, Log};
 use crate::settings::Settings;
 
-const RESULT_BYTES_MAX: usize = 64 << 10;
 const ERROR_CHARS_MAX: usize = 2 << 10;
 /// Pause of a declined job, without which the same worker would claim it again at once.
 const DECLINED_DELAY_MS: u64 = 5_000;
@@ -187,10 +186,13 @@ impl Run<'_> {
                     ..base(Verb::Release)
                 });
             }
-            Outcome::Done(result) if result.len() > RESULT_BYTES_MAX => {
+            Outcome::Done(result) | Outcome::Printed(result) if result.len() > RESULT_BYTES_MAX => {
                 Failure { permanent: true, ..format!("the result has more than {RESULT_BYTES_MAX} bytes").into() }
             }
             Outcome::Done(result) => return Some(proto::FinishJobRequest { result, ..base(Verb::Complete) }),
+            Outcome::Printed(result) => {
+                return Some(proto::FinishJobRequest { result, exit_code: Some(0), ..base(Verb::Complete) });
+            }
             Outcome::Exited(0) => return Some(proto::FinishJobRequest { exit_code: Some(0), ..base(Verb::Complete) }),
             Outcome::Exited(code) => Failure { exit_code: Some(code), ..format!("exit code {code}").into() },
             Outcome::Stopped(exit_code) => match self.lease().reason() {

@@ -19,6 +19,7 @@ mod exec;
 mod flags;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
+mod last_line;
 mod runner;
 mod shim;
 mod tree;

@@ -6,6 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use boomerang_wire::proto;
+use bytes::Bytes;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::UnixStream;
@@ -18,6 +19,7 @@ use super::container::Container;
 use super::engine::Engine;
 use super::exec::Exec;
 use super::flags::Flags;
+use super::last_line::LastLine;
 use super::shim::{self, Ending, Plan};
 use super::{Result, SELF};
 use crate::job::{Failure, Job, Outcome, Runner};
@@ -173,8 +175,11 @@ impl Processes {
         };
         shim::wait(pid).await;
         // A process outside the tree may have been handed the pipes.
-        let _ = tokio::time::timeout(log::PATIENCE, copies.join_all()).await;
-        Ok(outcome)
+        let results = tokio::time::timeout(log::PATIENCE, copies.join_all()).await.unwrap_or_default();
+        Ok(match (outcome, results.into_iter().flatten().next()) {
+            (Outcome::Exited(0), Some(result)) => Outcome::Printed(result),
+            (outcome, _) => outcome,
+        })
     }
 }
 
@@ -201,9 +206,15 @@ fn outcome(ending: &Ending) -> Outcome {
     }
 }
 
-async fn copy(mut pipe: pipe::Receiver, job: Job, stderr: bool) {
+/// Copies an output to the log, and returns the result that it ends with.
+async fn copy(mut pipe: pipe::Receiver, job: Job, stderr: bool) -> Option<Bytes> {
+    let mut last = LastLine::default();
     let mut buffer = vec![0; log::CHUNK_BYTES];
     while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
         job.0.log.write(&buffer[..length], stderr).await;
+        if !stderr {
+            last.push(&buffer[..length]);
+        }
     }
+    last.result()
 }

@@ -39,6 +39,21 @@ async fn a_command_gets_what_it_names_and_all_its_output_arrives() {
 }
 
 #[tokio::test]
+async fn a_last_line_of_json_is_the_result() {
+    let stage = Stage::new().await;
+    let _agent = stage.agent(&["--allow-shell"]);
+    for (line, result, code) in [
+        ("seq 50000; echo '[1]'; echo '[2]' >&2", "[1]", 0),
+        ("echo '[1]'; echo '[info] done'", "", 0),
+        ("printf '[%70000s]' 1", "", 0),
+        ("echo '[1]'; exit 3", "", 3),
+    ] {
+        let report = stage.run(shell(line)).await;
+        assert_eq!((&report.result[..], report.exit_code), (result.as_bytes(), Some(code)), "{line}");
+    }
+}
+
+#[tokio::test]
 async fn only_what_is_allowed_runs() {
     let stage = Stage::new().await;
     let _agent = stage.agent(&["--allow-command=id", "--allow-user=54321"]);
