@@ -16,7 +16,7 @@ use super::http::Watched;
 use super::rest::asker::Connected;
 
 /// What can be asked about: the node, and what it serves.
-const NAMES: [&str; 3] = ["", "boomerang.v1.Boomerang", "boomerang.v1.Workers"];
+const NAMES: [&str; 4] = ["", "boomerang.v1.Boomerang", "boomerang.v1.Workers", "boomerang.v1.Workflows"];
 const NAME_BYTES_MAX: usize = 1024;
 /// So often it is looked up for those who watch.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(1);

@@ -43,6 +43,7 @@ macro_rules! paged {
 
 paged!(ListTasksRequest, ListLabelsRequest, ListApiKeysRequest, ListWorkersRequest);
 paged!(ListDeadLettersRequest, ReplayDeadLettersRequest, PurgeDeadLettersRequest);
+paged!(ListWorkflowsRequest, ListWorkflowRunsRequest, ListWorkflowStepsRequest, WorkflowHistoryRequest);
 
 impl Paged for proto::ListJobsRequest {
     fn filter(&self) -> Vec<u8> {

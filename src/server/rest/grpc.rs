@@ -27,6 +27,7 @@ use crate::wire::answers::Answer;
 use crate::wire::problems::Code;
 use crate::wire::proto::v1::boomerang_server::{Boomerang, BoomerangServer};
 use crate::wire::proto::v1::workers_server::{Workers, WorkersServer};
+use crate::wire::proto::v1::workflows_server::{Workflows, WorkflowsServer};
 use crate::wire::proto::{
     self, ApiKeyRequest, ApiKeyResponse, ApiKeyRevocation, ApiKeyRevocationResponse, BackfillTaskRequest,
     BackfillTaskResponse, CancellationBatch, CancellationBatchResponse, CancellationRequest, CancellationResponse,
@@ -304,6 +305,44 @@ async fn poll_of_stream(asker: Asker, poll: Result<proto::PollRequest, Status>) 
     Ok(answer.unwrap_or_else(|failure| proto::PollResponse::refusing(failure.into_problem())))
 }
 
+macro_rules! serve_workflows {
+    ($($method:ident: $request:ident => $answer:ident;)*) => {
+        #[tonic::async_trait]
+        impl Workflows for Grpc {
+            $(async fn $method(&self, request: Request<proto::$request>) -> Result<Response<proto::$answer>, Status> {
+                answer(request).await
+            })*
+
+            async fn get_workflow_run(
+                &self,
+                request: Request<proto::GetWorkflowRunRequest>,
+            ) -> Result<Response<proto::GetWorkflowRunResponse>, Status> {
+                let asker = asker(&request);
+                let answer = waiting::get_workflow_run(&asker, request.into_inner()).await;
+                answer.map(Response::new).map_err(|failure| refused(failure, false))
+            }
+        }
+    };
+}
+
+serve_workflows! {
+    put_workflow: PutWorkflowRequest => PutWorkflowResponse;
+    get_workflow: GetWorkflowRequest => GetWorkflowResponse;
+    list_workflows: ListWorkflowsRequest => ListWorkflowsResponse;
+    delete_workflow: DeleteWorkflowRequest => DeleteWorkflowResponse;
+    start_workflow: StartWorkflowRequest => StartWorkflowResponse;
+    publish_event: PublishEventRequest => PublishEventResponse;
+    list_workflow_runs: ListWorkflowRunsRequest => ListWorkflowRunsResponse;
+    list_workflow_steps: ListWorkflowStepsRequest => ListWorkflowStepsResponse;
+    workflow_history: WorkflowHistoryRequest => WorkflowHistoryResponse;
+    cancel_workflow_run: CancelWorkflowRunRequest => CancelWorkflowRunResponse;
+    pause_workflow_run: PauseWorkflowRunRequest => PauseWorkflowRunResponse;
+    retry_workflow_run: RetryWorkflowRunRequest => RetryWorkflowRunResponse;
+    signal_workflow_run: SignalWorkflowRunRequest => SignalWorkflowRunResponse;
+    approve_step: ApproveStepRequest => ApproveStepResponse;
+    complete_step: CompleteStepRequest => CompleteStepResponse;
+}
+
 /// Besides the operations: what there is, for `grpcurl` and its like.
 pub(super) fn routes(rest: Rest) -> Router {
     let bytes_max = rest.service.frame_bytes_max;
@@ -313,6 +352,10 @@ pub(super) fn routes(rest: Rest) -> Router {
     Router::new()
         .route_service("/boomerang.v1.Boomerang/{method}", service)
         .route_service("/boomerang.v1.Workers/{method}", WorkersServer::new(Grpc).max_decoding_message_size(bytes_max))
+        .route_service(
+            "/boomerang.v1.Workflows/{method}",
+            WorkflowsServer::new(Grpc).max_decoding_message_size(bytes_max),
+        )
         .layer(middleware::from_fn_with_state(rest, known))
         .route_service(
             "/grpc.reflection.v1.ServerReflection/{method}",

@@ -12,6 +12,7 @@
 //! - [`tasks`], [`new_task`], [`task`], [`labels`], [`bulk`], [`occurrences`], [`schedules`], [`publish`], [`policy`], [`dead_letters`],
 //!   [`events`] with [`watchers`], [`administration`], [`roles`], [`quotas`], [`cluster`]: what there is
 //! - [`jobs`], [`new_job`], [`job`], [`logs`], [`queues`], [`leases`], [`workers`]: the same for work; [`waiting`]: long polls
+//! - [`workflows`], [`workflow_runs`], [`workflow_run`], [`workflow_verbs`]: workflows and their runs
 //!
 //! Each handler carries its description, from which `docs/openapi.json` is made; a node shows it at `/v1/openapi.json`.
 
@@ -51,6 +52,10 @@ mod times;
 mod waiting;
 mod watchers;
 mod workers;
+mod workflow_run;
+mod workflow_runs;
+mod workflow_verbs;
+mod workflows;
 
 use std::sync::Arc;
 
@@ -112,6 +117,8 @@ pub(super) struct Rest {
         (name = "queues", description = "Where jobs wait, and by which rules"),
         (name = "leases", description = "What a worker does with a job, from the claim to the end of the run"),
         (name = "workers", description = "Who takes jobs, and whether they are alive"),
+        (name = "workflows", description = "Steps that wait for each other, stored under a name with versions"),
+        (name = "runs", description = "Workflows that were started"),
         (name = "events", description = "What has happened lately, for those who watch"),
         (name = "access", description = "Who may do what; for administrators"),
         (name = "cluster", description = "Nodes, and what they hold; for administrators of all namespaces"),
@@ -175,6 +182,22 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(workers::drain))
         .routes(routes!(workers::resume))
         .routes(routes!(workers::leave))
+        .routes(routes!(workflows::list))
+        .routes(routes!(workflows::put, workflows::show, workflows::remove))
+        .routes(routes!(workflows::start))
+        .routes(routes!(workflows::publish))
+        .routes(routes!(workflow_runs::list))
+        .routes(routes!(workflow_runs::show))
+        .routes(routes!(workflow_runs::steps))
+        .routes(routes!(workflow_runs::history))
+        .routes(routes!(workflow_verbs::cancel))
+        .routes(routes!(workflow_verbs::pause))
+        .routes(routes!(workflow_verbs::resume))
+        .routes(routes!(workflow_verbs::retry))
+        .routes(routes!(workflow_verbs::signal))
+        .routes(routes!(workflow_verbs::approve))
+        .routes(routes!(workflow_verbs::reject))
+        .routes(routes!(workflow_verbs::complete))
         .routes(routes!(events::list))
         .routes(routes!(administration::clients))
         .routes(routes!(administration::put_client, administration::remove_client))

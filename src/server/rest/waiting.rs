@@ -9,7 +9,10 @@ use super::failure::Failure;
 use super::times::Span;
 use crate::server::api::operation::Operation;
 use crate::wire::operations::WAIT_MS_MAX;
-use crate::wire::proto::{GetJobRequest, GetJobResponse, PollRequest, PollResponse, ReadLogRequest, ReadLogResponse};
+use crate::wire::proto::{
+    GetJobRequest, GetJobResponse, GetWorkflowRunRequest, GetWorkflowRunResponse, PollRequest, PollResponse,
+    ReadLogRequest, ReadLogResponse,
+};
 
 /// Time for a claim that is being replicated: dropping it would cost its job an attempt. A stopping listener waits longer than this.
 const GRACE: Duration = Duration::from_millis(500);
@@ -51,4 +54,14 @@ pub(super) async fn read_log(asker: &Asker, request: ReadLogRequest) -> Result<R
         return Ok(answer);
     }
     asker.ask(ReadLogRequest { wait_ms: 0, ..request }).await
+}
+
+pub(super) async fn get_workflow_run(
+    asker: &Asker,
+    request: GetWorkflowRunRequest,
+) -> Result<GetWorkflowRunResponse, Failure> {
+    if let Some(answer) = unless_closing(asker, request.wait_ms, request.clone()).await? {
+        return Ok(answer);
+    }
+    asker.ask(GetWorkflowRunRequest { wait_ms: 0, ..request }).await
 }

@@ -7,10 +7,11 @@ use boomerang_wire::proto::event::What;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::v1::boomerang_client::BoomerangClient;
 use boomerang_wire::proto::v1::workers_client::WorkersClient;
+use boomerang_wire::proto::v1::workflows_client::WorkflowsClient;
 use boomerang_wire::proto::{
     AppendLogRequest, CallbackConfig, CancellationRequest, ClientDeregistrationRequest, ClientRegistrationRequest,
-    FinishJobRequest, GetJobRequest, GetTaskRequest, ListEventsRequest, LogChunk, NewJob, PollRequest, ReadLogRequest,
-    Status, SubmitJobsRequest, Task, Work,
+    FinishJobRequest, GetJobRequest, GetTaskRequest, GetWorkflowRunRequest, ListEventsRequest, LogChunk, NewJob,
+    PollRequest, PutWorkflowRequest, ReadLogRequest, StartWorkflowRequest, Status, SubmitJobsRequest, Task, Work,
 };
 use futures::StreamExt;
 use tonic::transport::Channel;
@@ -179,6 +180,18 @@ pub async fn a_worker_polls_and_a_log_is_followed(nodes: &Nodes<'_>) {
     call!(nodes, WorkersClient, finish_job, finish.clone()).unwrap();
     assert!(log.next().await.unwrap().unwrap().ended && log.next().await.is_none(), "the log ends with its run");
     assert_eq!(call!(nodes, WorkersClient, get_job, get.clone()).unwrap().job.unwrap().runs[0].result, "sent");
+}
+
+pub async fn a_workflow_runs(nodes: &Nodes<'_>) {
+    let put = |text: &str| PutWorkflowRequest { name: "w".into(), text: text.into(), ..Default::default() };
+    let refused = call!(nodes, WorkflowsClient, put_workflow, put("steps: []")).unwrap_err();
+    assert_eq!(refused.code(), Code::InvalidArgument, "{refused:?}");
+    call!(nodes, WorkflowsClient, put_workflow, put("steps: [{id: a, sleep: 20ms}]\noutput: '{{input.0}}'")).unwrap();
+    let start = StartWorkflowRequest { name: "w".into(), input: "[1.50]".into(), ..Default::default() };
+    let run_id = call!(nodes, WorkflowsClient, start_workflow, start.clone()).unwrap().run_id;
+    let get = GetWorkflowRunRequest { run_id, wait_ms: 20_000 };
+    let run = call!(nodes, WorkflowsClient, get_workflow_run, get.clone()).unwrap().run.unwrap();
+    assert_eq!(run.output, "1.50", "{run:?}");
 }
 
 pub async fn tools_find_out_what_there_is(nodes: &Nodes<'_>) {

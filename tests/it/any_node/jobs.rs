@@ -22,7 +22,7 @@ fn poll(nodes: &Nodes<'_>, wait: &str) -> RequestBuilder {
 }
 
 /// The next lease of the default queue.
-async fn claim(nodes: &Nodes<'_>) -> Value {
+pub async fn claim(nodes: &Nodes<'_>) -> Value {
     list(&answer(poll(nodes, "20s"), 200).await["leases"]).first().expect("a job within the wait").clone()
 }
 

@@ -11,6 +11,7 @@ mod operators;
 mod original;
 mod tasks;
 mod web;
+mod workflows;
 
 use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
@@ -103,6 +104,14 @@ async fn failed_on(all: &[NodeProcess]) -> Vec<&'static str> {
         compat_jobs::a_simple_worker_runs_a_job,
         compat_jobs::the_job_of_a_lost_worker_reaches_another,
         compat_jobs::simple_clients_get_simple_errors,
+        workflows::a_run_keeps_its_version,
+        workflows::outputs_pass_through_callbacks_children_and_workflows,
+        workflows::workers_do_steps_and_a_failed_run_is_retried,
+        workflows::steps_wait_for_tokens_approvals_and_signals,
+        workflows::a_run_is_paused_and_cancelled_and_the_next_takes_its_turn,
+        workflows::events_and_tasks_start_runs,
+        workflows::wrong_workflows_and_verbs_are_refused,
+        grpc::a_workflow_runs,
         // These keep the nodes busy.
         grpc::each_task_of_a_stream_is_answered_in_its_turn,
         events::a_flood_is_counted,

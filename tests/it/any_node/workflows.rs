@@ -1,0 +1,260 @@
+//! Workflows and their runs under `/v1`.
+
+use axum::Router;
+use axum::routing::post;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+use super::jobs::claim;
+use super::{Inbox, Nodes, SECRET, answer, list, text, with_json};
+
+const NO_RUN: &str = "01a1fcdf-d301-7000-838b-2ee828ed8c5d";
+
+async fn put(nodes: &Nodes<'_>, name: &str, definition: Value) {
+    let request = nodes.request(Method::PUT, &format!("/v1/workflows/{name}")).header("boomerang-secret", SECRET);
+    answer(with_json(request, &definition), 201).await;
+}
+
+struct Run<'a> {
+    nodes: &'a Nodes<'a>,
+    id: String,
+}
+
+impl<'a> Run<'a> {
+    fn of(nodes: &'a Nodes<'a>, id: &Value) -> Self {
+        Self { nodes, id: text(id).to_owned() }
+    }
+
+    /// A run of the workflow `w`.
+    async fn start(nodes: &'a Nodes<'a>, input: Value) -> Self {
+        Self::of(nodes, &nodes.post("/v1/workflows/w/runs", json!({"input": input}), 201).await["id"])
+    }
+
+    fn path(&self, rest: &str) -> String {
+        format!("/v1/runs/{}{rest}", self.id)
+    }
+
+    async fn post(&self, verb: &str, body: Value, status: u16) -> Value {
+        self.nodes.post(&self.path(verb), body, status).await
+    }
+
+    /// The run when it has ended, which must be in this state.
+    async fn ends(&self, state: &str) -> Value {
+        let run = self.nodes.get(&self.path("?wait=20s")).await;
+        assert_eq!(run["state"], state, "{run}");
+        run
+    }
+
+    /// The step, once it is in this state.
+    async fn step(&self, id: &str, state: &str) -> Value {
+        let path = self.path(&format!("/steps?outputs=true&step={id}"));
+        self.nodes.get_when(&path, |page| page["steps"][0]["state"] == state).await["steps"][0].clone()
+    }
+}
+
+/// Claims the next job and ends it with `verb`; the job.
+async fn work(nodes: &Nodes<'_>, verb: &str, mut report: Value) -> Value {
+    let lease = claim(nodes).await;
+    report["token"] = lease["token"].clone();
+    nodes.post(&format!("/v1/jobs/{}/{verb}", text(&lease["job"]["id"])), report, 200).await;
+    lease["job"].clone()
+}
+
+/// The entries of all pages. `path` has a query.
+async fn all_pages(nodes: &Nodes<'_>, path: &str, field: &str) -> Vec<Value> {
+    let (mut all, mut cursor) = (Vec::new(), String::new());
+    loop {
+        let page = nodes.get(&format!("{path}{cursor}")).await;
+        all.extend_from_slice(list(&page[field]));
+        let Some(next) = page["next"].as_str() else { return all };
+        cursor = format!("&cursor={next}");
+    }
+}
+
+pub async fn a_run_keeps_its_version(nodes: &Nodes<'_>) {
+    let yaml = "steps: [{id: b, after: [a], sleep: 0}, {id: a, signal: go}]\noutput: 1";
+    let put_yaml = |path: &str| nodes.request(Method::PUT, path).header("content-type", "application/yaml").body(yaml);
+    assert_eq!(answer(put_yaml("/v1/workflows/w?validate_only=true"), 200).await["graph"][1]["after"], json!(["a"]));
+    answer(nodes.request(Method::GET, "/v1/workflows/w"), 404).await;
+    answer(put_yaml("/v1/workflows/w"), 201).await;
+    let first = nodes.get("/v1/workflows/w").await["definition"].clone();
+    assert_eq!(nodes.ask(Method::PUT, "/v1/workflows/w", first.clone(), 200).await["version"], 1, "the same as JSON");
+    put(nodes, "w", json!({"steps": [{"id": "a", "sleep": 0}], "output": 2})).await;
+    assert_eq!(Run::start(nodes, json!({})).await.ends("succeeded").await["output"], 2);
+    assert_eq!(nodes.get("/v1/workflows/w?version=1").await["definition"], first);
+    assert_eq!(nodes.get("/v1/workflows").await["workflows"][0]["version"], 2);
+
+    let keyed = json!({"version": 1, "idempotency_key": "k"});
+    let old = Run::of(nodes, &nodes.post("/v1/workflows/w/runs", keyed.clone(), 201).await["id"]);
+    assert_eq!(nodes.post("/v1/workflows/w/runs", keyed, 200).await["id"], old.id);
+    assert_eq!(all_pages(nodes, "/v1/runs?workflow=w&limit=1", "runs").await.len(), 2);
+    assert_eq!(all_pages(nodes, "/v1/runs?state=succeeded", "runs").await.len(), 1);
+    answer(nodes.request(Method::DELETE, "/v1/workflows/w"), 204).await;
+    nodes.post("/v1/workflows/w/runs", json!({}), 404).await;
+    old.post("/signals/go", json!({}), 204).await;
+    assert_eq!(old.ends("succeeded").await["output"], 1);
+}
+
+pub async fn outputs_pass_through_callbacks_children_and_workflows(nodes: &Nodes<'_>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let echo = format!("http://{}/", listener.local_addr().unwrap());
+    let mut serving = JoinSet::new();
+    let router = Router::new().route("/", post(|body: String| async move { body }));
+    serving.spawn(async move { axum::serve(listener, router).await });
+    let inner = json!([{"id": "past", "sleep_until": "2020-01-01T00:00:00Z"}]);
+    put(nodes, "inner", json!({"steps": inner, "output": {"got": "{{input}}"}})).await;
+    let steps = json!([
+        {"id": "each", "for_each": "{{input}}", "limit": 2, "callback": echo, "payload": "{{index}}{{item}}"},
+        {"id": "never", "if": false, "signal": "never"},
+        {"id": "plan", "after": ["each", "never"], "callback": echo,
+            "payload": [{"template": "deeper", "item": "{{steps.each.output}}"}, {"template": "nap", "items": 2}]},
+        {"id": "more", "after": ["plan"], "children": "{{steps.plan.output}}",
+            "templates": {"deeper": {"workflow": "inner", "input": "{{item}}"}, "nap": {"sleep": "{{item}}ms"}}},
+    ]);
+    put(nodes, "w", json!({"steps": steps, "output": "{{steps.more.output}}"})).await;
+    let run = Run::start(nodes, json!(["a", "b", "c"])).await;
+    assert_eq!(run.ends("succeeded").await["output"], json!([{"got": ["0a", "1b", "2c"]}, null, null]));
+    run.step("never", "skipped").await;
+    assert_eq!(all_pages(nodes, &run.path("/steps?limit=3"), "steps").await.len(), 10, "four steps and six children");
+    let child = Run::of(nodes, &run.step("more[0]", "succeeded").await["child_run"]);
+    assert_eq!(child.ends("succeeded").await["started_by"], format!("run:{}", run.id));
+    nodes
+        .get_when(&format!("/v1/events?event=run_ended&task={}", run.id), |page| page["events"][0]["name"] == "w")
+        .await;
+}
+
+pub async fn workers_do_steps_and_a_failed_run_is_retried(nodes: &Nodes<'_>) {
+    let steps = json!([
+        {"id": "a", "handler": "count", "payload": "{{input}}", "retry": {"attempts": 2, "interval": 0}},
+        {"id": "b", "after": ["a"], "command": "echo $N", "env": {"N": "{{steps.a.output.n}}"}, "output": {"type": "array"}},
+        {"id": "c", "after": ["b"], "container": {"image": "tool"}, "command": ["show", "{{steps.b.output.0}}"]},
+    ]);
+    put(nodes, "w", json!({"steps": steps})).await;
+    let run = Run::start(nodes, json!({"order": 7})).await;
+    run.post("/retry", json!({}), 409).await;
+    assert_eq!(work(nodes, "fail", json!({"error": "busy"})).await["handler"], "count");
+    assert_eq!(work(nodes, "complete", json!({"result": {"n": 3}})).await["payload"], json!({"order": 7}));
+    work(nodes, "complete", json!({"result": {}})).await;
+    run.ends("failed").await;
+    assert_eq!(run.step("a", "succeeded").await["attempts"], 2);
+    let failed = run.step("b", "failed").await;
+    assert!(text(&failed["reason"]).contains("must be array"), "{failed}");
+    for (from, word) in [(json!({}), "once"), (json!({"step": "b"}), "twice")] {
+        run.post("/retry", from, 200).await;
+        assert_eq!(work(nodes, "complete", json!({"result": [word]})).await["env"]["N"], "3", "a is not run again");
+        let job = work(nodes, "complete", json!({})).await;
+        assert_eq!((&job["command"], text(&job["container"]["image"])), (&json!(["show", word]), "tool"));
+        run.ends("succeeded").await;
+    }
+}
+
+pub async fn steps_wait_for_tokens_approvals_and_signals(nodes: &Nodes<'_>) {
+    let mut inbox = Inbox::open().await;
+    let steps = json!([
+        {"id": "ask", "callback": {"url": inbox.url(), "signed": true}, "payload": "{{steps.paid.token}}"},
+        {"id": "paid", "after": ["ask"], "token": {}},
+        {"id": "yes", "after": ["paid"], "approval": {"prompt": "Is {{steps.paid.output}} enough?"}},
+        {"id": "no", "approval": {}, "on_failure": "continue"},
+        {"id": "theirs", "approval": {"approvers": ["somebody"]}, "on_failure": "continue", "timeout": 1},
+        {"id": "early", "after": ["yes", "no"], "when": "any_failed", "signal": "go"},
+    ]);
+    let output = json!(["{{steps.yes.output}}", "{{steps.early.output}}", "{{steps.theirs.state}}"]);
+    put(nodes, "w", json!({"steps": steps, "output": output})).await;
+    let shown = nodes.get("/v1/workflows/w").await;
+    assert!(!shown.to_string().contains(SECRET), "the secret is shown: {shown}");
+    let run = Run::start(nodes, json!({})).await;
+    run.post("/signals/go", json!({"payload": "kept"}), 204).await;
+    run.post("/steps/yes/approve", json!({}), 409).await;
+    let token: String = serde_json::from_slice(&inbox.next().await.payload).unwrap();
+    let forged = format!("{}{}", &token[..token.len() - 1], u8::from(token.ends_with('0')));
+    nodes.post("/v1/runs/complete", json!({"token": forged}), 404).await;
+    nodes.post("/v1/runs/complete", json!({"token": token, "output": 5}), 204).await;
+    assert_eq!(run.step("yes", "running").await["reason"], "Is 5 enough?");
+    run.post("/steps/yes/approve", json!({"comment": "fine"}), 204).await;
+    run.post("/steps/no/reject", json!({}), 204).await;
+    assert_eq!(run.ends("succeeded").await["output"], json!([{"by": "admin", "comment": "fine"}, "kept", "failed"]));
+    let history = all_pages(nodes, &run.path("/history?limit=5"), "entries").await;
+    assert!(
+        history.iter().any(|entry| entry["step"] == "no" && entry["client"] == "admin"),
+        "who has rejected: {history:?}"
+    );
+}
+
+pub async fn a_run_is_paused_and_cancelled_and_the_next_takes_its_turn(nodes: &Nodes<'_>) {
+    let mut inbox = Inbox::open().await;
+    let steps = json!([
+        {"id": "gate", "signal": "go"},
+        {"id": "out", "after": ["gate"], "handler": "slow"},
+        {"id": "last", "after": ["out"], "handler": "never"},
+    ]);
+    let finally = json!({"callback": {"url": inbox.url(), "signed": true}, "payload": "{{run.state}}"});
+    put(nodes, "w", json!({"steps": steps, "finally": finally, "concurrency": {"key": "{{input}}"}})).await;
+    let (run, next) = (Run::start(nodes, json!("a")).await, Run::start(nodes, json!("a")).await);
+    Run::start(nodes, json!("b")).await.step("gate", "running").await;
+    assert_eq!(nodes.get(&next.path("")).await["state"], "queued");
+    run.step("gate", "running").await;
+    assert_eq!(run.post("/pause", json!({}), 200).await["state"], "paused");
+    run.post("/signals/go", json!({}), 204).await;
+    run.step("out", "ready").await;
+    run.post("/resume", json!({}), 200).await;
+    claim(nodes).await;
+    let cancelled = json!({"not_begun": ["last"], "may_be_out": ["out"], "not_begun_count": 1, "may_be_out_count": 1});
+    assert_eq!(run.post("/cancel", json!({"reason": "withdrawn"}), 200).await, cancelled);
+    assert_eq!(inbox.next().await.payload, r#""cancelled""#);
+    run.ends("cancelled").await;
+    assert_eq!(run.post("/pause", json!({}), 409).await["code"], "too_late");
+    next.step("gate", "running").await;
+    next.post("/cancel", json!({"step": "gate"}), 200).await;
+    next.step("last", "omitted").await;
+    next.ends("cancelled").await;
+}
+
+pub async fn events_and_tasks_start_runs(nodes: &Nodes<'_>) {
+    for (name, event, input) in [("a", "paid", "object"), ("b", "paid", "array"), ("c", "other", "object")] {
+        let steps = json!([{"id": "s", "sleep": 0}]);
+        put(nodes, name, json!({"events": [event], "input": {"type": input}, "steps": steps})).await;
+    }
+    for duplicate in [false, true] {
+        let published = nodes.post("/v1/workflow-events/paid", json!({"idempotency_key": "k"}), 200).await;
+        let [a, b] = list(&published["runs"]) else { panic!("two workflows name the event: {published}") };
+        assert!(a["duplicate"] == duplicate && text(&b["error"]).contains("must be array"), "{published}");
+        assert_eq!(Run::of(nodes, &a["id"]).ends("succeeded").await["started_by"], "event:paid");
+    }
+    nodes.register(json!({"payload": {"n": 1}, "callback": {"url": "workflow://c"}})).await;
+    let page = nodes.get_when("/v1/runs?workflow=c", |page| page["runs"][0].is_object()).await;
+    assert_eq!(Run::of(nodes, &page["runs"][0]["id"]).ends("succeeded").await["input"], json!({"n": 1}));
+}
+
+pub async fn wrong_workflows_and_verbs_are_refused(nodes: &Nodes<'_>) {
+    for (definition, why) in [
+        ("steps: [", "JSON or YAML"),
+        ("steps: [{id: a, after: [b], sleep: 0}, {id: b, after: [a], sleep: 0}]", "a -> b -> a"),
+        ("steps: [{id: a, command: 'rm {{input}}'}]", "steps.a.command"),
+    ] {
+        let problem = answer(nodes.request(Method::PUT, "/v1/workflows/w").body(definition), 400).await;
+        assert!(text(&problem["detail"]).contains(why), "{definition}: {problem}");
+    }
+    let steps = json!([{"id": "a", "approval": {"approvers": ["somebody"]}}]);
+    put(nodes, "w", json!({"input": {"type": "object"}, "steps": steps})).await;
+    let (run, start) = (Run::start(nodes, json!({})).await, "/v1/workflows/w/runs".to_owned());
+    run.step("a", "running").await;
+    for (path, body, status) in [
+        (start.clone(), json!({"input": 1}), 400),
+        (start.clone(), json!({"input": {"a": "x".repeat(70_000)}}), 400),
+        (start, json!({"version": 9}), 404),
+        (run.path("/steps/a/approve"), json!({}), 403),
+        (run.path("/steps/x/approve"), json!({}), 404),
+        (run.path("/signals/x"), json!({}), 404),
+        (run.path("/cancel"), json!({"step": ""}), 400),
+        (run.path("/cancel"), json!({"step": "x"}), 404),
+        (run.path("/cancel"), json!({"reason": "x".repeat(2_000)}), 400),
+        (format!("/v1/runs/{NO_RUN}/pause"), json!({}), 404),
+        ("/v1/runs/complete".to_owned(), json!({"token": format!("{NO_RUN}.0.0")}), 404),
+    ] {
+        nodes.post(&path, body, status).await;
+    }
+    answer(nodes.request(Method::GET, &run.path("?wait=51s")), 400).await;
+    assert_eq!(nodes.get(&run.path("?wait=1ms")).await["state"], "running", "what was refused has changed nothing");
+}
