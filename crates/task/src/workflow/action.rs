@@ -47,7 +47,7 @@ const KINDS: [(&str, &[&[&str]]); 11] = [
 pub struct Work {
     /// One attempt unless the definition says more.
     pub retry: Retry,
-    /// Longest time of one attempt, or of the wait, in milliseconds.
+    /// Longest time of one attempt of a callback or a job, otherwise of the whole step, in milliseconds.
     pub timeout_ms: Option<u64>,
     action: Action,
     /// Also the input of a sub-workflow.
@@ -233,11 +233,6 @@ impl Work {
     pub fn may_approve(&self, client: &str) -> bool {
         let Action::Approval { approvers, .. } = &self.action else { return false };
         approvers.as_ref().is_none_or(|all| all.iter().any(|approver| approver == client))
-    }
-
-    /// A callback to the host that each run will call, if it calls one.
-    pub fn destination(&self) -> Option<&Callback> {
-        if let Action::Callback(call) = &self.action { Some(&call.fixed) } else { None }
     }
 }
 

@@ -11,7 +11,7 @@ use crate::{Callback, CallbackOptions, Invalid, Protocol, Secret};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Call {
     /// With the URL up to its first reference.
-    pub fixed: Callback,
+    fixed: Callback,
     /// The whole URL, if it has references.
     url: Option<Text>,
 }

@@ -100,8 +100,7 @@ impl Document {
         let mut edges: Vec<_> =
             both.map(|(after, next)| Edges { after: numbers(after), next: numbers(&next) }).collect();
         edges.resize(steps.len(), Edges::default());
-        let roots = after.iter().zip(0..).filter(|(after, _)| after.is_empty()).map(|(_, number)| number).collect();
-        Ok(Graph { head, steps, edges, roots })
+        Ok(Graph { head, steps, edges })
     }
 }
 

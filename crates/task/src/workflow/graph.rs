@@ -23,8 +23,6 @@ pub struct Graph {
     pub steps: Vec<Step>,
     /// By the same numbers. Apart from the steps, since one may have thousands.
     pub edges: Vec<Edges>,
-    /// The steps that wait for no other, without `finally`.
-    pub roots: Vec<StepNumber>,
 }
 
 /// The neighbours of a step, in ascending order. `finally` has none.
@@ -116,7 +114,7 @@ pub struct Step {
 pub struct Fan {
     /// Most children that run at once, 1 to 10,000.
     pub limit: u32,
-    /// Whether a template reads the step's output, the [`Json::list`] of its children's. Otherwise that is `null`.
+    /// Whether a template reads the step's output, the list of its children's. Otherwise that is `null`.
     pub gathers: bool,
     pub(super) list: Template,
     /// Names of the step's work, for dynamic children; empty for `for_each`.

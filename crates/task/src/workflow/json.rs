@@ -69,19 +69,6 @@ impl Json {
         Self(number.to_string())
     }
 
-    /// The outputs of a step's children as one list. No more of them are taken once it exceeds 64 KiB.
-    pub fn list(items: impl IntoIterator<Item = Self>) -> Result<Self, Invalid> {
-        let mut out = String::from("[");
-        for item in items {
-            if out.len() > 1 {
-                out.push(',');
-            }
-            out.push_str(&item.0);
-            check_size("the outputs of the children", out.len() + 1, VALUE_BYTES_MAX)?;
-        }
-        Ok(Self(out + "]"))
-    }
-
     /// Its text.
     pub fn as_str(&self) -> &str {
         &self.0

@@ -2,7 +2,8 @@
 //! `docs/WORKFLOWS.md` describes the language.
 //!
 //! Replicas call the methods of a graph's parts while they apply their log, so results must be the same in every build, down to
-//! the texts of errors. A change to one of them, or to a stored type, is a new format.
+//! the texts of errors. A change to one of them, or to a stored type, is a new format. Stored documents are compiled again, so one that
+//! was valid must stay valid.
 //!
 //! - [`json`]: values; [`reader`]: the fields of a document; [`schema`]: types; [`template`]: references to values
 //! - [`rules`], [`condition`]: whether a step runs; [`action`], [`call`], [`job`]: what it does

@@ -58,9 +58,9 @@ fn steps_are_numbered_behind_those_that_they_wait_for() {
         ],
         "finally": {"queue": "q", "payload": ["{{run.state}}", "{{steps.left.state}}: {{steps.left.reason}}"]},
     }));
-    let Graph { head, steps, edges, roots } = graph.unwrap();
+    let Graph { head, steps, edges } = graph.unwrap();
     assert_eq!(steps.iter().map(|step| &*step.id).collect::<Vec<_>>(), ["top", "left", "right", "join", "finally"]);
-    assert_eq!((roots, head.finally, head.step_count, edges.len()), (vec![0, 2], Some(4), 5, 5));
+    assert_eq!((head.finally, head.step_count, edges.len()), (Some(4), 5, 5));
     assert_eq!(edges[1], Edges { after: vec![0], next: vec![3] });
     assert_eq!((steps[3].waits_for, &steps[3].reads, &steps[1].tokens), (2, &vec![0], &vec![2]));
     assert_eq!([0, 1].map(|step| steps[step].fan.as_ref().unwrap().gathers), [true, false]);
@@ -163,7 +163,6 @@ fn sizes_and_depths_are_bounded() {
     assert_refused(render(json!(["{{input}}", "{{input}}"]), &half), "more than 65536 bytes");
     assert_refused(begin(json!({"command": ["echo", "{{input}}", "{{input}}"]}), &half), "more than 65536 bytes");
     assert_refused(render(json!("{{input}}".repeat(65)), 1), "64 references");
-    assert_refused(Json::list(std::iter::repeat(Json::default())), "more than 65536 bytes");
     assert_refused(only_step(json!({"queue": "q"})).work[0].output(&vec![1; 20_000]), "output: more than");
 }
 
@@ -232,7 +231,7 @@ fn values_are_filled_in_byte_for_byte() {
     assert_refused(render(json!("{{input.o.a.1}}"), input), "{{input.o.a.1}}: there is no such value");
     let work = &only_step(json!({"queue": "q"})).work[0];
     let outputs = ["", "OK", " [1] \n"].map(|answer| work.output(answer.as_bytes()).unwrap());
-    assert_eq!(Json::list(outputs).unwrap().as_str(), r#"[null,"OK",[1]]"#);
+    assert_eq!(outputs, ["null", r#""OK""#, "[1]"].map(value));
 }
 
 #[test]
@@ -254,7 +253,12 @@ fn only_signed_callbacks_get_the_secret() {
     let (document, secret) =
         (Document::from_json(&json!({"steps": steps}).to_string()).unwrap(), Secret::new("s").ok());
     let steps = document.compile(&"w".parse().unwrap(), secret.as_ref()).unwrap().steps;
-    assert_eq!([0, 1].map(|step| steps[step].work[0].destination().unwrap().options.secret.clone()), [secret, None]);
+    for (step, expected) in steps.iter().zip([secret, None]) {
+        let Ok(Begin::Callback { callback, .. }) = step.work[0].begin(&Scope::default(), 0) else {
+            panic!("no callback")
+        };
+        assert_eq!(callback.options.secret, expected, "signed: {}", step.id);
+    }
 }
 
 #[test]
