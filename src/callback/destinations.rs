@@ -145,7 +145,12 @@ impl Destinations {
     }
 
     /// The same for a queue, at which each client has a gate of its own.
-    pub fn admit_to_queue(&self, namespace: NamespaceId, queue: &impl std::fmt::Display, ticket: Ticket) -> Option<Permit> {
+    pub fn admit_to_queue(
+        &self,
+        namespace: NamespaceId,
+        queue: &impl std::fmt::Display,
+        ticket: Ticket,
+    ) -> Option<Permit> {
         self.admit_by(Way::Queue, &format!("{}/{}/{queue}", namespace.0, ticket.client.0), ticket)
     }
 

@@ -295,7 +295,12 @@ impl Callbacks {
     }
 
     /// The same for an attempt that becomes a job.
-    pub fn admit_to_queue(&self, namespace: NamespaceId, queue: &impl std::fmt::Display, ticket: Ticket) -> Option<Permit> {
+    pub fn admit_to_queue(
+        &self,
+        namespace: NamespaceId,
+        queue: &impl std::fmt::Display,
+        ticket: Ticket,
+    ) -> Option<Permit> {
         self.inner.job_places.admit_to_queue(namespace, queue, ticket)
     }
 
@@ -309,7 +314,10 @@ impl Callbacks {
         let is_step = origin.step.is_some();
         let ended = self.inner.queues.wait().await.run(origin, delivery).await;
         drop(permit);
-        ended.map_or_else(Outcome::Failed, |output| if is_step { Outcome::Answered(output) } else { Outcome::Acknowledged })
+        ended.map_or_else(
+            Outcome::Failed,
+            |output| if is_step { Outcome::Answered(output) } else { Outcome::Acknowledged },
+        )
     }
 
     /// One attempt.

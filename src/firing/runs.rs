@@ -72,7 +72,11 @@ impl Observer for RunReporter {
 
 /// Has rows of some expired runs removed, and returns whether there may be more. `from` is where the look before found the first: what
 /// was removed before it would only slow this one.
-pub(super) async fn forget_expired(group: GroupId, parts: &FiringParts, from: &mut Option<Key>) -> Result<bool, StoreError> {
+pub(super) async fn forget_expired(
+    group: GroupId,
+    parts: &FiringParts,
+    from: &mut Option<Key>,
+) -> Result<bool, StoreError> {
     let (first, _) = Key::run_range(group, RunPrefix::Expiries);
     let until = first.join(&parts.clock.now_ms().to_be_bytes());
     let start = from.take().filter(|from| *from < until).unwrap_or(first);

@@ -346,7 +346,9 @@ impl Dispatcher {
                 }
                 let ticket = Ticket { client: task.owner.client, group, term, task: id, due_ms };
                 let permit = match callback.is_long() {
-                    true => self.with.callbacks.admit_to_queue(task.owner.namespace, &line_of(task, &ready.policy), ticket),
+                    true => {
+                        self.with.callbacks.admit_to_queue(task.owner.namespace, &line_of(task, &ready.policy), ticket)
+                    }
                     false => self.with.callbacks.admit(callback, ticket),
                 };
                 self.work.push_front(match permit {

@@ -8,8 +8,8 @@ use crate::store::StoreError;
 use crate::store::codec::{Stored, decode};
 use crate::store::run_keys::{Part, RunKey};
 use crate::store::run_rows::{
-    AgendaRow, CatalogRow, GateRow, HeadRow, ItemsRow, PlanRow, RunHistoryRow, RunHolderRow, RunRow, RunSpec, StepRow, ValueRow,
-    VersionRow, WorkflowRow,
+    AgendaRow, CatalogRow, GateRow, HeadRow, ItemsRow, PlanRow, RunHistoryRow, RunHolderRow, RunRow, RunSpec, StepRow,
+    ValueRow, VersionRow, WorkflowRow,
 };
 
 /// The kind of a row, as it is counted and named.
@@ -59,10 +59,13 @@ pub(super) fn shown(key: &RunKey, value: &[u8]) -> Result<String, StoreError> {
     }
     match key {
         RunKey::Part(part, ..) => match part {
-            Part::Run => decode(value).map(|RunRow { spec, progress }| format!("{:?} {progress:?}", RunSpec { secret: Vec::new(), ..spec })),
+            Part::Run => decode(value)
+                .map(|RunRow { spec, progress }| format!("{:?} {progress:?}", RunSpec { secret: Vec::new(), ..spec })),
             Part::Head => size::<HeadRow>(value),
             Part::Input | Part::Result | Part::Output => size::<ValueRow>(value),
-            Part::Plan => decode(value).map(|plan: PlanRow| format!("{} {} {:?}", plan.step.id, plan.step.kind(), plan.edges)),
+            Part::Plan => {
+                decode(value).map(|plan: PlanRow| format!("{} {} {:?}", plan.step.id, plan.step.kind(), plan.edges))
+            }
             Part::Step => whole::<StepRow>(value),
             Part::Items => size::<ItemsRow>(value),
             Part::Agenda => whole::<AgendaRow>(value),

@@ -108,7 +108,7 @@ impl Foundation {
         let ledger = Ledger::new(store.clone(), clock.clone(), firing, shards);
         let slots = SlotOwners::new(store.clone(), shards)?;
         let runs = Arc::new(RunReporter { ledger: ledger.clone(), metrics: metrics.clone() });
-let first: [Arc<dyn Observer>; 3] = [slots.clone(), ledger.clone(), runs];
+        let first: [Arc<dyn Observer>; 3] = [slots.clone(), ledger.clone(), runs];
         let observers: Vec<_> = first.into_iter().chain(observers).collect();
         let groups = Groups::start(groups::GroupsParts {
             cluster,

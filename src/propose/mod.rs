@@ -48,8 +48,8 @@ use crate::store::Store;
 use crate::store::rows::SaidHash;
 use crate::task::locks::Mutex;
 use crate::task::{
-    ClientId, DeadLetterId, DedupHash, Due, GroupId, Headers, InstantMs, Outcome, Owner, Policy, Reach, Recurrence, SHARDS_MAX,
-    Tags, TaskId,
+    ClientId, DeadLetterId, DedupHash, Due, GroupId, Headers, InstantMs, Outcome, Owner, Policy, Reach, Recurrence,
+    SHARDS_MAX, Tags, TaskId,
 };
 
 /// How far ahead of now the armed watermark is set. After a failover a cancel of what is due within this span can only
@@ -185,8 +185,8 @@ impl Ask {
     /// Whether it is work that this node has not taken on yet, and need not.
     fn is_new(&self) -> bool {
         if let Ask::Plain(Request::Run(request)) = self {
-return request.is_new();
-}
+            return request.is_new();
+        }
         if let Ask::Plain(Request::Work(request)) = self {
             return request.is_new();
         }

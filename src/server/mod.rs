@@ -145,11 +145,15 @@ impl Service {
 
     /// Refuses a queue or a workflow as a target while some nodes may be of a release that knows none.
     fn check_targets(&self, callback: Option<&CallbackConfig>, dlq: Option<&DlqPolicy>) -> Result<(), Problem> {
-        for (protocol, name, since) in [(Protocol::Queue, "queue", Format::QUEUES), (Protocol::Workflow, "workflow", Format::WORKFLOWS)] {
+        for (protocol, name, since) in
+            [(Protocol::Queue, "queue", Format::QUEUES), (Protocol::Workflow, "workflow", Format::WORKFLOWS)]
+        {
             let is_named = callback.is_some_and(|callback| callback.protocol() == protocol)
                 || dlq.and_then(|dlq| dlq.destination.split_once("://")).is_some_and(|(scheme, _)| scheme == name);
             if is_named && self.store.formats().written() < since {
-                let text = format!("a {name} takes a cluster that has left the older release behind: boomtool cluster upgrade");
+                let text = format!(
+                    "a {name} takes a cluster that has left the older release behind: boomtool cluster upgrade"
+                );
                 return Err(Problem::new(Code::Conflict, text));
             }
         }

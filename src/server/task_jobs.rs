@@ -27,7 +27,10 @@ use crate::task::{
 };
 use crate::wire::convert::job_in_payload;
 use crate::wire::problems::Code;
-use crate::wire::proto::{CancelJobRequest, CancelWorkflowRunRequest, GetJobRequest, GetWorkflowRunRequest, Job, NewJob, PlaceRunRequest, RetryPolicy, job, run, workflow_run};
+use crate::wire::proto::{
+    CancelJobRequest, CancelWorkflowRunRequest, GetJobRequest, GetWorkflowRunRequest, Job, NewJob, PlaceRunRequest,
+    RetryPolicy, job, run, workflow_run,
+};
 
 /// Requests that wait for the end of a job. They take places that workers need for polls, so other jobs are looked at after pauses.
 const WAITS_MAX: usize = 128;
@@ -50,7 +53,8 @@ impl Queues for TaskJobs {
     fn run(&self, origin: JobOrigin, delivery: Delivery) -> BoxFuture<'_, Result<Bytes, Failure>> {
         async move {
             let (policy, roles) = (delivery.policy.clone(), Roles::from_iter([Role::Producer]));
-            let session = Arc::new(Session::of_client(delivery.client.clone(), origin.owner, roles, ClientLimits::default()));
+            let session =
+                Arc::new(Session::of_client(delivery.client.clone(), origin.owner, roles, ClientLimits::default()));
             let ended = match policy.callback.is_queue() {
                 true => self.follow_job(&session, origin, delivery).boxed().await,
                 false => self.follow_run(&session, origin, delivery).boxed().await,
@@ -68,7 +72,12 @@ impl TaskJobs {
         Arc::new(Self { service, waits: Semaphore::new(WAITS_MAX) })
     }
 
-    async fn follow_job(&self, session: &Arc<Session>, origin: JobOrigin, delivery: Delivery) -> Result<Ended, Problem> {
+    async fn follow_job(
+        &self,
+        session: &Arc<Session>,
+        origin: JobOrigin,
+        delivery: Delivery,
+    ) -> Result<Ended, Problem> {
         let Delivery { task, payload, headers, policy, .. } = delivery;
         let is_recall = origin.step.is_some_and(|step| step.is_recall);
         let (queue, job) = job_of(&policy.callback, payload, headers.as_deref(), &origin.tags, origin.key)?;
@@ -81,15 +90,24 @@ impl TaskJobs {
         if origin.step.is_some() {
             start::link(&self.service, task, &job_id).await;
         }
-        let look = |wait_ms| jobs::get(&self.service, session, GetJobRequest { job_id: job_id.clone(), all_runs: false, wait_ms }).boxed();
-        let job = self.wait_for_end(look, |job| !matches!(job.state(), job::State::Waiting | job::State::Running)).await?;
+        let look = |wait_ms| {
+            jobs::get(&self.service, session, GetJobRequest { job_id: job_id.clone(), all_runs: false, wait_ms })
+                .boxed()
+        };
+        let job =
+            self.wait_for_end(look, |job| !matches!(job.state(), job::State::Waiting | job::State::Running)).await?;
         Ok(match job.state() {
             job::State::Succeeded => Ok(job.runs.first().map(|run| run.result.clone()).unwrap_or_default()),
             _ => Err(failure_of(&job)),
         })
     }
 
-    async fn follow_run(&self, session: &Arc<Session>, origin: JobOrigin, delivery: Delivery) -> Result<Ended, Problem> {
+    async fn follow_run(
+        &self,
+        session: &Arc<Session>,
+        origin: JobOrigin,
+        delivery: Delivery,
+    ) -> Result<Ended, Problem> {
         let (task, step) = (delivery.task, origin.step);
         let request = PlaceRunRequest {
             name: delivery.policy.callback.endpoint.to_string(),
@@ -104,14 +122,17 @@ impl TaskJobs {
         let run_id = until_definite(|| start::start(&self.service, session, request.clone()).boxed()).await?.run_id;
         if request.recalled {
             let reason = "the step that started it has ended".to_owned();
-            self.cancel(session, run_id.parse()?, CancelWorkflowRunRequest { run_id, reason, step: String::new() }).await;
+            self.cancel(session, run_id.parse()?, CancelWorkflowRunRequest { run_id, reason, step: String::new() })
+                .await;
             return Ok(Ok(Bytes::new()));
         }
         drop(request);
         if step.is_some() {
             start::link(&self.service, task, &run_id).await;
         }
-        let look = |wait_ms| show::get(&self.service, session, GetWorkflowRunRequest { run_id: run_id.clone(), wait_ms }).boxed();
+        let look = |wait_ms| {
+            show::get(&self.service, session, GetWorkflowRunRequest { run_id: run_id.clone(), wait_ms }).boxed()
+        };
         let answer = self.wait_for_end(look, |answer| answer.run.as_ref().is_some_and(|run| run.ended_ms > 0)).await?;
         let run = answer.run.unwrap_or_default();
         let what = match run.state() {
@@ -124,8 +145,11 @@ impl TaskJobs {
 
     /// Returns when the job or run is cancelled, has ended otherwise, or is gone.
     async fn cancel<O: Operation>(&self, session: &Arc<Session>, id: TaskId, request: O) {
-let service = &self.service;
-let ask = || from_leader(service, session, service.slots().group_of(id.slot()), request.clone(), &service.work.asked).boxed();
+        let service = &self.service;
+        let ask = || {
+            from_leader(service, session, service.slots().group_of(id.slot()), request.clone(), &service.work.asked)
+                .boxed()
+        };
         let _ = until_definite(ask).await;
     }
 
@@ -159,7 +183,11 @@ let ask = || from_leader(service, session, service.slots().group_of(id.slot()), 
     }
 
     /// `look` reads a job or a run, after waiting for its end for so many milliseconds.
-    async fn wait_for_end<T, F: Future<Output = Result<T, Problem>>>(&self, look: impl Fn(u64) -> F, has_ended: fn(&T) -> bool) -> Result<T, Problem> {
+    async fn wait_for_end<T, F: Future<Output = Result<T, Problem>>>(
+        &self,
+        look: impl Fn(u64) -> F,
+        has_ended: fn(&T) -> bool,
+    ) -> Result<T, Problem> {
         let mut pause = PAUSE_MIN;
         loop {
             // Counted from before the request, so that one wait follows another without a gap.
@@ -207,8 +235,8 @@ pub(super) fn check(
     tags: &Tags,
 ) -> Result<(), Problem> {
     if !callback.is_queue() {
-return Ok(Json::value("payload", &payload).map(drop)?);
-}
+        return Ok(Json::value("payload", &payload).map(drop)?);
+    }
     // With a key, as each attempt will have one.
     let (queue, job) = job_of(callback, payload, headers, tags, "key".to_owned())?;
     let settings = queues::settings(service, session.caller.owner.namespace, &queue)?.unwrap_or_default();

@@ -411,10 +411,10 @@ impl Shard<'_, '_> {
         };
         self.meta.begins.schedule(at.due_ms);
         self.rows.put_once(Key::timeline(self.group, at.due_ms, id), &row, TIMELINE_ROW_BYTES);
-if task.role.is_indexed_by_client() {
-        let mine = Key::by_client(self.group, task.owner, at.due_ms, id);
-        self.rows.put_once(mine, &row, TIMELINE_ROW_BYTES);
-}
+        if task.role.is_indexed_by_client() {
+            let mine = Key::by_client(self.group, task.owner, at.due_ms, id);
+            self.rows.put_once(mine, &row, TIMELINE_ROW_BYTES);
+        }
         self.schedule_labels(id, task, at.due_ms, &row)?;
         if *at != first_cursor(task) {
             self.rows.put(Key::cursor(self.group, id), at);
@@ -425,9 +425,9 @@ if task.role.is_indexed_by_client() {
     /// To be called while the task is stored as it was when it was scheduled.
     fn unschedule(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
         self.rows.delete_once(Key::timeline(self.group, at.due_ms, id));
-if task.role.is_indexed_by_client() {
-        self.rows.delete_once(Key::by_client(self.group, task.owner, at.due_ms, id));
-}
+        if task.role.is_indexed_by_client() {
+            self.rows.delete_once(Key::by_client(self.group, task.owner, at.due_ms, id));
+        }
         self.unschedule_labels(id, task, at)?;
         if *at != first_cursor(task) {
             self.rows.delete(Key::cursor(self.group, id));

@@ -18,8 +18,8 @@ impl Shard<'_, '_> {
             return Ok(Reply::Stale);
         }
         if self.settle_step(id, &task, &at, &outcome)? {
-return Ok(Reply::Settled);
-}
+            return Ok(Reply::Settled);
+        }
         match outcome {
             Outcome::Acknowledged | Outcome::Answered(_) => {
                 if let Role::Copy(copy) = &task.role {
@@ -69,7 +69,8 @@ return Ok(Reply::Settled);
         let due_ms = super::shown_due(task, at.occurrence);
         // In older formats `queue://` and `workflow://` are plain text.
         let copy = policy.for_copy().filter(|copy| !copy.callback.is_queue() || self.meta.format >= Format::QUEUES);
-        let copy = copy.filter(|copy| copy.callback.protocol != Protocol::Workflow || self.meta.format >= Format::WORKFLOWS);
+        let copy =
+            copy.filter(|copy| copy.callback.protocol != Protocol::Workflow || self.meta.format >= Format::WORKFLOWS);
         // Those of one recurring task share a payload.
         let own_bytes = if shown == id && task.recurrence.is_none() { task.payload.size() } else { 0 };
         let row = DeadLetterRow {

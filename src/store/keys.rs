@@ -106,7 +106,9 @@ pub fn is_read_alone(key: &[u8]) -> bool {
         LABEL_USE,
         BULK,
     ];
-    key.get(2).is_some_and(|tag| READ_ALONE.contains(tag) || work_keys::READ_ALONE.contains(tag) || run_keys::is_read_alone(*tag))
+    key.get(2).is_some_and(|tag| {
+        READ_ALONE.contains(tag) || work_keys::READ_ALONE.contains(tag) || run_keys::is_read_alone(*tag)
+    })
 }
 
 /// What history is forgotten by.

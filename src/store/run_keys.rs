@@ -76,7 +76,16 @@ pub enum Part {
 
 impl Part {
     const ALL: [Self; 10] = [
-        Self::Run, Self::Head, Self::Input, Self::Result, Self::Plan, Self::Step, Self::Output, Self::Items, Self::Agenda, Self::History,
+        Self::Run,
+        Self::Head,
+        Self::Input,
+        Self::Result,
+        Self::Plan,
+        Self::Step,
+        Self::Output,
+        Self::Items,
+        Self::Agenda,
+        Self::History,
     ];
 }
 
@@ -106,7 +115,8 @@ pub enum RunPrefix {
 
 /// A hash of several fields, which differs from that of any key that a client gives a task.
 pub fn hash_of(fields: &[&[u8]]) -> DedupHash {
-    let with_field = |hash: Sha256, field: &&[u8]| hash.chain_update((field.len() as u64).to_be_bytes()).chain_update(field);
+    let with_field =
+        |hash: Sha256, field: &&[u8]| hash.chain_update((field.len() as u64).to_be_bytes()).chain_update(field);
     let digest = fields.iter().fold(Sha256::new(), with_field).chain_update([0xfe]).finalize();
     let mut hash = [0; 16];
     hash.copy_from_slice(&digest[..16]);
@@ -146,7 +156,9 @@ impl RunKey {
             Self::Gate(hash) => joined(GATE, &[&hash.0]),
             Self::Listed(list, id) => joined(LISTED, &[&list.0, &(!id.made_at()).to_be_bytes(), id.as_bytes()]),
             Self::Expiry(at_ms, id) => joined(EXPIRY, &[&at_ms.to_be_bytes(), id.as_bytes()]),
-            Self::Workflow(namespace, name) => joined(WORKFLOW, &[&namespace.0.to_be_bytes(), name.as_str().as_bytes()]),
+            Self::Workflow(namespace, name) => {
+                joined(WORKFLOW, &[&namespace.0.to_be_bytes(), name.as_str().as_bytes()])
+            }
             Self::Version(namespace, name, version) => {
                 joined(VERSION, &[&namespace.0.to_be_bytes(), &version.to_be_bytes(), name.as_str().as_bytes()])
             }

@@ -319,7 +319,11 @@ pub enum Duty {
     /// It has the id of its run, and is due when that has work left or times out.
     Continue,
     /// It ends a sleep, or fails a wait.
-    Alarm { run: TaskId, at: At, is_timeout: bool },
+    Alarm {
+        run: TaskId,
+        at: At,
+        is_timeout: bool,
+    },
     Deliver(StepDuty),
 }
 

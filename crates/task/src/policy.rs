@@ -50,7 +50,7 @@ impl Protocol {
             Protocol::Http => "http",
             Protocol::Udp => "udp",
             Protocol::Queue => "queue",
-Protocol::Workflow => "workflow",
+            Protocol::Workflow => "workflow",
         }
     }
 }
@@ -222,7 +222,7 @@ impl Callback {
             "udp" => Self::new(Protocol::Udp, rest),
             "grpc" => Self::new(Protocol::Grpc, rest),
             "queue" => Self::new(Protocol::Queue, rest),
-"workflow" => Self::new(Protocol::Workflow, rest),
+            "workflow" => Self::new(Protocol::Workflow, rest),
             "http" | "https" => Self::new(Protocol::Http, url),
             _ => return None,
         })
@@ -254,12 +254,12 @@ impl Callback {
             Protocol::Grpc => endpoint.strip_prefix("grpc://").unwrap_or(endpoint),
             Protocol::Http => endpoint,
             Protocol::Queue => endpoint.strip_prefix("queue://").unwrap_or(endpoint),
-Protocol::Workflow => endpoint.strip_prefix("workflow://").unwrap_or(endpoint),
+            Protocol::Workflow => endpoint.strip_prefix("workflow://").unwrap_or(endpoint),
         };
         match protocol {
             Protocol::Tcp => check_host_port(endpoint)?,
             Protocol::Queue => drop(endpoint.parse::<QueueName>()?),
-Protocol::Workflow => drop(endpoint.parse::<WorkflowName>()?),
+            Protocol::Workflow => drop(endpoint.parse::<WorkflowName>()?),
             Protocol::Udp => check_host_port(endpoint.strip_suffix(ENVELOPE_SUFFIX).unwrap_or(endpoint))?,
             Protocol::Http | Protocol::Grpc => {
                 let rest = endpoint.strip_prefix("http://").or_else(|| endpoint.strip_prefix("https://"));

@@ -26,7 +26,7 @@ pub fn callback_from(message: &proto::CallbackConfig) -> Result<Callback, Invali
         Ok(callback_config::Protocol::Http) => Protocol::Http,
         Ok(callback_config::Protocol::Udp) => Protocol::Udp,
         Ok(callback_config::Protocol::Queue) => Protocol::Queue,
-Ok(callback_config::Protocol::Workflow) => Protocol::Workflow,
+        Ok(callback_config::Protocol::Workflow) => Protocol::Workflow,
         Err(_) => return Err(Invalid::new(format!("callback.protocol: {} is unknown", message.protocol))),
     };
     let options = CallbackOptions {
@@ -53,7 +53,7 @@ pub fn callback_shown(callback: &Callback) -> proto::CallbackConfig {
         Protocol::Http => callback_config::Protocol::Http,
         Protocol::Udp => callback_config::Protocol::Udp,
         Protocol::Queue => callback_config::Protocol::Queue,
-Protocol::Workflow => callback_config::Protocol::Workflow,
+        Protocol::Workflow => callback_config::Protocol::Workflow,
     };
     let CallbackOptions { secret: _, timeout_ms, acknowledge, http2, follow_redirects } = callback.options;
     proto::CallbackConfig {

@@ -60,10 +60,17 @@ impl InParts for ListWorkflowRunsRequest {
         let wanted = State::try_from(self.state).map_err(|_| Problem::invalid("state: has an unknown number"))?;
         let from = match self.next_token.as_str() {
             "" => Place::new(),
-            token => place_behind(INDEX, token).ok_or_else(|| Problem::invalid("next_token: is not one of this list"))?,
+            token => {
+                place_behind(INDEX, token).ok_or_else(|| Problem::invalid("next_token: is not one of this list"))?
+            }
         };
         let list = RunPrefix::Listed(run_keys::list(session.caller.owner.namespace, &self.workflow));
-        let lanes = groups.iter().map(|&group| Lane { group, prefix: Key::run_range(group, list).0, from: Place::new(), until: None });
+        let lanes = groups.iter().map(|&group| Lane {
+            group,
+            prefix: Key::run_range(group, list).0,
+            from: Place::new(),
+            until: None,
+        });
         let owners = Some(service.proposer.slots().as_ref());
         let mut scan = Scan::new(&service.store, Range { lanes: lanes.collect(), from, owners, with_values: false })?;
         let (mut part, room, mut bytes) = (Part::default(), self.room(service), 0);
@@ -71,7 +78,9 @@ impl InParts for ListWorkflowRunsRequest {
             let Some((group, place, _)) = scan.next()? else { return Ok(Part { more_behind: None, ..part }) };
             let id = TaskId::from_stored(place.last_chunk().copied().unwrap_or_default());
             let row: Option<RunRow> = get_row(&service.store, &Key::run_part(group, run_keys::Part::Run, id, 0))?;
-            let row = row.filter(|row| row.progress.phase.is_visible() && session.caller.reach(Right::See).holds(row.spec.owner));
+            let row = row.filter(|row| {
+                row.progress.phase.is_visible() && session.caller.reach(Right::See).holds(row.spec.owner)
+            });
             if let Some(run) = row.map(|row| shown(id, row)).filter(|run| [State::Any, run.state()].contains(&wanted)) {
                 bytes += ITEM_BYTES + run.encoded_len();
                 if part.items.len() == room.items || bytes > room.bytes && !part.items.is_empty() {
@@ -91,5 +100,9 @@ impl InParts for ListWorkflowRunsRequest {
 
 fn answer(part: Part<WorkflowRun>) -> ListWorkflowRunsResponse {
     let next_token = part.more_behind.map_or_else(String::new, |place| token(INDEX, &place));
-    ListWorkflowRunsResponse { runs: part.items.into_iter().map(|(_, run)| run).collect(), next_token, ..Default::default() }
+    ListWorkflowRunsResponse {
+        runs: part.items.into_iter().map(|(_, run)| run).collect(),
+        next_token,
+        ..Default::default()
+    }
 }

@@ -86,7 +86,7 @@ impl Work {
             asked: places(),
             peeks: places(),
             waits: places(),
-blueprints: Blueprints::default(),
+            blueprints: Blueprints::default(),
         })
     }
 

@@ -65,7 +65,11 @@ pub(in crate::server) async fn catch_up(service: &Service, namespace: NamespaceI
 }
 
 /// Waits until this node's copy of a namespace's queues or workflows is recent enough.
-pub(in crate::server) async fn caught_up(service: &Service, namespace: NamespaceId, is_recent: impl Fn() -> Result<bool, Problem>) -> Result<(), Problem> {
+pub(in crate::server) async fn caught_up(
+    service: &Service,
+    namespace: NamespaceId,
+    is_recent: impl Fn() -> Result<bool, Problem>,
+) -> Result<(), Problem> {
     let mut changes = service.work.registry_changes(namespace);
     let caught_up = async {
         while !is_recent()? {

@@ -24,7 +24,11 @@ impl Blueprints {
         self.known.lock().get(&serial).cloned()
     }
 
-    pub async fn get_or_compile<E>(&self, serial: Serial, compile: impl FnOnce() -> Result<Blueprint, E>) -> Result<Arc<Blueprint>, E> {
+    pub async fn get_or_compile<E>(
+        &self,
+        serial: Serial,
+        compile: impl FnOnce() -> Result<Blueprint, E>,
+    ) -> Result<Arc<Blueprint>, E> {
         if let Some(known) = self.get(serial) {
             return Ok(known);
         }

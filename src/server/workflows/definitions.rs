@@ -39,14 +39,25 @@ fn unknown(name: &WorkflowName) -> Problem {
 }
 
 /// One version, of which 0 is the latest; and the number of the latest.
-fn kept(service: &Service, namespace: NamespaceId, name: &WorkflowName, version: u64) -> Result<(KeptVersion, u64), Problem> {
+fn kept(
+    service: &Service,
+    namespace: NamespaceId,
+    name: &WorkflowName,
+    version: u64,
+) -> Result<(KeptVersion, u64), Problem> {
     let row: WorkflowRow = read(service, &RunKey::Workflow(namespace, name.clone()))?.ok_or_else(|| unknown(name))?;
     let found = row.kept.iter().rfind(|kept| version == 0 || kept.version == version);
-    let gone = || Problem::new(Code::NotFound, format!("workflow '{name}' has no version {version}, or no longer keeps it"));
+    let gone =
+        || Problem::new(Code::NotFound, format!("workflow '{name}' has no version {version}, or no longer keeps it"));
     Ok((*found.ok_or_else(gone)?, row.latest.version))
 }
 
-fn compiled(service: &Service, namespace: NamespaceId, name: &WorkflowName, wanted: KeptVersion) -> Result<(VersionRow, Graph), Problem> {
+fn compiled(
+    service: &Service,
+    namespace: NamespaceId,
+    name: &WorkflowName,
+    wanted: KeptVersion,
+) -> Result<(VersionRow, Graph), Problem> {
     let row: Option<VersionRow> = read(service, &RunKey::Version(namespace, name.clone(), wanted.version))?;
     // The workflow may have been deleted and stored anew since.
     let is_same = kept(service, namespace, name, wanted.version)?.0 == wanted;
@@ -56,14 +67,24 @@ fn compiled(service: &Service, namespace: NamespaceId, name: &WorkflowName, want
 }
 
 /// A version as runs take it, and its number.
-pub(super) async fn blueprint(service: &Service, namespace: NamespaceId, name: &WorkflowName, version: u64) -> Result<(Arc<Blueprint>, u64), Problem> {
+pub(super) async fn blueprint(
+    service: &Service,
+    namespace: NamespaceId,
+    name: &WorkflowName,
+    version: u64,
+) -> Result<(Arc<Blueprint>, u64), Problem> {
     let (kept, _) = kept(service, namespace, name, version)?;
     let compile = || compiled(service, namespace, name, kept).map(|(_, graph)| Blueprint::from(graph));
     Ok((service.work.blueprints.get_or_compile((namespace, kept.serial), compile).await?, kept.version))
 }
 
 /// The latest versions of at most `limit` workflows, by name.
-pub(super) fn latest(service: &Service, namespace: NamespaceId, behind: Option<WorkflowName>, limit: usize) -> Result<Vec<(WorkflowName, Summary)>, StoreError> {
+pub(super) fn latest(
+    service: &Service,
+    namespace: NamespaceId,
+    behind: Option<WorkflowName>,
+    limit: usize,
+) -> Result<Vec<(WorkflowName, Summary)>, StoreError> {
     let (first, until) = Key::run_range(GroupId::CLUSTER, RunPrefix::Workflows(namespace));
     let from = behind.map_or(first, |name| Key::run(GroupId::CLUSTER, &RunKey::Workflow(namespace, name)).join(&[0]));
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| match parse_state(key) {
@@ -85,7 +106,11 @@ fn sealed(service: &Service, secret: Option<Secret>) -> Option<Secret> {
     service.keyring.seal(callback).options.secret
 }
 
-pub(in crate::server) async fn put(service: &Arc<Service>, session: &Arc<Session>, request: proto::PutWorkflowRequest) -> Result<proto::PutWorkflowResponse, Problem> {
+pub(in crate::server) async fn put(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: proto::PutWorkflowRequest,
+) -> Result<proto::PutWorkflowResponse, Problem> {
     let name: WorkflowName = request.name.parse()?;
     let plain = (!request.secret.is_empty()).then(|| Secret::new(&request.secret)).transpose()?;
     let (its_name, secret, validate_only) = (name.clone(), sealed(service, plain.clone()), request.validate_only);
@@ -130,7 +155,11 @@ pub(in crate::server) async fn put(service: &Arc<Service>, session: &Arc<Session
     }
 }
 
-pub(in crate::server) async fn delete(service: &Service, session: &Session, request: proto::DeleteWorkflowRequest) -> Result<proto::DeleteWorkflowResponse, Problem> {
+pub(in crate::server) async fn delete(
+    service: &Service,
+    session: &Session,
+    request: proto::DeleteWorkflowRequest,
+) -> Result<proto::DeleteWorkflowResponse, Problem> {
     let name: WorkflowName = request.name.parse()?;
     let (namespace, reach) = (session.caller.owner.namespace, session.caller.reach(Right::Change));
     match propose(service, GroupId::CLUSTER, RunRequest::Delete { namespace, reach, name: name.clone() }).await? {
@@ -140,7 +169,11 @@ pub(in crate::server) async fn delete(service: &Service, session: &Session, requ
     }
 }
 
-pub(in crate::server) fn get(service: &Service, session: &Session, request: &proto::GetWorkflowRequest) -> Result<proto::GetWorkflowResponse, Problem> {
+pub(in crate::server) fn get(
+    service: &Service,
+    session: &Session,
+    request: &proto::GetWorkflowRequest,
+) -> Result<proto::GetWorkflowResponse, Problem> {
     let (namespace, name) = (session.caller.owner.namespace, request.name.parse::<WorkflowName>()?);
     let (wanted, latest) = kept(service, namespace, &name, request.version)?;
     let (row, graph) = compiled(service, namespace, &name, wanted)?;
@@ -148,7 +181,11 @@ pub(in crate::server) fn get(service: &Service, session: &Session, request: &pro
     Ok(proto::GetWorkflowResponse { workflow, definition: row.document, graph: nodes(&graph), ..Default::default() })
 }
 
-pub(in crate::server) fn list(service: &Service, session: &Session, request: &proto::ListWorkflowsRequest) -> Result<proto::ListWorkflowsResponse, Problem> {
+pub(in crate::server) fn list(
+    service: &Service,
+    session: &Session,
+    request: &proto::ListWorkflowsRequest,
+) -> Result<proto::ListWorkflowsResponse, Problem> {
     let behind = (!request.next_token.is_empty()).then(|| request.next_token.parse::<WorkflowName>()).transpose();
     let behind = behind.map_err(|_| Problem::invalid("next_token: is not one of this list"))?;
     let (limit, mut bytes, mut page) = (page_limit(request.limit), 0, proto::ListWorkflowsResponse::default());
@@ -156,7 +193,9 @@ pub(in crate::server) fn list(service: &Service, session: &Session, request: &pr
         let version = summary.version;
         let workflow = shown(&name, summary, version);
         bytes += ITEM_BYTES + workflow.encoded_len();
-        if let Some(last) = page.workflows.last().filter(|_| page.workflows.len() == limit || bytes > page_bytes(service)) {
+        if let Some(last) =
+            page.workflows.last().filter(|_| page.workflows.len() == limit || bytes > page_bytes(service))
+        {
             page.next_token = last.name.clone();
             break;
         }

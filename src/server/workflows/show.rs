@@ -50,7 +50,15 @@ pub(in crate::server) fn shown(id: TaskId, RunRow { spec, progress: run }: RunRo
         ended_ms: run.ended_ms,
         concurrency_key: spec.gate.map(|gate| gate.key).unwrap_or_default(),
         started_by: spec.started_by,
-        steps: Some(proto::StepCounts { waiting: waiting + ready, running, succeeded, failed, skipped, omitted, cancelled }),
+        steps: Some(proto::StepCounts {
+            waiting: waiting + ready,
+            running,
+            succeeded,
+            failed,
+            skipped,
+            omitted,
+            cancelled,
+        }),
         ..Default::default()
     }
 }
@@ -65,7 +73,11 @@ pub(super) fn whole(run: &Run<'_>) -> Result<WorkflowRun, Problem> {
 }
 
 /// Reads a run on the leader of its shard, after at most one slice of the wait for its end.
-pub(in crate::server) async fn get_here(service: &Service, session: &Session, request: GetWorkflowRunRequest) -> Result<GetWorkflowRunResponse, Problem> {
+pub(in crate::server) async fn get_here(
+    service: &Service,
+    session: &Session,
+    request: GetWorkflowRunRequest,
+) -> Result<GetWorkflowRunResponse, Problem> {
     let mut run = Run::open(service, session, &request.run_id, Right::See)?;
     if request.wait_ms > 0 {
         let slice = wait(request.wait_ms)?.min(WAIT_SLICE);
@@ -75,12 +87,17 @@ pub(in crate::server) async fn get_here(service: &Service, session: &Session, re
 }
 
 /// Reads a run from any node, after the whole wait for its end.
-pub(in crate::server) async fn get(service: &Arc<Service>, session: &Arc<Session>, mut request: GetWorkflowRunRequest) -> Result<GetWorkflowRunResponse, Problem> {
+pub(in crate::server) async fn get(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    mut request: GetWorkflowRunRequest,
+) -> Result<GetWorkflowRunResponse, Problem> {
     since(service, Format::WORKFLOWS)?;
     let (slot, until) = (run_id(&request.run_id)?.slot(), Instant::now() + wait(request.wait_ms)?);
     let places = if request.wait_ms > 0 { &service.work.waits } else { &service.work.asked };
     loop {
-        let answer = from_leader(service, session, service.slots().group_of(slot), request.clone(), places).boxed().await?;
+        let answer =
+            from_leader(service, session, service.slots().group_of(slot), request.clone(), places).boxed().await?;
         request.wait_ms = millis(until.saturating_duration_since(Instant::now()));
         if answer.run.as_ref().is_some_and(|run| run.ended_ms > 0) || request.wait_ms == 0 {
             return Ok(answer);
@@ -134,12 +151,19 @@ fn cursor(token: &str) -> Result<(u32, u32), Problem> {
     numbers.ok_or_else(|| Problem::invalid("next_token: is not one of this list"))
 }
 
-fn shown_step(run: &Run<'_>, names: &mut Names, at: At, plan: &PlanRow, mut row: StepRow) -> Result<proto::WorkflowStep, Problem> {
+fn shown_step(
+    run: &Run<'_>,
+    names: &mut Names,
+    at: At,
+    plan: &PlanRow,
+    mut row: StepRow,
+) -> Result<proto::WorkflowStep, Problem> {
     if let Some(task) = row.task.filter(|_| row.state == StepState::Running)
         && let Some((_, cursor)) = shard::read_task(&run.service.store, run.group, task)?
     {
         row.attempts = cursor.attempt;
-        row.reason = cursor.failure.map(|(failure, _)| format!("the attempt before failed: {failure}")).unwrap_or_default();
+        row.reason =
+            cursor.failure.map(|(failure, _)| format!("the attempt before failed: {failure}")).unwrap_or_default();
     }
     let kind = if at.child.is_some() { run.work(at, &plan.step)?.kind() } else { plan.step.kind() };
     let after: &[StepNumber] = if at.child.is_some() { &[] } else { &plan.edges.after };
@@ -163,8 +187,13 @@ fn shown_step(run: &Run<'_>, names: &mut Names, at: At, plan: &PlanRow, mut row:
     })
 }
 
-pub(in crate::server) fn steps(service: &Service, session: &Session, request: &proto::ListWorkflowStepsRequest) -> Result<proto::ListWorkflowStepsResponse, Problem> {
-    let wanted = workflow_step::State::try_from(request.state).map_err(|_| Problem::invalid("state: has an unknown number"))?;
+pub(in crate::server) fn steps(
+    service: &Service,
+    session: &Session,
+    request: &proto::ListWorkflowStepsRequest,
+) -> Result<proto::ListWorkflowStepsResponse, Problem> {
+    let wanted =
+        workflow_step::State::try_from(request.state).map_err(|_| Problem::invalid("state: has an unknown number"))?;
     let (step, child) = cursor(&request.next_token)?;
     let run = Run::open(service, session, &request.run_id, Right::See)?;
     let only = (!request.step.is_empty()).then(|| run.named(&request.step)).transpose()?.map(|(at, _)| at);
@@ -187,7 +216,11 @@ pub(in crate::server) fn steps(service: &Service, session: &Session, request: &p
     Ok(proto::ListWorkflowStepsResponse { steps: page.items, next_token, ..Default::default() })
 }
 
-pub(in crate::server) fn history(service: &Service, session: &Session, request: &proto::WorkflowHistoryRequest) -> Result<proto::WorkflowHistoryResponse, Problem> {
+pub(in crate::server) fn history(
+    service: &Service,
+    session: &Session,
+    request: &proto::WorkflowHistoryRequest,
+) -> Result<proto::WorkflowHistoryResponse, Problem> {
     let from = cursor(&request.next_token)?;
     let run = Run::open(service, session, &request.run_id, Right::See)?;
     let (mut page, mut names, mut next_token) = (Page::new(service, request.limit), Names::default(), String::new());

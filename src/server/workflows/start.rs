@@ -94,13 +94,24 @@ async fn catch_up(service: &Service, session: &Session, wanted: u64) -> Result<(
     caught_up(service, namespace, || Ok(serial(service, namespace)? >= wanted)).await
 }
 
-async fn ask_at(service: &Arc<Service>, session: &Arc<Session>, slot: Slot, ask: Ask, request: &PlaceRunRequest) -> Result<PlaceRunResponse, Problem> {
+async fn ask_at(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    slot: Slot,
+    ask: Ask,
+    request: &PlaceRunRequest,
+) -> Result<PlaceRunResponse, Problem> {
     let request = PlaceRunRequest { ask: ask.into(), slot: slot.0.into(), ..request.clone() };
     from_leader(service, session, service.slots().group_of(slot), request, &service.work.asked).boxed().await
 }
 
 /// The run that an answer names, or the one in the slot that it points to.
-async fn run_behind(service: &Arc<Service>, session: &Arc<Session>, request: &PlaceRunRequest, mut answer: PlaceRunResponse) -> Result<Option<StartWorkflowResponse>, Problem> {
+async fn run_behind(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: &PlaceRunRequest,
+    mut answer: PlaceRunResponse,
+) -> Result<Option<StartWorkflowResponse>, Problem> {
     if let Some(reserved) = answer.reserved {
         answer = ask_at(service, session, slot(reserved)?, Ask::Find, request).await?;
     }
@@ -109,14 +120,22 @@ async fn run_behind(service: &Arc<Service>, session: &Arc<Session>, request: &Pl
 }
 
 /// The run that has the request's idempotency key, if any has.
-pub(in crate::server) async fn find(service: &Arc<Service>, session: &Arc<Session>, request: &PlaceRunRequest) -> Result<Option<StartWorkflowResponse>, Problem> {
+pub(in crate::server) async fn find(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: &PlaceRunRequest,
+) -> Result<Option<StartWorkflowResponse>, Problem> {
     let Some(key) = idempotency_key(session, request) else { return Ok(None) };
     let answer = ask_at(service, session, key.slot(), Ask::Find, request).await?;
     run_behind(service, session, request, answer).await
 }
 
 /// Starts a run from any node. The request says what is to run; where is found out here.
-pub(in crate::server) async fn start(service: &Arc<Service>, session: &Arc<Session>, mut request: PlaceRunRequest) -> Result<StartWorkflowResponse, Problem> {
+pub(in crate::server) async fn start(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    mut request: PlaceRunRequest,
+) -> Result<StartWorkflowResponse, Problem> {
     at_most("dedup_key", request.dedup_key.len(), KEY_BYTES_MAX)?;
     refresh(service, session).await?;
     let Checked { version, gate, .. } = match check(service, session, &request).await {
@@ -141,13 +160,21 @@ pub(in crate::server) async fn start(service: &Arc<Service>, session: &Arc<Sessi
     run_behind(service, session, &request, answer).await?.ok_or_else(taken)
 }
 
-pub(in crate::server) async fn by_request(service: &Arc<Service>, session: &Arc<Session>, request: StartWorkflowRequest) -> Result<StartWorkflowResponse, Problem> {
+pub(in crate::server) async fn by_request(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: StartWorkflowRequest,
+) -> Result<StartWorkflowResponse, Problem> {
     let StartWorkflowRequest { name, version, input, dedup_key } = request;
     let (input, started_by) = (input.into(), "request".to_owned());
     start(service, session, PlaceRunRequest { name, version, input, dedup_key, started_by, ..Default::default() }).await
 }
 
-pub(in crate::server) async fn by_event(service: &Arc<Service>, session: &Arc<Session>, request: proto::PublishEventRequest) -> Result<proto::PublishEventResponse, Problem> {
+pub(in crate::server) async fn by_event(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: proto::PublishEventRequest,
+) -> Result<proto::PublishEventResponse, Problem> {
     let proto::PublishEventRequest { event, input, dedup_key } = request;
     event.parse::<WorkflowName>().map_err(|invalid| Problem::invalid(invalid.0.replacen("workflow", "event", 1)))?;
     at_most("dedup_key", dedup_key.len(), KEY_BYTES_MAX)?;
@@ -155,16 +182,21 @@ pub(in crate::server) async fn by_event(service: &Arc<Service>, session: &Arc<Se
     refresh(service, session).await?;
     let mut workflows = blocking::in_place(|| latest(service, session.caller.owner.namespace, None, usize::MAX))?;
     workflows.retain(|(_, summary)| summary.events.contains(&event));
-    let common = PlaceRunRequest { input: input.into(), dedup_key, started_by: format!("event:{event}"), ..Default::default() };
+    let common =
+        PlaceRunRequest { input: input.into(), dedup_key, started_by: format!("event:{event}"), ..Default::default() };
     let mut runs = Vec::new();
     for (name, _) in workflows {
         let workflow = name.to_string();
-        let started = match start(service, session, PlaceRunRequest { name: workflow.clone(), ..common.clone() }).await {
+        let started = match start(service, session, PlaceRunRequest { name: workflow.clone(), ..common.clone() }).await
+        {
             Ok(run) => Started { workflow, run_id: run.run_id, duplicate: run.duplicate, error: String::new() },
             Err(problem) if is_definite(&problem) => Started { workflow, error: problem.text, ..Default::default() },
             Err(problem) if runs.is_empty() => return Err(problem),
             Err(problem) => {
-                return Err(Problem::maybe_done(format!("the workflows before '{name}' have got the event; then: {}", problem.text)));
+                return Err(Problem::maybe_done(format!(
+                    "the workflows before '{name}' have got the event; then: {}",
+                    problem.text
+                )));
             }
         };
         runs.push(started);
@@ -179,10 +211,16 @@ pub(in crate::server) fn is_definite(problem: &Problem) -> bool {
 }
 
 /// The part of a start that one leader does.
-pub(in crate::server) async fn place(service: &Service, session: &Session, request: PlaceRunRequest) -> Result<PlaceRunResponse, Problem> {
+pub(in crate::server) async fn place(
+    service: &Service,
+    session: &Session,
+    request: PlaceRunRequest,
+) -> Result<PlaceRunResponse, Problem> {
     let (here, mut answer) = (slot(request.slot)?, PlaceRunResponse::default());
     let reply = match request.ask() {
-        Ask::Catalog => return Ok(PlaceRunResponse { serial: serial(service, session.caller.owner.namespace)?, ..answer }),
+        Ask::Catalog => {
+            return Ok(PlaceRunResponse { serial: serial(service, session.caller.owner.namespace)?, ..answer });
+        }
         Ask::Find => {
             let key = idempotency_key(session, &request).ok_or_else(|| Problem::invalid("dedup_key: is empty"))?;
             let find = RunRequest::Find { slot: here, key, reserve: request.reserve.map(slot).transpose()? };
@@ -201,7 +239,12 @@ pub(in crate::server) async fn place(service: &Service, session: &Session, reque
     Ok(answer)
 }
 
-async fn store(service: &Service, session: &Session, slot: Slot, request: PlaceRunRequest) -> Result<RunReply, Problem> {
+async fn store(
+    service: &Service,
+    session: &Session,
+    slot: Slot,
+    request: PlaceRunRequest,
+) -> Result<RunReply, Problem> {
     catch_up(service, session, request.serial).await?;
     // The sender has checked the same, so the definition has changed since: it has to look again.
     let checked = check(service, session, &request).await.ok();
@@ -232,7 +275,8 @@ async fn store(service: &Service, session: &Session, slot: Slot, request: PlaceR
         without_room: place.is_err() && !request.recalled,
         is_recalled: request.recalled,
     };
-    let (group, id) = (service.slots().group_of(slot), TaskId::new(service.clock.now_ms(), slot, random::source().random()));
+    let (group, id) =
+        (service.slots().group_of(slot), TaskId::new(service.clock.now_ms(), slot, random::source().random()));
     let mut reply = propose(service, group, RunRequest::Start(id, Box::new(new))).await?;
     for part in &blueprint.parts[1..] {
         if reply == RunReply::Done {

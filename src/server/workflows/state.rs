@@ -27,13 +27,17 @@ const BUSY_RETRY: Duration = Duration::from_millis(100);
 impl From<RunRefusal> for Problem {
     fn from(refusal: RunRefusal) -> Self {
         match refusal {
-            RunRefusal::NotFound => Self::new(Code::NotFound, "the run is not known: it was never started, or is no longer kept"),
+            RunRefusal::NotFound => {
+                Self::new(Code::NotFound, "the run is not known: it was never started, or is no longer kept")
+            }
             RunRefusal::Foreign => Self::new(Code::Conflict, "a workflow of another client has this name"),
             RunRefusal::Busy => Self::overloaded("another change is under way; nothing was done", BUSY_RETRY),
             RunRefusal::NoRoom => Self::new(Code::LimitReached, "the quota of its client is used up"),
             RunRefusal::TooLate(why) => Self::new(Code::TooLate, format!("{why}; nothing was changed")),
             RunRefusal::Conflict(why) => Self::new(Code::Conflict, format!("{why}; nothing was changed")),
-            RunRefusal::Limit(most, of) => Self::new(Code::LimitReached, format!("the limit of {most} {of} is reached")),
+            RunRefusal::Limit(most, of) => {
+                Self::new(Code::LimitReached, format!("the limit of {most} {of} is reached"))
+            }
         }
     }
 }
@@ -82,11 +86,19 @@ impl<'a> Run<'a> {
 
     /// Refuses what was read since the run was opened, if rows may have been missed because it has moved, expired or been retried.
     pub fn check_unchanged(&self) -> Result<(), Problem> {
-        if self.again()?.row.progress.retries == self.row.progress.retries { Ok(()) } else { Err(RunRefusal::Busy.into()) }
+        if self.again()?.row.progress.retries == self.row.progress.retries {
+            Ok(())
+        } else {
+            Err(RunRefusal::Busy.into())
+        }
     }
 
     /// Waits until the run is as wanted; false if the time runs out first.
-    pub async fn wait_until(&mut self, within: Duration, is_wanted: impl Fn(&Run<'_>) -> Result<bool, Problem>) -> Result<bool, Problem> {
+    pub async fn wait_until(
+        &mut self,
+        within: Duration,
+        is_wanted: impl Fn(&Run<'_>) -> Result<bool, Problem>,
+    ) -> Result<bool, Problem> {
         let until = Instant::now() + within;
         loop {
             // Before it is read, or a change could be missed.
@@ -162,7 +174,11 @@ impl<'a> Run<'a> {
     }
 
     /// Shows `look` the steps from `from` on, each followed by its children, until it returns false. Returns where that was.
-    pub fn scan(&self, from: At, mut look: impl FnMut(At, &PlanRow, StepRow) -> Result<bool, Problem>) -> Result<Option<At>, Problem> {
+    pub fn scan(
+        &self,
+        from: At,
+        mut look: impl FnMut(At, &PlanRow, StepRow) -> Result<bool, Problem>,
+    ) -> Result<Option<At>, Problem> {
         for number in from.step..self.row.spec.step_count {
             let plan = self.plan(number)?;
             let children = (0..self.step(number.into())?.children()).map(|index| At::child(number, index));

@@ -32,11 +32,16 @@ fn unconfirmed(problem: Problem) -> Problem {
 }
 
 /// Answers only when all that it concerns has ended, which for a large run takes several log entries.
-pub(in crate::server) async fn cancel(service: &Service, session: &Session, request: proto::CancelWorkflowRunRequest) -> Result<CancelWorkflowRunResponse, Problem> {
+pub(in crate::server) async fn cancel(
+    service: &Service,
+    session: &Session,
+    request: proto::CancelWorkflowRunRequest,
+) -> Result<CancelWorkflowRunResponse, Problem> {
     at_most("reason", request.reason.len(), NOTE_BYTES_MAX)?;
     let run = Run::open(service, session, &request.run_id, Right::Change)?;
     let only = run.named_if_any(&request.step)?;
-    let reason = if request.reason.is_empty() { format!("cancelled by {}", session.caller.client) } else { request.reason };
+    let reason =
+        if request.reason.is_empty() { format!("cancelled by {}", session.caller.client) } else { request.reason };
     steer(&run, session, Steer::Cancel(only, reason)).await?;
     let mut now = run.again().map_err(unconfirmed)?;
     let stopped = now.wait_until(WAIT_SLICE, |run| match only {
@@ -73,14 +78,22 @@ fn cancelled_steps(run: &Run<'_>, only: Option<At>) -> Result<CancelWorkflowRunR
     Ok(answer)
 }
 
-pub(in crate::server) async fn pause(service: &Service, session: &Session, request: proto::PauseWorkflowRunRequest) -> Result<proto::PauseWorkflowRunResponse, Problem> {
+pub(in crate::server) async fn pause(
+    service: &Service,
+    session: &Session,
+    request: proto::PauseWorkflowRunRequest,
+) -> Result<proto::PauseWorkflowRunResponse, Problem> {
     let run = Run::open(service, session, &request.run_id, Right::Change)?;
     steer(&run, session, Steer::Pause(request.paused)).await?;
     let run = run.again().and_then(|run| whole(&run)).map_err(unconfirmed)?;
     Ok(proto::PauseWorkflowRunResponse { run: Some(run), ..Default::default() })
 }
 
-pub(in crate::server) async fn retry(service: &Service, session: &Session, request: proto::RetryWorkflowRunRequest) -> Result<proto::RetryWorkflowRunResponse, Problem> {
+pub(in crate::server) async fn retry(
+    service: &Service,
+    session: &Session,
+    request: proto::RetryWorkflowRunRequest,
+) -> Result<proto::RetryWorkflowRunResponse, Problem> {
     let mut run = Run::open(service, session, &request.run_id, Right::Change)?;
     let from = match run.named_if_any(&request.step)? {
         Some(At { step, child: None }) => Some(step),
@@ -103,16 +116,25 @@ fn output(work: &Work, field: &str, text: String) -> Result<Bytes, Problem> {
     Ok(work.output(text.as_bytes())?.as_str().to_owned().into())
 }
 
-pub(in crate::server) async fn signal(service: &Service, session: &Session, request: proto::SignalWorkflowRunRequest) -> Result<proto::SignalWorkflowRunResponse, Problem> {
+pub(in crate::server) async fn signal(
+    service: &Service,
+    session: &Session,
+    request: proto::SignalWorkflowRunRequest,
+) -> Result<proto::SignalWorkflowRunResponse, Problem> {
     let run = Run::open(service, session, &request.run_id, Right::Change)?;
     let found = blocking::in_place(|| run.find(|step| step.work[0].signal() == Some(request.signal.as_str())))?;
-    let (number, step) = found.ok_or_else(|| Problem::new(Code::NotFound, "signal: no step of the run waits for this name"))?;
+    let (number, step) =
+        found.ok_or_else(|| Problem::new(Code::NotFound, "signal: no step of the run waits for this name"))?;
     let payload = output(&step.work[0], "payload", request.payload)?;
     steer(&run, session, Steer::Resolve(number.into(), Wait::Signal, Ok(payload))).await?;
     Ok(Default::default())
 }
 
-pub(in crate::server) async fn approve(service: &Service, session: &Session, request: proto::ApproveStepRequest) -> Result<proto::ApproveStepResponse, Problem> {
+pub(in crate::server) async fn approve(
+    service: &Service,
+    session: &Session,
+    request: proto::ApproveStepRequest,
+) -> Result<proto::ApproveStepResponse, Problem> {
     let proto::ApproveStepRequest { run_id, step, approved, comment } = request;
     at_most("comment", comment.len(), NOTE_BYTES_MAX)?;
     let run = Run::open(service, session, &run_id, Right::Change)?;
@@ -138,7 +160,11 @@ fn parts_of_token(token: &str) -> Option<(TaskId, StepNumber)> {
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
-pub(in crate::server) async fn complete(service: &Service, session: &Session, request: proto::CompleteStepRequest) -> Result<proto::CompleteStepResponse, Problem> {
+pub(in crate::server) async fn complete(
+    service: &Service,
+    session: &Session,
+    request: proto::CompleteStepRequest,
+) -> Result<proto::CompleteStepResponse, Problem> {
     at_most("error", request.error.len(), NOTE_BYTES_MAX)?;
     let unknown = || Problem::new(Code::NotFound, "token: no step has it");
     let (id, number) = parts_of_token(&request.token).ok_or_else(unknown)?;

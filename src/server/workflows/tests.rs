@@ -58,10 +58,12 @@ async fn steps(rig: &Rig, run_id: &str) -> Vec<WorkflowStep> {
 
 /// Completes the only job of the queue `q`, and returns its payload.
 async fn work(rig: &Rig, result: &'static str) -> Value {
-    let poll = proto::PollRequest { queues: vec!["q".into()], worker_id: "w".into(), slots: 1, wait_ms: 5_000, free: None };
+    let poll =
+        proto::PollRequest { queues: vec!["q".into()], worker_id: "w".into(), slots: 1, wait_ms: 5_000, free: None };
     let proto::Lease { job, token, .. } = rig.ask(&rig.admin(), poll).await.unwrap().leases.remove(0);
     let (job, outcome) = (job.unwrap(), proto::finish_job_request::Outcome::Complete.into());
-    let finish = proto::FinishJobRequest { job_id: job.job_id, token, outcome, result: result.into(), ..Default::default() };
+    let finish =
+        proto::FinishJobRequest { job_id: job.job_id, token, outcome, result: result.into(), ..Default::default() };
     rig.ask(&rig.admin(), finish).await.unwrap();
     serde_json::from_slice(&job.work.unwrap().payload).unwrap()
 }
@@ -97,10 +99,19 @@ async fn an_idempotency_key_holds_whatever_becomes_of_the_concurrency_key() {
     };
     put(&rig, "w", one_call()).await;
     let old = start("old", 1).await;
-    put(&rig, "w", json!({"concurrency": {"key": "{{input.customer}}", "limit": 1}, "steps": [{"id": "a", "signal": "go"}]})).await;
+    put(
+        &rig,
+        "w",
+        json!({"concurrency": {"key": "{{input.customer}}", "limit": 1}, "steps": [{"id": "a", "signal": "go"}]}),
+    )
+    .await;
     let (first, second) = (start("first", 1).await, start("second", 1).await);
-    assert_eq!([start("old", 1).await, start("first", 1).await, start("first", 2).await], [old, first.clone(), first.clone()]);
-    let queued = proto::ListWorkflowRunsRequest { workflow: "w".into(), state: State::Queued.into(), ..Default::default() };
+    assert_eq!(
+        [start("old", 1).await, start("first", 1).await, start("first", 2).await],
+        [old, first.clone(), first.clone()]
+    );
+    let queued =
+        proto::ListWorkflowRunsRequest { workflow: "w".into(), state: State::Queued.into(), ..Default::default() };
     let queued = rig.ask(&rig.client(), queued).await.unwrap().runs;
     assert_eq!(queued.into_iter().map(|run| run.run_id).collect::<Vec<_>>(), [second]);
     put(&rig, "w", one_call()).await;
@@ -122,10 +133,16 @@ async fn outputs_pass_through_jobs_tokens_and_sub_workflows() {
     let run_id = run(&rig, definition).await;
     let token = work(&rig, "[4, 5]").await.as_str().unwrap().to_owned();
     let complete = |token| proto::CompleteStepRequest { token, output: "6".into(), error: String::new() };
-    check("a guess", &rig.refusal(&rig.stranger(), complete(token.replace(".1.", ".2."))).await, Code::NotFound, "token");
+    check(
+        "a guess",
+        &rig.refusal(&rig.stranger(), complete(token.replace(".1.", ".2."))).await,
+        Code::NotFound,
+        "token",
+    );
     rig.ask(&rig.stranger(), complete(token.clone())).await.unwrap();
     check("twice", &rig.refusal(&rig.stranger(), complete(token)).await, Code::TooLate, "has ended");
-    let approve = proto::ApproveStepRequest { run_id: run_id.clone(), step: "ok".into(), approved: true, ..Default::default() };
+    let approve =
+        proto::ApproveStepRequest { run_id: run_id.clone(), step: "ok".into(), approved: true, ..Default::default() };
     check("approval", &rig.refusal(&rig.admin(), approve.clone()).await, Code::Unauthorized, "approvers");
     rig.ask(&rig.client(), approve).await.unwrap();
     assert_eq!(ended(&rig, &run_id).await.output, "[[4,5],6]");
@@ -141,7 +158,9 @@ async fn a_cancel_names_the_steps_and_reaches_jobs_and_child_runs() {
     put(&rig, "child", json!({"steps": [{"id": "a", "signal": "never"}]})).await;
     let all = json!([{"id": "job", "queue": "q"}, {"id": "sub", "workflow": "child"}, {"id": "z", "after": ["job"], "callback": URL}]);
     let run_id = run(&rig, json!({"steps": all, "finally": {"callback": URL}})).await;
-    let linked = async || Some(steps(&rig, &run_id).await).filter(|all| !all[0].job_id.is_empty() && !all[1].child_run_id.is_empty());
+    let linked = async || {
+        Some(steps(&rig, &run_id).await).filter(|all| !all[0].job_id.is_empty() && !all[1].child_run_id.is_empty())
+    };
     let begun = rig.until("the job and the child run", linked).await;
     assert_eq!(rig.ask(&rig.admin(), proto::ListTasksRequest::default()).await.unwrap().tasks, []);
     let cancel = proto::CancelWorkflowRunRequest { run_id: run_id.clone(), ..Default::default() };
@@ -158,11 +177,14 @@ async fn a_run_larger_than_one_command_fails_and_is_retried() {
     let rig = rig().await;
     rig.set_receivers(Receivers::Refuse);
     let first = std::iter::once(json!({"id": "a", "callback": URL}));
-    let all: Value = first.chain((0..300).map(|n| json!({"id": format!("s{n}"), "after": ["a"], "callback": URL}))).collect();
+    let all: Value =
+        first.chain((0..300).map(|n| json!({"id": format!("s{n}"), "after": ["a"], "callback": URL}))).collect();
     let run_id = run(&rig, json!({"steps": all})).await;
     assert_eq!(ended(&rig, &run_id).await.state(), State::Failed);
     rig.set_receivers(Receivers::Accept);
-    rig.ask(&rig.client(), proto::RetryWorkflowRunRequest { run_id: run_id.clone(), step: String::new() }).await.unwrap();
+    rig.ask(&rig.client(), proto::RetryWorkflowRunRequest { run_id: run_id.clone(), step: String::new() })
+        .await
+        .unwrap();
     assert_eq!(ended(&rig, &run_id).await.steps.unwrap().succeeded, 301);
 }
 

@@ -16,7 +16,13 @@ const BYTES_MAX: u64 = 128 * 1024 * 1024;
 const VERSIONS_MAX: usize = 100;
 
 impl Shard<'_, '_> {
-    pub(super) fn put_workflow(&mut self, owner: Owner, reach: Reach, name: WorkflowName, row: &VersionRow) -> Result<RunReply, StoreError> {
+    pub(super) fn put_workflow(
+        &mut self,
+        owner: Owner,
+        reach: Reach,
+        name: WorkflowName,
+        row: &VersionRow,
+    ) -> Result<RunReply, StoreError> {
         let (namespace, version, bytes) = (owner.namespace, row.summary.version, row.document.len() as u64);
         let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
         let known: Option<WorkflowRow> = self.rows.get(&key)?;
@@ -47,9 +53,16 @@ impl Shard<'_, '_> {
         Ok(RunReply::Done)
     }
 
-    pub(super) fn delete_workflow(&mut self, namespace: NamespaceId, reach: Reach, name: &WorkflowName) -> Result<RunReply, StoreError> {
+    pub(super) fn delete_workflow(
+        &mut self,
+        namespace: NamespaceId,
+        reach: Reach,
+        name: &WorkflowName,
+    ) -> Result<RunReply, StoreError> {
         let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
-        let Some(known) = self.rows.get::<WorkflowRow>(&key)? else { return Ok(RunReply::Refused(RunRefusal::NotFound)) };
+        let Some(known) = self.rows.get::<WorkflowRow>(&key)? else {
+            return Ok(RunReply::Refused(RunRefusal::NotFound));
+        };
         if !reach.holds(known.owner) {
             return Ok(RunReply::Refused(RunRefusal::Foreign));
         }
@@ -65,7 +78,8 @@ impl Shard<'_, '_> {
     }
 
     fn next_catalog(&self, namespace: NamespaceId) -> Result<CatalogRow, StoreError> {
-        let catalog: CatalogRow = self.rows.get(&Key::run(self.group, &RunKey::Catalog(namespace)))?.unwrap_or_default();
+        let catalog: CatalogRow =
+            self.rows.get(&Key::run(self.group, &RunKey::Catalog(namespace)))?.unwrap_or_default();
         Ok(CatalogRow { serial: catalog.serial + 1, ..catalog })
     }
 

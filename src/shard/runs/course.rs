@@ -41,7 +41,8 @@ impl Driver<'_, '_, '_> {
     }
 
     fn deadline_ms(&self) -> InstantMs {
-        let timeout_ms = self.spec.timeout_ms.filter(|_| self.run.phase == Phase::Running && self.run.verdict.is_none());
+        let timeout_ms =
+            self.spec.timeout_ms.filter(|_| self.run.phase == Phase::Running && self.run.verdict.is_none());
         timeout_ms.map_or(NEVER, |timeout_ms| self.run.started_ms.saturating_add(timeout_ms))
     }
 

@@ -15,7 +15,9 @@ use crate::store::StoreError;
 use crate::store::codec::Stored;
 use crate::store::keys::Key;
 use crate::store::run_keys::{At, Part, RunKey};
-use crate::store::run_rows::{AgendaRow, Happening, Phase, PlanRow, Progress, RunHistoryRow, RunRow, RunSpec, StepRow, ValueRow};
+use crate::store::run_rows::{
+    AgendaRow, Happening, Phase, PlanRow, Progress, RunHistoryRow, RunRow, RunSpec, StepRow, ValueRow,
+};
 use crate::task::workflow::{Ended, Json, Scope, StepNumber, StepState};
 use crate::task::{ClientId, InstantMs, Invalid, TaskId};
 

@@ -39,7 +39,13 @@ impl Driver<'_, '_, '_> {
     }
 
     /// Begins or stops children, and ends the step after the last of them.
-    pub fn tend_children(&mut self, at: At, step: &Step, row: &mut StepRow, cancel: Option<String>) -> Result<(), Halt> {
+    pub fn tend_children(
+        &mut self,
+        at: At,
+        step: &Step,
+        row: &mut StepRow,
+        cancel: Option<String>,
+    ) -> Result<(), Halt> {
         let (Some(fan), Some(rules)) = (&mut row.fan, &step.fan) else { return Ok(()) };
         if fan.ended.ended() < fan.count {
             if cancel.is_some() {
@@ -78,7 +84,8 @@ impl Driver<'_, '_, '_> {
             return Ok(());
         }
         let mut scope = self.scope(&step.reads, &step.tokens)?;
-        let scope_bytes = scope.input.as_str().len() + scope.steps.values().map(|read| read.output.as_str().len()).sum::<usize>();
+        let scope_bytes =
+            scope.input.as_str().len() + scope.steps.values().map(|read| read.output.as_str().len()).sum::<usize>();
         let ItemsRow(items) = self.need(Part::Items, At::child(at.step, fan.released / ITEMS_PER_PAGE))?;
         self.spend_bytes(item_bytes(&items));
         for Child { work, item } in items.into_iter().skip((fan.released % ITEMS_PER_PAGE) as usize) {
@@ -117,7 +124,9 @@ impl Driver<'_, '_, '_> {
             list.extend((index > 0).then_some(b','));
             list.extend_from_slice(if output.is_empty() { &b"null"[..] } else { &output[..] });
             if list.len() >= VALUE_BYTES_MAX {
-                return Err(Halt::Fails(format!("output: those of its children exceed {VALUE_BYTES_MAX} bytes together")));
+                return Err(Halt::Fails(format!(
+                    "output: those of its children exceed {VALUE_BYTES_MAX} bytes together"
+                )));
             }
             fan.gathered = index + 1;
         }
@@ -132,7 +141,13 @@ impl Driver<'_, '_, '_> {
     }
 
     /// Counts the end of a child, once, and not before its turn: it would make room for one child too many.
-    pub fn tell_parent(&mut self, number: StepNumber, index: u32, step: &Step, child: &mut StepRow) -> Result<(), StoreError> {
+    pub fn tell_parent(
+        &mut self,
+        number: StepNumber,
+        index: u32,
+        step: &Step,
+        child: &mut StepRow,
+    ) -> Result<(), StoreError> {
         let mut parent = self.step(number)?;
         if let Some(fan) = parent.fan.as_mut().filter(|fan| child.told == 0 && index < fan.released) {
             fan.ended.add(child.state, step.on_failure);

@@ -40,17 +40,33 @@ const LOAD_BYTES_MAX: usize = 256 * PLAN_BYTES_MIN;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum RunRequest {
     /// Stores a version, if it is the next one.
-    Put { owner: Owner, reach: Reach, name: WorkflowName, version: Box<VersionRow> },
-    Delete { namespace: NamespaceId, reach: Reach, name: WorkflowName },
+    Put {
+        owner: Owner,
+        reach: Reach,
+        name: WorkflowName,
+        version: Box<VersionRow>,
+    },
+    Delete {
+        namespace: NamespaceId,
+        reach: Reach,
+        name: WorkflowName,
+    },
     /// Looks for an idempotency key in a slot. If it is unknown, `reserve` is noted as the slot of its run.
-    Find { slot: Slot, key: DedupHash, reserve: Option<Slot> },
+    Find {
+        slot: Slot,
+        key: DedupHash,
+        reserve: Option<Slot>,
+    },
     Start(TaskId, Box<NewRun>),
     /// The next steps of a run's definition. It starts with the last of them.
     Load(TaskId, Vec<PlanRow>),
     /// In the name of a client whose right to it was checked.
     Steer(TaskId, ClientId, Steer),
     /// Notes the job or the run that the task of a step has started.
-    Link { task: TaskId, to: TaskId },
+    Link {
+        task: TaskId,
+        to: TaskId,
+    },
     /// Removes rows of a run that has expired.
     Forget(TaskId),
 }
@@ -90,7 +106,11 @@ pub enum Wait {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunReply {
     Done,
-    Started { id: TaskId, version: u64, duplicate: bool },
+    Started {
+        id: TaskId,
+        version: u64,
+        duplicate: bool,
+    },
     /// The run with this idempotency key belongs in that slot.
     Reserved(Slot),
     Refused(RunRefusal),
@@ -128,7 +148,11 @@ impl RunRequest {
     pub fn id(&self) -> Option<TaskId> {
         match self {
             Self::Put { .. } | Self::Delete { .. } | Self::Find { .. } => None,
-            Self::Start(id, _) | Self::Load(id, _) | Self::Steer(id, ..) | Self::Link { task: id, .. } | Self::Forget(id) => Some(*id),
+            Self::Start(id, _)
+            | Self::Load(id, _)
+            | Self::Steer(id, ..)
+            | Self::Link { task: id, .. }
+            | Self::Forget(id) => Some(*id),
         }
     }
 
@@ -138,7 +162,13 @@ impl RunRequest {
 
     /// Whether it is new work, which a busy node refuses.
     pub fn is_new(&self) -> bool {
-        matches!(self, Self::Put { .. } | Self::Start(..) | Self::Find { reserve: Some(_), .. } | Self::Steer(_, _, Steer::Retry(_)))
+        matches!(
+            self,
+            Self::Put { .. }
+                | Self::Start(..)
+                | Self::Find { reserve: Some(_), .. }
+                | Self::Steer(_, _, Steer::Retry(_))
+        )
     }
 
     /// The room that it takes in a log entry.
@@ -182,7 +212,7 @@ impl From<Graph> for Blueprint {
         let (mut parts, mut part, mut in_part, mut bytes) = (Vec::new(), Vec::new(), head.bytes, head.bytes);
         for (step, edges) in graph.steps.into_iter().zip(graph.edges) {
             let next_wait_for: Vec<u32> = edges.next.iter().map(|next| waits_for[*next as usize]).collect();
-let plan = PlanRow { bytes: size(&(&step, &edges, &next_wait_for)), step, edges, next_wait_for };
+            let plan = PlanRow { bytes: size(&(&step, &edges, &next_wait_for)), step, edges, next_wait_for };
             if in_part + weight(&plan) > LOAD_BYTES_MAX {
                 parts.push(std::mem::take(&mut part));
                 in_part = 0;

@@ -40,7 +40,12 @@ impl Driver<'_, '_, '_> {
     }
 
     /// Takes back the last released child; false if none is left. With `keeps_items` it is ready again, unless it has succeeded.
-    fn take_back_child(&mut self, step: StepNumber, parent: &mut StepRow, keeps_items: bool) -> Result<bool, StoreError> {
+    fn take_back_child(
+        &mut self,
+        step: StepNumber,
+        parent: &mut StepRow,
+        keeps_items: bool,
+    ) -> Result<bool, StoreError> {
         let Some(fan) = parent.fan.as_mut().filter(|fan| fan.released > 0) else { return Ok(false) };
         fan.released -= 1;
         let (index, at) = (fan.released, At::child(step, fan.released));

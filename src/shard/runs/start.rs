@@ -22,7 +22,12 @@ const ADMITTED_AT_ONCE: usize = 4;
 
 impl Shard<'_, '_> {
     /// The answer for an idempotency key that `slot` knows.
-    pub(super) fn find_run(&mut self, slot: Slot, hash: DedupHash, reserve: Option<Slot>) -> Result<Option<RunReply>, StoreError> {
+    pub(super) fn find_run(
+        &mut self,
+        slot: Slot,
+        hash: DedupHash,
+        reserve: Option<Slot>,
+    ) -> Result<Option<RunReply>, StoreError> {
         let holder: Option<RunHolderRow> = self.rows.get(&Key::run(self.group, &RunKey::Holder(slot, hash)))?;
         if let Some(RunHolderRow(id, version)) = holder.filter(|_| !Fault::ForgetDedup.is_on()) {
             return Ok(Some(RunReply::Started { id, version, duplicate: true }));
@@ -103,7 +108,8 @@ impl Driver<'_, '_, '_> {
     }
 
     pub fn list_keys(&self) -> [Key; 2] {
-        ["", self.spec.workflow.as_str()].map(|name| self.key(&RunKey::Listed(list(self.spec.owner.namespace, name), self.id)))
+        ["", self.spec.workflow.as_str()]
+            .map(|name| self.key(&RunKey::Listed(list(self.spec.owner.namespace, name), self.id)))
     }
 
     pub fn holder_key(&self) -> Option<Key> {

@@ -25,7 +25,9 @@ impl Shard<'_, '_> {
             RunRequest::Find { slot, key, reserve } => Ok(self.find_run(slot, key, reserve)?.unwrap_or(RunReply::Done)),
             RunRequest::Start(id, new) => self.start_run(id, *new),
             RunRequest::Load(id, plans) => self.load_run(id, &plans),
-            RunRequest::Steer(id, by, steer) => Ok(self.steer_run(id, &by, steer)?.map_or(RunReply::Done, RunReply::Refused)),
+            RunRequest::Steer(id, by, steer) => {
+                Ok(self.steer_run(id, &by, steer)?.map_or(RunReply::Done, RunReply::Refused))
+            }
             RunRequest::Link { task, to } => self.link_step(task, to).map(|()| RunReply::Done),
             RunRequest::Forget(id) => Driver::open(self, id)?.map_or(Ok(()), Driver::forget).map(|()| RunReply::Done),
         }
@@ -52,7 +54,8 @@ impl Shard<'_, '_> {
 
     /// Cancels a run by its own task, as the removal of its client does: not even `finally` runs. `None`: it is no live run.
     pub(in crate::shard) fn abort_run(&mut self, id: TaskId, reach: Reach) -> Result<Option<Reply>, StoreError> {
-        let found = Driver::open(self, id)?.filter(|driver| driver.run.phase.is_live() && reach.holds(driver.spec.owner));
+        let found =
+            Driver::open(self, id)?.filter(|driver| driver.run.phase.is_live() && reach.holds(driver.spec.owner));
         let Some(mut driver) = found else { return Ok(None) };
         if !std::mem::replace(&mut driver.run.skips_finally, true) {
             driver.stop(StepState::Cancelled, "its task was cancelled, or its client removed".to_owned())?;
@@ -121,7 +124,8 @@ impl Driver<'_, '_, '_> {
             return Ok(Some(refusal));
         }
         let (rewind, retries) = (Some(Rewind { from, ..Rewind::default() }), retries + 1);
-        self.run = Progress { rewind, retries, expiry_ms, loaded, counts, history_pages, tasks_made, ..Progress::default() };
+        self.run =
+            Progress { rewind, retries, expiry_ms, loaded, counts, history_pages, tasks_made, ..Progress::default() };
         self.delete(Part::Result, 0);
         self.record(from.map(At::from), "retried", "", Some(by));
         self.enter()?;

@@ -26,7 +26,13 @@ impl Shard<'_, '_> {
     }
 
     /// Ends the task of a step, unless another attempt follows. Returns whether it did.
-    pub(in crate::shard) fn settle_step(&mut self, id: TaskId, task: &TaskRow, cursor: &CursorRow, outcome: &Outcome) -> Result<bool, StoreError> {
+    pub(in crate::shard) fn settle_step(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+        outcome: &Outcome,
+    ) -> Result<bool, StoreError> {
         let Some(Duty::Deliver(duty)) = task.role.duty() else { return Ok(false) };
         let result = match outcome {
             Outcome::Acknowledged => Ok(Bytes::new()),
@@ -67,7 +73,9 @@ impl Shard<'_, '_> {
     }
 
     pub(super) fn link_step(&mut self, task: TaskId, to: TaskId) -> Result<(), StoreError> {
-        if let Some(Duty::Deliver(StepDuty { run, at, recalls: None, .. })) = self.task(task)?.and_then(|task| task.role.duty()) {
+        if let Some(Duty::Deliver(StepDuty { run, at, recalls: None, .. })) =
+            self.task(task)?.and_then(|task| task.role.duty())
+        {
             let mut driver = Driver::existing(self, run)?;
             let row = StepRow { link: Some(to), ..driver.step(at)? };
             driver.put(Part::Step, at, &row);
@@ -115,7 +123,9 @@ impl Driver<'_, '_, '_> {
         };
         let reason = match begin {
             Begin::Callback { callback, payload } => deliver(callback, payload, JSON, 0)?,
-            Begin::Job(job) => deliver(Callback::new(Protocol::Queue, job.queue.as_str())?, job_payload(&job), JOB_CONTENT_TYPE, 0)?,
+            Begin::Job(job) => {
+                deliver(Callback::new(Protocol::Queue, job.queue.as_str())?, job_payload(&job), JOB_CONTENT_TYPE, 0)?
+            }
             Begin::Workflow { name, version, input } => {
                 let callback = Callback::new(Protocol::Workflow, name.as_str())?;
                 deliver(callback, input.as_str().to_owned().into(), JSON, version.unwrap_or(0))?
@@ -163,7 +173,9 @@ impl Driver<'_, '_, '_> {
             return Ok(());
         }
         match (self.shard.standing_task(before_ms.and(Some(self.id)))?, wake_ms) {
-            (Some((id, task, cursor)), Some(due_ms)) => self.shard.advance(id, &task, &cursor, first_attempt(due_ms, 0)),
+            (Some((id, task, cursor)), Some(due_ms)) => {
+                self.shard.advance(id, &task, &cursor, first_attempt(due_ms, 0))
+            }
             (Some((id, task, cursor)), None) => self.shard.remove(id, &task, &cursor),
             (None, Some(due_ms)) => self.add_timer(self.id, Duty::Continue, due_ms),
             (None, None) => Ok(()),

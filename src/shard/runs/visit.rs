@@ -61,7 +61,9 @@ impl Driver<'_, '_, '_> {
                 let reason = format!("the steps before it do not meet '{}'", step.when.name());
                 self.end_step(at, step, row, StepState::Omitted, reason)?;
             }
-            Some(true) if self.run.is_paused => self.set_state(at, row, StepState::Ready, "the run is paused".to_owned()),
+            Some(true) if self.run.is_paused => {
+                self.set_state(at, row, StepState::Ready, "the run is paused".to_owned())
+            }
             Some(true) => {
                 let scope = self.scope(&step.reads, &step.tokens)?;
                 if !step.is_wanted(&scope)? {
@@ -103,7 +105,14 @@ impl Driver<'_, '_, '_> {
         }
     }
 
-    pub fn end_step(&mut self, at: At, step: &Step, row: &mut StepRow, state: StepState, reason: String) -> Result<(), StoreError> {
+    pub fn end_step(
+        &mut self,
+        at: At,
+        step: &Step,
+        row: &mut StepRow,
+        state: StepState,
+        reason: String,
+    ) -> Result<(), StoreError> {
         self.withdraw_tasks(row)?;
         if Fault::CancelledRunGoesOn.is_on() && state == StepState::Cancelled && row.state == StepState::Waiting {
             let (mut unseen, counts) = (row.clone(), self.run.counts);
