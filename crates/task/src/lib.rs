@@ -7,6 +7,7 @@
 //! - [`policy`]: where a callback goes, how often it is tried, what happens in the end
 //! - [`due`](Due): when it is to be; [`delivery`]: one attempt on its way out, with its fence
 //! - [`recurrence`]: how a task goes on; [`tags`]: its name and labels; [`headers`](Headers): what goes with its payload
+//! - [`timetable`]: cron lines, zones and exclusions, and the due instants that follow from them
 //! - [`queue`](QueueName): where jobs wait for workers
 //! - [`owner`]: whom it belongs to; [`role`]: who may do what with it
 //! - [`limits`]: the bounds on what a client may ask for; [`quota`](Quota): on what it may have
@@ -38,6 +39,7 @@ mod recurrence;
 mod role;
 mod slot;
 mod tags;
+pub mod timetable;
 pub mod when;
 
 pub use delivery::{DeadLetterNotice, Delivery, Failure, FailureClass, Fence, Outcome};
@@ -54,6 +56,7 @@ pub use recurrence::{Missed, Recurrence};
 pub use role::{Extent, Grants, Place, Right, Role, RoleIn, Roles};
 pub use slot::{GroupId, SHARDS_MAX, SLOTS, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots};
 pub use tags::Tags;
+pub use timetable::Timetable;
 
 /// Milliseconds since 1970, as the leader of a shard stamps them.
 pub type InstantMs = u64;

@@ -21,11 +21,12 @@ pub struct Recurrence {
 
 /// What becomes of due instants at which a task could not start: the node was down, or the occurrence before still out.
 /// Append only.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Missed {
     /// They are left out.
     Skip,
     /// They are run as one, at once.
+    #[default]
     Once,
     /// Each is run, one after the other: at most so many of them, the latest.
     All {

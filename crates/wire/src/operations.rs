@@ -59,6 +59,13 @@ macro_rules! for_each_operation {
             PauseTaskRequest: PauseTaskRequest => PauseTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
             TriggerTaskRequest: TriggerTaskRequest => TriggerTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
             BackfillTaskRequest: BackfillTaskRequest => BackfillTaskResponse, changes, Change, |ask, asker| asker.task(&ask.task_id, Access::Write);
+            PreviewScheduleRequest: PreviewScheduleRequest => PreviewScheduleResponse, reads, See, |ask, asker| asker.task(&ask.task_id, Access::Read);
+            ZoneStatusRequest: ZoneStatusRequest => ZoneStatusResponse, reads, See, |_, _| Target::KNOWN;
+            UpdateZonesRequest: UpdateZonesRequest => UpdateZonesResponse, settles, Steer, |_, _| Target::CLUSTER;
+            ListZoneChangesRequest: ListZoneChangesRequest => ListZoneChangesResponse, reads, See, |_, _| Target::Page;
+            PutDateListRequest: PutDateListRequest => PutDateListResponse, settles, Administer, |_, _| Target::CLUSTER;
+            ListDateListsRequest: ListDateListsRequest => ListDateListsResponse, reads, See, |_, _| Target::KNOWN;
+            DeleteDateListRequest: DeleteDateListRequest => DeleteDateListResponse, changes, Administer, |_, _| Target::CLUSTER;
             StartBulkRequest: StartBulkRequest => StartBulkResponse, |ask| keyed(&ask.dedup_key), Change, |_, _| Target::CLUSTER;
             ListBulkRequest: ListBulkRequest => ListBulkResponse, reads, See, |_, _| Target::KNOWN;
             StopBulkRequest: StopBulkRequest => StopBulkResponse, settles, Change, |_, _| Target::KNOWN;
@@ -127,7 +134,7 @@ fn keyed(dedup_key: &str) -> Effect {
 
 /// A schedule that is due once may be over when it comes again, and would be due once more.
 fn may_come_again(task: &proto::Task) -> bool {
-    is_known_again(task) && !(task.schedule && task.repeat_interval_ms == 0)
+    is_known_again(task) && !(task.schedule && task.repeat_interval_ms == 0 && task.timetable.is_none())
 }
 
 fn registers(task: &proto::Task) -> Effect {

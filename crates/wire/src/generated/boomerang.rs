@@ -492,7 +492,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 116, 117, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -620,6 +620,34 @@ pub mod boomerang_envelope {
         BackfillTaskRequest(super::BackfillTaskRequest),
         #[prost(message, tag = "61")]
         BackfillTaskResponse(super::BackfillTaskResponse),
+        #[prost(message, tag = "110")]
+        PreviewScheduleRequest(super::PreviewScheduleRequest),
+        #[prost(message, tag = "111")]
+        PreviewScheduleResponse(super::PreviewScheduleResponse),
+        #[prost(message, tag = "112")]
+        ZoneStatusRequest(super::ZoneStatusRequest),
+        #[prost(message, tag = "113")]
+        ZoneStatusResponse(super::ZoneStatusResponse),
+        #[prost(message, tag = "114")]
+        UpdateZonesRequest(super::UpdateZonesRequest),
+        #[prost(message, tag = "115")]
+        UpdateZonesResponse(super::UpdateZonesResponse),
+        #[prost(message, tag = "116")]
+        ListZoneChangesRequest(super::ListZoneChangesRequest),
+        #[prost(message, tag = "117")]
+        ListZoneChangesResponse(super::ListZoneChangesResponse),
+        #[prost(message, tag = "118")]
+        PutDateListRequest(super::PutDateListRequest),
+        #[prost(message, tag = "119")]
+        PutDateListResponse(super::PutDateListResponse),
+        #[prost(message, tag = "120")]
+        ListDateListsRequest(super::ListDateListsRequest),
+        #[prost(message, tag = "121")]
+        ListDateListsResponse(super::ListDateListsResponse),
+        #[prost(message, tag = "122")]
+        DeleteDateListRequest(super::DeleteDateListRequest),
+        #[prost(message, tag = "123")]
+        DeleteDateListResponse(super::DeleteDateListResponse),
         #[prost(message, tag = "62")]
         ListEventsRequest(super::ListEventsRequest),
         #[prost(message, tag = "63")]
@@ -923,6 +951,9 @@ pub struct Task {
     /// before, and is due when that one would have been unless it says when. Wherever a task_id is asked for, "@name" means it. Since the cluster writes format 13. Not with a dedup_key or an origin.
     #[prost(bool, tag = "31")]
     pub schedule: bool,
+    /// When it is due, instead of delay_ms, due_ms, repeat_interval_ms and recurrence. Since the cluster writes format 16.
+    #[prost(message, optional, tag = "32")]
+    pub timetable: ::core::option::Option<Timetable>,
 }
 /// Which of a sender's registrations this is. One that comes again gets the answer to the first, and nothing is stored
 /// twice; the node remembers only those that the sender has had no answer to.
@@ -1006,6 +1037,508 @@ pub mod recurrence {
             }
         }
     }
+}
+/// When a task is due: at every instant that `every`, `cron` or `at_ms` names and no exclusion does.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Timetable {
+    /// At most 16 intervals and cron lines together.
+    #[prost(message, repeated, tag = "1")]
+    pub every: ::prost::alloc::vec::Vec<timetable::Every>,
+    /// Five fields, or six with seconds first; see docs/PROTOCOL.md.
+    #[prost(string, repeated, tag = "2")]
+    pub cron: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// At most 1,000 instants.
+    #[prost(uint64, repeated, tag = "3")]
+    pub at_ms: ::prost::alloc::vec::Vec<u64>,
+    /// Local times at which nothing is due; a line of five fields covers whole minutes. At most 16.
+    #[prost(string, repeated, tag = "4")]
+    pub except_cron: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of schedules of the same client at whose instants nothing is due; their own exclusions and counts are ignored. At most 4.
+    #[prost(string, repeated, tag = "5")]
+    pub except_schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of date lists of the namespace on whose local dates nothing is due. At most 4.
+    #[prost(string, repeated, tag = "6")]
+    pub except_dates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Like "Europe/Berlin". Empty: what CRON_TZ= in a line says, or else UTC.
+    #[prost(string, tag = "7")]
+    pub zone: ::prost::alloc::string::String,
+    #[prost(enumeration = "timetable::DstGap", tag = "8")]
+    pub dst_gap: i32,
+    #[prost(enumeration = "timetable::DstOverlap", tag = "9")]
+    pub dst_overlap: i32,
+    /// Each occurrence starts later than it is due by a fixed span below this one; at most a day.
+    #[prost(uint64, tag = "10")]
+    pub spread_ms: u64,
+    /// Nothing is due before start_ms or after end_ms; 0 is no bound.
+    #[prost(uint64, tag = "11")]
+    pub start_ms: u64,
+    #[prost(uint64, tag = "12")]
+    pub end_ms: u64,
+    /// The task ends after so many due instants; 0 is never.
+    #[prost(uint64, tag = "13")]
+    pub count: u64,
+    #[prost(enumeration = "recurrence::Missed", tag = "14")]
+    pub missed: i32,
+    /// 0 is 100.
+    #[prost(uint32, tag = "15")]
+    pub missed_max: u32,
+    /// An occurrence that can start no more than this late is not missed. 0 leaves it to the node.
+    #[prost(uint64, tag = "16")]
+    pub grace_ms: u64,
+    #[prost(enumeration = "timetable::Overlap", tag = "17")]
+    pub overlap: i32,
+    /// 0 is 100.
+    #[prost(uint32, tag = "18")]
+    pub buffer_max: u32,
+}
+/// Nested message and enum types in `Timetable`.
+pub mod timetable {
+    #[allow(clippy::all)]
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Every {
+        #[prost(uint64, tag = "1")]
+        pub interval_ms: u64,
+        /// Due when the milliseconds since 1970, divided by the interval, leave this remainder. Absent: counted from start_ms, or
+        /// else from the registration.
+        #[prost(uint64, optional, tag = "2")]
+        pub phase_ms: ::core::option::Option<u64>,
+    }
+    /// What becomes of a fixed time of day that the clocks jump over.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum DstGap {
+        /// It is due at the end of the gap, unless that is longer than three hours.
+        GapShift = 0,
+        GapSkip = 1,
+    }
+    impl DstGap {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::GapShift => "GAP_SHIFT",
+                Self::GapSkip => "GAP_SKIP",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "GAP_SHIFT" => Some(Self::GapShift),
+                "GAP_SKIP" => Some(Self::GapSkip),
+                _ => None,
+            }
+        }
+    }
+    /// What becomes of a fixed time of day that the clocks show twice.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum DstOverlap {
+        First = 0,
+        Both = 1,
+    }
+    impl DstOverlap {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::First => "FIRST",
+                Self::Both => "BOTH",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "FIRST" => Some(Self::First),
+                "BOTH" => Some(Self::Both),
+                _ => None,
+            }
+        }
+    }
+    /// What becomes of a due instant while the occurrence before is out or being retried.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Overlap {
+        /// One waits; further ones are merged into it.
+        BufferOne = 0,
+        Skip = 1,
+        /// Up to buffer_max wait, and are run one after the other.
+        BufferAll = 2,
+        Allow = 3,
+        CancelPrevious = 4,
+    }
+    impl Overlap {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::BufferOne => "BUFFER_ONE",
+                Self::Skip => "SKIP",
+                Self::BufferAll => "BUFFER_ALL",
+                Self::Allow => "ALLOW",
+                Self::CancelPrevious => "CANCEL_PREVIOUS",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "BUFFER_ONE" => Some(Self::BufferOne),
+                "SKIP" => Some(Self::Skip),
+                "BUFFER_ALL" => Some(Self::BufferAll),
+                "ALLOW" => Some(Self::Allow),
+                "CANCEL_PREVIOUS" => Some(Self::CancelPrevious),
+                _ => None,
+            }
+        }
+    }
+}
+/// The next due instants of a timetable or of a task; nothing is stored.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PreviewScheduleRequest {
+    /// One of these two.
+    #[prost(message, optional, tag = "1")]
+    pub timetable: ::core::option::Option<Timetable>,
+    #[prost(string, tag = "2")]
+    pub task_id: ::prost::alloc::string::String,
+    /// With a timetable: the name that the schedule will have, which decides H, ~ and the spread.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// Instants strictly after this one; 0 is now.
+    #[prost(uint64, tag = "4")]
+    pub from_ms: u64,
+    /// 0 is 10; at most 1,000. Up to as many excluded instants come on top.
+    #[prost(uint32, tag = "5")]
+    pub count: u32,
+    /// A second zone to show the instants in.
+    #[prost(string, tag = "6")]
+    pub viewer_zone: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PreviewScheduleResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub instants: ::prost::alloc::vec::Vec<PreviewedInstant>,
+    /// The timetable in words.
+    #[prost(string, tag = "4")]
+    pub explanation: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub zone: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub zones_version: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PreviewedInstant {
+    #[prost(uint64, tag = "1")]
+    pub due_ms: u64,
+    /// RFC 3339 with the offset of the timetable's zone, and with that of viewer_zone if there is one.
+    #[prost(string, tag = "2")]
+    pub local: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub viewer_local: ::prost::alloc::string::String,
+    /// Like "CEST".
+    #[prost(string, tag = "4")]
+    pub abbreviation: ::prost::alloc::string::String,
+    #[prost(enumeration = "previewed_instant::Dst", tag = "5")]
+    pub dst: i32,
+    /// Empty when it is due. Otherwise "cron:", "schedule:" or "dates:", and the line or name that excludes it.
+    #[prost(string, tag = "6")]
+    pub excluded_by: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "7")]
+    pub spread_ms: u64,
+}
+/// Nested message and enum types in `PreviewedInstant`.
+pub mod previewed_instant {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Dst {
+        None = 0,
+        /// Moved to the end of a gap.
+        Shifted = 1,
+        /// The first and the second time that the clocks show this time.
+        First = 2,
+        Second = 3,
+        /// The offset from UTC is not that of the instant before.
+        OffsetChanged = 4,
+    }
+    impl Dst {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::None => "NONE",
+                Self::Shifted => "SHIFTED",
+                Self::First => "FIRST",
+                Self::Second => "SECOND",
+                Self::OffsetChanged => "OFFSET_CHANGED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "NONE" => Some(Self::None),
+                "SHIFTED" => Some(Self::Shifted),
+                "FIRST" => Some(Self::First),
+                "SECOND" => Some(Self::Second),
+                "OFFSET_CHANGED" => Some(Self::OffsetChanged),
+                _ => None,
+            }
+        }
+    }
+}
+/// Which zone data the cluster computes with.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZoneStatusRequest {}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZoneStatusResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    /// Like "2026f"; empty while the cluster has stored none.
+    #[prost(string, tag = "3")]
+    pub version: ::prost::alloc::string::String,
+    /// Grows with each update that changes something.
+    #[prost(uint64, tag = "4")]
+    pub revision: u64,
+    #[prost(uint64, tag = "5")]
+    pub updated_ms: u64,
+    /// Of the data in the release of the node that answers.
+    #[prost(string, tag = "6")]
+    pub bundled_version: ::prost::alloc::string::String,
+    /// The names of all zones, sorted.
+    #[prost(string, repeated, tag = "7")]
+    pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Those whose data the latest update changed.
+    #[prost(string, repeated, tag = "8")]
+    pub changed_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// Stores zone data; next due instants are then computed anew. For administrators of all namespaces.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateZonesRequest {
+    /// Each takes the place of the zone of its name; others stay. None: all that the release of the answering node has.
+    #[prost(message, repeated, tag = "1")]
+    pub zones: ::prost::alloc::vec::Vec<ZoneData>,
+    /// Of the zones given, at most 32 bytes.
+    #[prost(string, tag = "2")]
+    pub version: ::prost::alloc::string::String,
+    /// Only says what would change.
+    #[prost(bool, tag = "3")]
+    pub dry_run: bool,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZoneData {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in RFC 9636, at most 16 KiB.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub tzif: ::prost::bytes::Bytes,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateZonesResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub version: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub revision: u64,
+    #[prost(string, repeated, tag = "5")]
+    pub changed_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// The tasks whose next due instant was moved by new zone data.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListZoneChangesRequest {
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "1")]
+    pub limit: u32,
+    #[prost(string, tag = "2")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListZoneChangesResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub changes: ::prost::alloc::vec::Vec<ZoneChange>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZoneChange {
+    #[prost(string, tag = "1")]
+    pub task_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub zone: ::prost::alloc::string::String,
+    /// Of the zone data that moved it.
+    #[prost(uint64, tag = "5")]
+    pub revision: u64,
+    #[prost(uint64, tag = "6")]
+    pub old_due_ms: u64,
+    /// 0: it is never due again.
+    #[prost(uint64, tag = "7")]
+    pub new_due_ms: u64,
+}
+/// Dates of a namespace, such as its holidays, that timetables exclude by name.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DateList {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Like "2030-12-25", sorted.
+    #[prost(string, repeated, tag = "2")]
+    pub dates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, tag = "3")]
+    pub note: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub updated_ms: u64,
+}
+/// Makes a date list or replaces it.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutDateListRequest {
+    /// 1 to 64 letters, digits, '-', '\_' and '.'.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// At most 4,000.
+    #[prost(string, repeated, tag = "2")]
+    pub dates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// At most 1,024 bytes.
+    #[prost(string, tag = "3")]
+    pub note: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutDateListResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub list: ::core::option::Option<DateList>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListDateListsRequest {
+    /// Only this one; NOT_FOUND if there is none.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListDateListsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    /// By name.
+    #[prost(message, repeated, tag = "3")]
+    pub lists: ::prost::alloc::vec::Vec<DateList>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// Timetables that still name the list exclude nothing by it.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteDateListRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteDateListResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
 }
 /// Many registrations in one message. They are stored one by one: some may be refused.
 #[allow(clippy::all)]
@@ -1103,6 +1636,9 @@ pub struct PauseTaskRequest {
     /// False resumes it.
     #[prost(bool, tag = "2")]
     pub paused: bool,
+    /// Why it is paused, at most 1,024 bytes; shown until it is resumed. Since the cluster writes format 16.
+    #[prost(string, tag = "3")]
+    pub note: ::prost::alloc::string::String,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2373,6 +2909,12 @@ pub struct GetTaskRequest {
     /// Also what became of earlier occurrences. Then a task that has ended is answered with OK, without task.
     #[prost(bool, tag = "20")]
     pub history: bool,
+    /// Most entries of the history; 0 is 100, at most 1,000.
+    #[prost(uint32, tag = "21")]
+    pub history_limit: u32,
+    /// The next_history_token of the page before.
+    #[prost(string, tag = "22")]
+    pub history_token: ::prost::alloc::string::String,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2388,6 +2930,9 @@ pub struct GetTaskResponse {
     pub history: ::prost::alloc::vec::Vec<Occurrence>,
     #[prost(message, optional, tag = "21")]
     pub detail: ::core::option::Option<Detail>,
+    /// Where older history goes on; empty at its end.
+    #[prost(string, tag = "22")]
+    pub next_history_token: ::prost::alloc::string::String,
 }
 /// What became of a due instant, or of several in a row.
 #[allow(clippy::all)]
@@ -2411,6 +2956,17 @@ pub struct Occurrence {
     /// So many due instants from this one on.
     #[prost(uint64, tag = "8")]
     pub count: u64,
+    #[prost(enumeration = "occurrence::Reason", tag = "9")]
+    pub reason: i32,
+    /// With a timetable, due_ms is the nominal instant, and the occurrence was to start so much later.
+    #[prost(uint64, tag = "10")]
+    pub spread_ms: u64,
+    /// When the first attempt left; 0 when none did, or it is not known.
+    #[prost(uint64, tag = "11")]
+    pub fired_ms: u64,
+    /// The last of several due instants; 0 when there is one, or it is not known.
+    #[prost(uint64, tag = "12")]
+    pub last_due_ms: u64,
 }
 /// Nested message and enum types in `Occurrence`.
 pub mod occurrence {
@@ -2462,6 +3018,60 @@ pub mod occurrence {
                 "CANCELLED" => Some(Self::Cancelled),
                 "SKIPPED" => Some(Self::Skipped),
                 "MERGED" => Some(Self::Merged),
+                _ => None,
+            }
+        }
+    }
+    /// Why due instants were skipped, merged or cancelled.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Reason {
+        NoReason = 0,
+        /// They could not start within the grace.
+        Missed = 1,
+        /// The occurrence before was still out.
+        Overlap = 2,
+        Paused = 3,
+        /// More were waiting than missed_max or buffer_max allows.
+        OverCap = 4,
+        /// A later occurrence took its place, by CANCEL_PREVIOUS.
+        Superseded = 5,
+    }
+    impl Reason {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::NoReason => "NO_REASON",
+                Self::Missed => "MISSED",
+                Self::Overlap => "OVERLAP",
+                Self::Paused => "PAUSED",
+                Self::OverCap => "OVER_CAP",
+                Self::Superseded => "SUPERSEDED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "NO_REASON" => Some(Self::NoReason),
+                "MISSED" => Some(Self::Missed),
+                "OVERLAP" => Some(Self::Overlap),
+                "PAUSED" => Some(Self::Paused),
+                "OVER_CAP" => Some(Self::OverCap),
+                "SUPERSEDED" => Some(Self::Superseded),
                 _ => None,
             }
         }
@@ -2519,6 +3129,12 @@ pub struct TaskDetails {
     /// It is its client's schedule of its name.
     #[prost(bool, tag = "34")]
     pub schedule: bool,
+    /// As it was registered; repeat_interval_ms is then 0, and there is no recurrence.
+    #[prost(message, optional, tag = "35")]
+    pub timetable: ::core::option::Option<Timetable>,
+    /// Why it is paused.
+    #[prost(string, tag = "36")]
+    pub pause_note: ::prost::alloc::string::String,
 }
 /// An occurrence whose every attempt failed.
 #[allow(clippy::all)]

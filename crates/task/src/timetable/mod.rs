@@ -1,0 +1,5 @@
+//! Timetables.
+
+mod definition;
+
+pub use definition::{DstGap, DstOverlap, Every, Overlap, Timetable};
