@@ -62,6 +62,10 @@ test: setup ## Run every test, and the fault tests for a minute
 test-random: setup ## Run the tests that act at random with fresh seeds, ten times over (ROUNDS=10)
 	@scripts/test-random.sh
 
+.PHONY: cron
+cron: setup ours ## The cron engine, optimised: a million lines against croner, 150 years by the minute, and its time limit
+	cargo test -p boomerang-task --lib --config profile.dev.package.boomerang-task.opt-level=3 timetable -- --ignored --nocapture
+
 jepsen: build ## Five nodes under mixed faults for three minutes, and what their clients and receivers saw
 	$(BIN)/jepsen run --time 3m $(ARGS)
 

@@ -10,6 +10,7 @@ modules() { # modules <folder>
     grep -rl "$asks" "$1" | sed -e "s#^$1/##" -e 's#\.rs$##' -e 's#/mod$##' -e 's#/#::#g'
 }
 modules=$(modules src)
+of_task=$(modules crates/task/src)
 of_wire=$(modules crates/wire/src)
 of_jepsen=$(modules jepsen/src)
 of_it=$(modules tests/it)
@@ -20,6 +21,7 @@ round=1
 while [ "$round" -le "${ROUNDS:-10}" ]; do
     echo "Round $round of ${ROUNDS:-10}"
     cargo test --quiet -p boomerang --lib -- $modules
+    cargo test --quiet -p boomerang-task --lib -- $of_task
     cargo test --quiet -p boomerang-wire --lib -- $of_wire
     cargo test --quiet -p boomerang-jepsen --lib -- $of_jepsen
     cargo test --quiet -p boomerang --test it -- $of_it

@@ -366,7 +366,7 @@ mod tests {
                 slots = slots.with(&next.slots, next.to);
             }
             let owned = owned(&slots);
-            assert_eq!(owned.len(), after.into());
+            assert_eq!(owned.len(), usize::from(after));
             let counts = owned.values().map(Vec::len);
             assert!(counts.clone().max().unwrap() - counts.min().unwrap() <= 1, "{before} to {after}");
             // No more than the new ones are to have.

@@ -1,0 +1,17 @@
+//! The numbers behind `H`, `~` and the spread. They must never change: every schedule that uses them would move.
+
+use sha2::{Digest, Sha256};
+
+/// The seed of the schedule `name` in the namespace of this name.
+pub fn seed(namespace: &str, name: &str) -> u64 {
+    let digest = Sha256::new().chain_update(namespace).chain_update([0]).chain_update(name).finalize();
+    digest[..8].iter().fold(0, |seed, byte| (seed << 8) | u64::from(*byte))
+}
+
+/// The `index`-th number of the SplitMix64 sequence of `seed`, reduced to below `bound`; 0 if that is 0.
+pub(super) fn pick(seed: u64, index: u64, bound: u64) -> u64 {
+    let mut mixed = seed.wrapping_add(index.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    (mixed ^ (mixed >> 31)) % bound.max(1)
+}

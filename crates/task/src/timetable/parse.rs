@@ -1,0 +1,218 @@
+//! The syntax of a cron line; `docs/PROTOCOL.md` describes it.
+
+use super::calendar::{LAST_MS, Month};
+use super::hash::pick;
+use super::pattern::{ALL_60, ALL_WEEKDAYS, Pattern};
+use crate::Invalid;
+use crate::when::parse_duration;
+
+const LINE_BYTES_MAX: usize = 512;
+
+pub(super) const MONTHS: [&str; 12] = [
+    "January",
+    "February",
+    "March",
+    "April",
+    "May",
+    "June",
+    "July",
+    "August",
+    "September",
+    "October",
+    "November",
+    "December",
+];
+pub(super) const WEEKDAYS: [&str; 7] = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
+
+/// What a line says.
+pub(super) enum Line {
+    Pattern(Pattern),
+    /// `@every`, in milliseconds.
+    Every(u64),
+}
+
+/// The zone that a line begins with, and the rest of it.
+pub(super) fn split_zone(line: &str) -> (Option<&str>, &str) {
+    let line = line.trim();
+    let Some(rest) = line.strip_prefix("CRON_TZ=").or_else(|| line.strip_prefix("TZ=")) else { return (None, line) };
+    let (zone, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+    (Some(zone), rest)
+}
+
+/// Reads a line that says when something is due.
+pub(super) fn line(text: &str, seed: u64) -> Result<Line, Invalid> {
+    read(text, seed).map_err(|why| Invalid::new(format!("cron: '{text:.80}': {why}")))
+}
+
+/// Reads a line that says when nothing is due.
+pub(super) fn exclusion(text: &str, seed: u64) -> Result<Pattern, Invalid> {
+    let why = match read(text, seed) {
+        Ok(Line::Pattern(pattern)) if pattern.has_seconds => return Ok(pattern),
+        Ok(Line::Pattern(pattern)) => return Ok(Pattern { seconds: ALL_60, ..pattern }),
+        Ok(Line::Every(_)) => "an interval names no local times to exclude".to_owned(),
+        Err(why) => why,
+    };
+    Err(Invalid::new(format!("except_cron: '{text:.80}': {why}")))
+}
+
+fn read(text: &str, seed: u64) -> Result<Line, String> {
+    if text.len() > LINE_BYTES_MAX {
+        return Err(format!("has {} bytes, the limit is {LINE_BYTES_MAX}", text.len()));
+    }
+    let text = split_zone(text).1;
+    let upper = text.to_ascii_uppercase();
+    let words: Vec<&str> = upper.split_whitespace().collect();
+    let fields = match words[..] {
+        ["@YEARLY" | "@ANNUALLY"] => ["0", "0", "0", "1", "1", "*"],
+        ["@MONTHLY"] => ["0", "0", "0", "1", "*", "*"],
+        ["@WEEKLY"] => ["0", "0", "0", "*", "*", "0"],
+        ["@DAILY" | "@MIDNIGHT"] => ["0", "0", "0", "*", "*", "*"],
+        ["@HOURLY"] => ["0", "0", "*", "*", "*", "*"],
+        ["@MINUTELY"] => ["0", "*", "*", "*", "*", "*"],
+        // In its own case: `1M` must not pass for a minute.
+        ["@EVERY", _] => {
+            return match parse_duration(&text.trim_start()["@every".len()..])?.as_millis() as u64 {
+                interval_ms @ 1..=LAST_MS => Ok(Line::Every(interval_ms)),
+                _ => Err("the interval must be from 1ms to 8,000 years".to_owned()),
+            };
+        }
+        [word, ..] if word.starts_with('@') => {
+            return Err(
+                "is none of @yearly, @monthly, @weekly, @daily, @hourly, @minutely and '@every 1h30m'".to_owned()
+            );
+        }
+        [minute, hour, day, month, weekday] => ["0", minute, hour, day, month, weekday],
+        [second, minute, hour, day, month, weekday] => [second, minute, hour, day, month, weekday],
+        _ => {
+            let fields = "minute, hour, day of month, month, day of week";
+            return Err(format!("has {} fields instead of five ({fields}), or six with seconds first", words.len()));
+        }
+    };
+    Ok(Line::Pattern(Pattern { has_seconds: words.len() == 6, ..pattern(fields, seed)? }))
+}
+
+fn pattern([second, minute, hour, day, month, weekday]: [&str; 6], seed: u64) -> Result<Pattern, String> {
+    let [day, weekday] = [day, weekday].map(|field| if field == "?" { "*" } else { field });
+    let mut pattern = Pattern {
+        seconds: SECOND.list(second, seed)?,
+        minutes: MINUTE.list(minute, seed)?,
+        hours: HOUR.list(hour, seed)?,
+        months: MONTH.list(month, seed)?,
+        needs_both_days: day.starts_with('*') || weekday.starts_with('*'),
+        is_interval: [second, minute, hour].iter().any(|field| field.contains(['*', '/'])),
+        ..Pattern::default()
+    };
+    day.split(',').try_for_each(|item| add_day(&mut pattern, item, seed))?;
+    weekday.split(',').try_for_each(|item| add_weekday(&mut pattern, item, seed))?;
+    // Whether a line can be read must not depend on the seed. A hashed one that is never due has no first instant.
+    let is_hashed = day.split(',').chain(month.split(',')).any(|item| item.starts_with('H') || item.contains('~'));
+    if !is_hashed && Month::all().all(|month| pattern.days_in(month) == 0) {
+        return Err(format!("never matches: day of month '{day}' does not occur in month '{month}'")
+            + if weekday == "*" { "" } else { " on that day of the week" });
+    }
+    Ok(pattern)
+}
+
+fn add_day(pattern: &mut Pattern, item: &str, seed: u64) -> Result<(), String> {
+    if item == "L" {
+        pattern.days_before_last |= 1;
+    } else if item == "LW" {
+        pattern.last_workday = true;
+    } else if let Some(days) = item.strip_prefix("L-") {
+        pattern.days_before_last |= 1 << number("the days after 'L-'", days, 0, 30)?;
+    } else if let Some(day) = item.strip_suffix('W') {
+        pattern.workdays_near |= 1 << DAY.value(day)?;
+    } else {
+        pattern.days |= DAY.item(item, seed)?;
+    }
+    Ok(())
+}
+
+fn add_weekday(pattern: &mut Pattern, item: &str, seed: u64) -> Result<(), String> {
+    let set = |item| WEEKDAY.item(item, seed).map(|set| (set | (set >> 7)) & ALL_WEEKDAYS);
+    let one = |text| WEEKDAY.value(text).map(|weekday| 1 << (weekday % 7));
+    if item == "L" {
+        pattern.weekdays |= set("SAT")?;
+    } else if let Some(weekday) = item.strip_suffix("#L").or_else(|| item.strip_suffix('L')) {
+        pattern.last_weekdays |= one(weekday)?;
+    } else if let Some((weekday, nth)) = item.split_once('#') {
+        pattern.nth_weekdays[number("the week after '#'", nth, 1, 5)? as usize - 1] |= one(weekday)?;
+    } else {
+        pattern.weekdays |= set(item)?;
+    }
+    Ok(())
+}
+
+fn number(what: &str, text: &str, min: u32, max: u32) -> Result<u32, String> {
+    let number = text.parse().ok().filter(|number| !text.starts_with('+') && (min..=max).contains(number));
+    number.ok_or_else(|| format!("{what} must be from {min} to {max}, not '{text}'"))
+}
+
+struct Field {
+    name: &'static str,
+    /// Keeps the hashes of the fields of one line apart.
+    index: u64,
+    min: u32,
+    max: u32,
+    /// The names of the values from `min` on.
+    names: &'static [&'static str],
+}
+
+const SECOND: Field = Field { name: "the second", index: 1, min: 0, max: 59, names: &[] };
+const MINUTE: Field = Field { name: "the minute", index: 2, min: 0, max: 59, names: &[] };
+const HOUR: Field = Field { name: "the hour", index: 3, min: 0, max: 23, names: &[] };
+const DAY: Field = Field { name: "the day of month", index: 4, min: 1, max: 31, names: &[] };
+const MONTH: Field = Field { name: "the month", index: 5, min: 1, max: 12, names: &MONTHS };
+const WEEKDAY: Field = Field { name: "the day of week", index: 6, min: 0, max: 6, names: &WEEKDAYS };
+
+impl Field {
+    fn list(&self, text: &str, seed: u64) -> Result<u64, String> {
+        text.split(',').try_fold(0, |set, item| Ok(set | self.item(item, seed)?))
+    }
+
+    /// A value, a range, a wildcard or a hash, with or without a step.
+    fn item(&self, item: &str, seed: u64) -> Result<u64, String> {
+        let (range, step) = match item.split_once('/') {
+            Some((range, step)) => (range, Some(number("a step", step, 1, self.max - self.min + 1)?)),
+            None => (item, None),
+        };
+        let in_brackets = || range.strip_prefix("H(")?.strip_suffix(')')?.split_once('-');
+        let hashed = if range == "H" { Some(("", "")) } else { in_brackets().or_else(|| range.split_once('~')) };
+        let (first, last) = if let Some((first, last)) = hashed {
+            let first = if first.is_empty() { self.min } else { self.value(first)? };
+            // Every month has 28 days.
+            let open_end = if self.index == DAY.index && step.is_none() { 28 } else { self.max };
+            let last = if last.is_empty() { open_end.max(first) } else { self.end(first, last)? };
+            let choices = (last - first + 1).min(step.unwrap_or(u32::MAX));
+            let chosen = first + pick(seed, self.index, choices.into()) as u32;
+            (chosen, if step.is_some() { last } else { chosen })
+        } else if range == "*" {
+            (self.min, self.max)
+        } else if let Some((first, last)) = range.split_once('-') {
+            let first = self.value(first)?;
+            (first, self.end(first, last)?)
+        } else {
+            let first = self.value(range)?;
+            (first, if step.is_some() { self.max.max(first) } else { first })
+        };
+        Ok((first..=last).step_by(step.unwrap_or(1) as usize).fold(0, |set, value| set | (1 << value)))
+    }
+
+    /// The end of a range that begins with `first`.
+    fn end(&self, first: u32, text: &str) -> Result<u32, String> {
+        match self.value(text)? {
+            last if last >= first => Ok(last),
+            0 if self.index == WEEKDAY.index => Ok(7),
+            last => Err(format!("{} runs backwards from {first} to {last}; write two ranges", self.name)),
+        }
+    }
+
+    fn value(&self, text: &str) -> Result<u32, String> {
+        let is_named = |name: &&str| name.eq_ignore_ascii_case(text) || name[..3].eq_ignore_ascii_case(text);
+        match self.names.iter().position(is_named) {
+            Some(position) => Ok(self.min + position as u32),
+            // Sunday is also 7.
+            None => number(self.name, text, self.min, if self.index == WEEKDAY.index { 7 } else { self.max }),
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! The fields of a cron line as bit sets, in which bit `n` stands for the value `n`.
+
+use super::calendar::Month;
+
+pub(super) const ALL_60: u64 = (1 << 60) - 1;
+pub(super) const ALL_HOURS: u64 = (1 << 24) - 1;
+pub(super) const ALL_DAYS: u64 = (1 << 32) - 2;
+pub(super) const ALL_MONTHS: u64 = (1 << 13) - 2;
+pub(super) const ALL_WEEKDAYS: u64 = (1 << 7) - 1;
+
+pub(super) fn has(set: u64, value: u32) -> bool {
+    (set >> value) & 1 == 1
+}
+
+/// The values of a set, ascending.
+pub(super) fn values(set: u64) -> impl Iterator<Item = u32> {
+    (0..64 - set.leading_zeros()).filter(move |value| has(set, *value))
+}
+
+/// The local times that a cron line names.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Pattern {
+    pub seconds: u64,
+    pub minutes: u64,
+    pub hours: u64,
+    pub months: u64,
+    pub days: u64,
+    /// `L-n`, with `L` as 0.
+    pub days_before_last: u64,
+    /// `nW`.
+    pub workdays_near: u64,
+    /// `LW`.
+    pub last_workday: bool,
+    /// 0 is Sunday.
+    pub weekdays: u64,
+    /// `d#1` to `d#5`.
+    pub nth_weekdays: [u64; 5],
+    /// `dL`.
+    pub last_weekdays: u64,
+    /// Debian's rule: one of the two day fields begins with `*`, so both must match instead of either.
+    pub needs_both_days: bool,
+    /// Second, minute or hour has a wildcard or a step, so the rules for fixed times in gaps and overlaps do not apply.
+    pub is_interval: bool,
+    /// It was written with six fields.
+    pub has_seconds: bool,
+}
+
+impl Pattern {
+    /// The pattern of every second.
+    pub const ALWAYS: Self = Self {
+        seconds: ALL_60,
+        minutes: ALL_60,
+        hours: ALL_HOURS,
+        months: ALL_MONTHS,
+        days: ALL_DAYS,
+        days_before_last: 0,
+        workdays_near: 0,
+        last_workday: false,
+        weekdays: ALL_WEEKDAYS,
+        nth_weekdays: [0; 5],
+        last_weekdays: 0,
+        needs_both_days: true,
+        is_interval: true,
+        has_seconds: true,
+    };
+
+    /// The matching days of a month, in constant time.
+    pub fn days_in(&self, month: Month) -> u64 {
+        if !has(self.months, month.number) {
+            return 0;
+        }
+        let (first, last) = (1 << 1, 1u64 << month.days);
+        let whole = (last << 1) - first;
+        // The product is the set six times in a row, a week apart.
+        let on = |weekdays: u64| ((weekdays * 0x8_1020_4081) >> month.first_weekday) << 1;
+
+        let near = (self.workdays_near & whole) | if self.last_workday { last } else { 0 };
+        let (saturdays, sundays) = (near & on(1 << 6), near & on(1));
+        let fridays = ((saturdays & !first) >> 1) | ((sundays & last) >> 2);
+        let mondays = ((sundays & !last) << 1) | ((saturdays & first) << 2);
+        let from_end = self.days_before_last.reverse_bits() >> (63 - month.days);
+        let by_number = self.days | from_end | (near & !saturdays & !sundays) | fridays | mondays;
+
+        let mut by_weekday = on(self.weekdays) | (on(self.last_weekdays) & (ALL_WEEKDAYS << (month.days - 6)));
+        for (week, weekdays) in self.nth_weekdays.iter().enumerate() {
+            by_weekday |= on(*weekdays) & (ALL_WEEKDAYS << (7 * week + 1));
+        }
+        whole & if self.needs_both_days { by_number & by_weekday } else { by_number | by_weekday }
+    }
+}
