@@ -207,7 +207,9 @@ impl Step<'_> {
                 let dedup_key = format!("bulk-{}-{}", self.change.number, self.change.started_ms);
                 return Ok(!self.ask(TriggerTaskRequest { task_id, dedup_key }).await?.duplicate);
             }
-            self.ask(PauseTaskRequest { task_id, paused: action == BulkAction::Pause }).await.map(|_| true)
+            self.ask(PauseTaskRequest { task_id, paused: action == BulkAction::Pause, ..Default::default() })
+                .await
+                .map(|_| true)
         };
         Ok(stream::iter(task_ids).map(one).buffer_unordered(SIDE_BY_SIDE).collect().await)
     }

@@ -31,7 +31,11 @@ fn request(rng: &mut StdRng) -> Payload {
             Payload::RegistrationRequest(proto::Task { payload, name, delay_ms: rng.random(), ..Default::default() })
         }
         2 => Payload::CancellationRequest(proto::CancellationRequest { task_id: text(rng) }),
-        3 => Payload::GetTaskRequest(proto::GetTaskRequest { task_id: text(rng), history: rng.random() }),
+        3 => Payload::GetTaskRequest(proto::GetTaskRequest {
+            task_id: text(rng),
+            history: rng.random(),
+            ..Default::default()
+        }),
         4 => Payload::ReplayDeadLettersRequest(proto::ReplayDeadLettersRequest {
             dead_letter_ids: vec![text(rng)],
             next_token: text(rng),

@@ -558,7 +558,9 @@ fn nonsense_about_tasks_and_dead_letters_is_refused_by_name() {
     let id = &world.early.0;
     let update = |request| Payload::UpdateTaskRequest(UpdateTaskRequest { task_id: id.clone(), ..request });
     let moved = |due_ms, delay_ms| update(UpdateTaskRequest { due_ms, delay_ms, ..Default::default() });
-    let pause = |task_id: &str| Payload::PauseTaskRequest(PauseTaskRequest { task_id: task_id.into(), paused: true });
+    let pause = |task_id: &str| {
+        Payload::PauseTaskRequest(PauseTaskRequest { task_id: task_id.into(), paused: true, ..Default::default() })
+    };
     let list = |request| Payload::ListTasksRequest(request);
     let labelled = |label: &str, name: &str| {
         list(ListTasksRequest { label_prefix: label.into(), name_prefix: name.into(), ..Default::default() })

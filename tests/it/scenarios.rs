@@ -363,6 +363,7 @@ fn registration(arguments: &Value, schedule: bool) -> Result<Registration, Value
     let labels = labels.map(|(key, value)| (key.clone(), value.as_str().unwrap().to_owned()));
     Ok(Registration {
         payload: payload.unwrap_or_default(),
+        timetable: None,
         due: match (arguments["delay"].as_str(), arguments["due"].as_str()) {
             (Some(delay), _) => Due::In(millis(delay)),
             (None, Some(due)) => Due::At(parse_instant(due).unwrap()),

@@ -58,6 +58,7 @@ mod link;
 mod options;
 mod registration;
 mod requests;
+mod schedules;
 mod senders;
 mod session;
 #[cfg(feature = "tls")]
@@ -75,7 +76,7 @@ pub use boomerang_wire::proto::{ApiKeyDetails, AuditEntry, ClientDetails, ListAu
 pub use boomerang_wire::proto::{
     ClusterGroup, ClusterGroups, ClusterNode, ClusterNodes, ClusterReplica, ClusterVerdict, ReplicaDigest,
 };
-pub use boomerang_wire::proto::{Event, LabelCount, TaskState, event::What, occurrence::Outcome};
+pub use boomerang_wire::proto::{Event, LabelCount, TaskState, event::What, occurrence::Outcome, occurrence::Reason};
 pub use dead_letters::{DeadLetterChoice, DeadLetterFilter, DeadLetterPage, PurgePage, ReplayPage, Replayed};
 pub use error::ClientError;
 pub use events::{EventFilter, EventPage, Heard};
@@ -85,6 +86,7 @@ pub use registration::{BatchResult, Dedup, OwnSettings, PendingBatch, PendingReg
 pub use requests::{
     Cancelled, LabelFilter, LabelPage, Page, Paused, Resumed, TaskFilter, TaskUpdate, Triggered, Updated,
 };
+pub use schedules::LedgerPage;
 #[cfg(feature = "tls")]
 pub use tls::{Tls, TlsError};
 pub use views::{DeadLetter, FailureView, PastOccurrence, TaskHistory, TaskView};

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use super::error::unexpected;
 use super::hub::PartOfBatch;
 use super::{Client, ClientError, InFlight, error, session};
-use boomerang_task::{Callback, Due, Headers, InstantMs, Recurrence, Retry, Tags, TaskId};
+use boomerang_task::{Callback, Due, Headers, InstantMs, Recurrence, Retry, Tags, TaskId, Timetable};
 use boomerang_wire::answers::Answer;
 use boomerang_wire::convert;
 use boomerang_wire::proto::{self, boomerang_envelope::Payload};
@@ -37,6 +37,8 @@ pub struct Registration {
     pub due: Due,
     /// How it goes on; `None` is once.
     pub recurrence: Option<Recurrence>,
+    /// Cron lines and the like, instead of `due` and `recurrence`.
+    pub timetable: Option<Box<Timetable>>,
     /// Makes it safe to send it twice.
     pub dedup: Option<Dedup>,
     /// Name and labels, to find it again.
@@ -129,6 +131,7 @@ impl Registration {
             origin: None,
             headers: self.headers.as_deref().map(convert::headers_to),
             schedule: self.schedule,
+            timetable: self.timetable.as_deref().map(convert::timetable_to),
         }
     }
 }

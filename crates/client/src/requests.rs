@@ -191,7 +191,7 @@ pub struct Page {
 impl Client {
     /// One task; `None` when there is none of this name, for this client.
     pub async fn get(&self, task: impl Into<TaskRef>) -> Result<Option<TaskView>, ClientError> {
-        let request = proto::GetTaskRequest { task_id: task.into().to_string(), history: false };
+        let request = proto::GetTaskRequest { task_id: task.into().to_string(), history: false, ..Default::default() };
         match self.request(Payload::GetTaskRequest(request)).await {
             Ok(Payload::GetTaskResponse(answer)) => match answer.task {
                 Some(details) => TaskView::from_details(details).map(Some),
@@ -206,7 +206,7 @@ impl Client {
     /// One task, and what became of its occurrences. The task may have ended and still have a history; `None` when the
     /// node knows nothing of it, or it belongs to another client.
     pub async fn get_with_history(&self, task: impl Into<TaskRef>) -> Result<Option<TaskHistory>, ClientError> {
-        let request = proto::GetTaskRequest { task_id: task.into().to_string(), history: true };
+        let request = proto::GetTaskRequest { task_id: task.into().to_string(), history: true, ..Default::default() };
         match self.request(Payload::GetTaskRequest(request)).await {
             Ok(Payload::GetTaskResponse(answer)) => Ok(Some(TaskHistory {
                 task: answer.task.map(TaskView::from_details).transpose()?,
@@ -368,7 +368,12 @@ impl Client {
     /// Keeps a task from being delivered until it is resumed; due instants that pass meanwhile are left out. `None`
     /// when there is no such task.
     pub async fn pause(&self, task: impl Into<TaskRef>) -> Result<Option<Paused>, ClientError> {
-        let answer = self.set_paused(task.into(), true).await?;
+        self.pause_with_note(task, "").await
+    }
+
+    /// The same with a reason, which the task shows until it is resumed.
+    pub async fn pause_with_note(&self, task: impl Into<TaskRef>, note: &str) -> Result<Option<Paused>, ClientError> {
+        let answer = self.set_paused(task.into(), true, note).await?;
         Ok(answer.map(|answer| {
             let detail = answer.detail.unwrap_or_default();
             Paused { maybe_out: (detail.attempt > 0).then_some((detail.occurrence, detail.attempt)) }
@@ -377,12 +382,17 @@ impl Client {
 
     /// Lets a paused task be delivered again. `None` when there is no such task.
     pub async fn resume(&self, task: impl Into<TaskRef>) -> Result<Option<Resumed>, ClientError> {
-        let answer = self.set_paused(task.into(), false).await?;
+        let answer = self.set_paused(task.into(), false, "").await?;
         Ok(answer.map(|answer| Resumed { due_ms: answer.scheduled_time_ms }))
     }
 
-    async fn set_paused(&self, task: TaskRef, paused: bool) -> Result<Option<proto::PauseTaskResponse>, ClientError> {
-        let request = proto::PauseTaskRequest { task_id: task.to_string(), paused };
+    async fn set_paused(
+        &self,
+        task: TaskRef,
+        paused: bool,
+        note: &str,
+    ) -> Result<Option<proto::PauseTaskResponse>, ClientError> {
+        let request = proto::PauseTaskRequest { task_id: task.to_string(), paused, note: note.to_owned() };
         match self.request(Payload::PauseTaskRequest(request)).await {
             Ok(Payload::PauseTaskResponse(answer)) => Ok(Some(answer)),
             Ok(_) => Err(unexpected("the wrong kind of answer to a pause")),

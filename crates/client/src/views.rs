@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::ClientError;
 use super::error::unexpected;
 use boomerang_task::{
-    Callback, DeadLetterId, FailureClass, Headers, InstantMs, Invalid, Recurrence, Retry, Tags, TaskId,
+    Callback, DeadLetterId, FailureClass, Headers, InstantMs, Invalid, Recurrence, Retry, Tags, TaskId, Timetable,
 };
 use boomerang_wire::convert;
 use boomerang_wire::proto::{self, TaskState, occurrence};
@@ -32,8 +32,12 @@ pub struct TaskView {
     pub due_ms: InstantMs,
     /// When it was due first.
     pub first_due_ms: InstantMs,
-    /// `None` for a task that comes back once.
+    /// `None` for a task that comes back once, or has a timetable.
     pub recurrence: Option<Recurrence>,
+    /// The timetable that it was registered with.
+    pub timetable: Option<Box<Timetable>>,
+    /// The reason for its pause; empty if none was given.
+    pub pause_note: String,
     /// The occurrence that is due next, counted from 0.
     pub occurrence: u64,
     /// The attempt that comes next or is out now, counted from 1.
@@ -83,6 +87,14 @@ pub struct PastOccurrence {
     pub outcome: occurrence::Outcome,
     /// When it was due.
     pub due_ms: InstantMs,
+    /// The last of several due instants, if it is known.
+    pub last_due_ms: Option<InstantMs>,
+    /// Milliseconds by which it was to start later than due.
+    pub spread_ms: u64,
+    /// The reason for which it was skipped, merged or cancelled.
+    pub reason: occurrence::Reason,
+    /// The time at which its first attempt left, if it is known.
+    pub fired_ms: Option<InstantMs>,
     /// When its last attempt left; `None` when none did.
     pub dispatched_ms: Option<InstantMs>,
     /// When it ended.
@@ -153,6 +165,8 @@ impl TaskView {
                 0 => None,
                 every => known(convert::recurrence_from(every, details.recurrence.as_ref()))?,
             },
+            timetable: valid(details.timetable, convert::timetable_from)?.map(Box::new),
+            pause_note: details.pause_note,
             occurrence: details.occurrence,
             attempt: details.attempt,
             callback: valid(details.callback, convert::callback_from)?,
@@ -179,6 +193,10 @@ impl From<proto::Occurrence> for PastOccurrence {
             count: past.count.max(1),
             outcome: past.outcome(),
             due_ms: past.due_ms,
+            last_due_ms: (past.last_due_ms > 0).then_some(past.last_due_ms),
+            spread_ms: past.spread_ms,
+            reason: past.reason(),
+            fired_ms: (past.fired_ms > 0).then_some(past.fired_ms),
             dispatched_ms: (past.dispatched_ms > 0).then_some(past.dispatched_ms),
             ended_ms: past.ended_ms,
             attempts: past.attempts,

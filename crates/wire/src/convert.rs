@@ -1,5 +1,7 @@
 //! From messages to the vocabulary, with checks, and back.
 
+mod timetable;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -10,6 +12,8 @@ use boomerang_task::{
     Backoff, Callback, CallbackOptions, Delivery, Failure, FailureClass, Headers, InstantMs, Invalid, Missed, Policy,
     Protocol, Recurrence, Retry, Secret,
 };
+
+pub use timetable::{preview_count, preview_to, timetable_from, timetable_of, timetable_to};
 
 /// Content type of a task whose payload is an encoded [`proto::NewJob`].
 pub const JOB_CONTENT_TYPE: &str = "application/vnd.boomerang.job+protobuf";

@@ -43,7 +43,7 @@ use proto::BoomerangEnvelope;
 use proto::LogChunk;
 
 /// The messages of `proto/client.proto` and `proto/callback.proto`.
-#[allow(clippy::pedantic, missing_docs)]
+#[allow(clippy::pedantic, clippy::large_enum_variant, missing_docs)]
 pub mod proto {
     include!("generated/boomerang.rs");
 

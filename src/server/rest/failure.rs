@@ -65,7 +65,7 @@ pub(super) struct Failure {
 }
 
 /// What fields are called in messages, and here. Longer names first, where one holds another.
-const NAMES: [(&str, &str); 32] = [
+const NAMES: &[(&str, &str)] = &[
     ("dead_letter_id", "id"),
     ("task_id", "id"),
     ("key_id", "id"),
@@ -83,6 +83,13 @@ const NAMES: [(&str, &str); 32] = [
     ("recurrence.interval_ms", "every"),
     ("recurrence.until_ms", "until"),
     ("recurrence.", ""),
+    ("timetable.at_ms", "timetable.at"),
+    ("timetable.every.phase_ms", "timetable.every.phase"),
+    ("timetable.spread_ms", "timetable.spread"),
+    ("timetable.start_ms", "timetable.start"),
+    ("timetable.end_ms", "timetable.end"),
+    ("timetable.grace_ms", "timetable.grace"),
+    ("history_token", "cursor"),
     ("callback.endpoint", "callback.url"),
     ("callback.timeout_ms", "callback.timeout"),
     ("dlq.destination", "dead_letters"),

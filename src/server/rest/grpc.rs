@@ -135,7 +135,7 @@ fn end_if_closing<T: Send + 'static>(asker: &Asker) -> Answers<T> {
 }
 
 macro_rules! serve {
-    ($($method:ident: $request:ident => $answer:ident;)*) => {
+    ($($method:ident: $request:ty => $answer:ty;)*) => {
         #[tonic::async_trait]
         impl Boomerang for Grpc {
             type RegisterStreamStream = Answers<RegistrationResponse>;
@@ -208,6 +208,13 @@ serve! {
     start_bulk: StartBulkRequest => StartBulkResponse;
     list_bulk: ListBulkRequest => ListBulkResponse;
     stop_bulk: StopBulkRequest => StopBulkResponse;
+    preview_schedule: proto::PreviewScheduleRequest => proto::PreviewScheduleResponse;
+    get_zones: proto::ZoneStatusRequest => proto::ZoneStatusResponse;
+    update_zones: proto::UpdateZonesRequest => proto::UpdateZonesResponse;
+    list_zone_changes: proto::ListZoneChangesRequest => proto::ListZoneChangesResponse;
+    put_date_list: proto::PutDateListRequest => proto::PutDateListResponse;
+    list_date_lists: proto::ListDateListsRequest => proto::ListDateListsResponse;
+    delete_date_list: proto::DeleteDateListRequest => proto::DeleteDateListResponse;
     list_events: ListEventsRequest => ListEventsResponse;
     list_dead_letters: ListDeadLettersRequest => ListDeadLettersResponse;
     get_dead_letter: GetDeadLetterRequest => GetDeadLetterResponse;

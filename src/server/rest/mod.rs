@@ -11,6 +11,7 @@
 //! - [`json`]: bodies and queries; [`times`]: spans and instants as people write them; [`cursors`]: from page to page
 //! - [`tasks`], [`new_task`], [`task`], [`labels`], [`bulk`], [`occurrences`], [`schedules`], [`publish`], [`policy`], [`dead_letters`],
 //!   [`events`] with [`watchers`], [`administration`], [`roles`], [`quotas`], [`cluster`]: what there is
+//! - [`timetable`], [`preview`], [`zones`], [`date_lists`]: cron lines and what they refer to
 //! - [`jobs`], [`new_job`], [`job`], [`logs`], [`queues`], [`leases`], [`workers`]: the same for work; [`waiting`]: long polls
 //!
 //! Each handler carries its description, from which `docs/openapi.json` is made; a node shows it at `/v1/openapi.json`.
@@ -21,6 +22,7 @@ mod bulk;
 mod cluster;
 mod compat_jobs;
 mod cursors;
+mod date_lists;
 mod dead_letters;
 mod events;
 mod failure;
@@ -37,6 +39,7 @@ mod new_task;
 mod occurrences;
 mod original_web;
 mod policy;
+mod preview;
 mod publish;
 mod queues;
 mod quotas;
@@ -48,9 +51,11 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod times;
+mod timetable;
 mod waiting;
 mod watchers;
 mod workers;
+mod zones;
 
 use std::sync::Arc;
 
@@ -146,6 +151,15 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(schedules::pause))
         .routes(routes!(schedules::resume))
         .routes(routes!(schedules::trigger))
+        .routes(routes!(schedules::history))
+        .routes(routes!(schedules::next_times))
+        .routes(routes!(schedules::backfill))
+        .routes(routes!(preview::preview))
+        .routes(routes!(zones::status))
+        .routes(routes!(zones::update))
+        .routes(routes!(zones::list_changes))
+        .routes(routes!(date_lists::list))
+        .routes(routes!(date_lists::put, date_lists::show, date_lists::remove))
         .routes(routes!(dead_letters::list))
         .routes(routes!(dead_letters::show, dead_letters::remove))
         .routes(routes!(dead_letters::replay))

@@ -9,10 +9,11 @@ use utoipa::ToSchema;
 
 use super::failure::Failure;
 use super::json::object_if_any;
-use super::new_task::{Missed, NewTask, given, payload};
+use super::new_task::{NewTask, given, payload};
 use super::policy::Retry;
 use super::tasks::{header, traceparent};
 use super::times::{Instant, Span};
+use super::timetable::{Missed, Timetable};
 use crate::task::QueueName;
 use crate::wire::convert::task_of_job;
 use crate::wire::proto::{self, container};
@@ -152,13 +153,22 @@ impl From<proto::Resources> for Resources {
     }
 }
 
-/// The recurrence of a job, with the fields that a task has for it. The first job is due after one interval, unless `delay` or `due`
-/// says when
+/// The recurrence of a job, with the fields that a task has for it. It needs `every`, `cron` or `timetable`. With `every`, the first job is
+/// due after one interval, unless `delay` or `due` says when
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = JobSchedule)]
 pub(super) struct Schedule {
-    every: Span,
+    every: Option<Span>,
+    /// A cron line of five fields, or six with seconds first, instead of `delay`, `due` and `every`
+    #[schema(max_length = 512)]
+    cron: Option<String>,
+    /// The zone of `cron`, like `Europe/Berlin`; UTC by default
+    #[schema(max_length = 64)]
+    zone: Option<String>,
+    /// Several lines, exclusions, a spread and more, instead of all other fields that say when it is due
+    #[serde(default, deserialize_with = "object_if_any")]
+    timetable: Option<Box<Timetable>>,
     missed: Option<Missed>,
     #[schema(format = "uint32")]
     missed_max: Option<u32>,
@@ -222,12 +232,28 @@ impl NewJob {
 
     /// The recurring task that submits this job at each occurrence.
     pub fn into_task(self, queue: &QueueName, schedule: Schedule, headers: &HeaderMap) -> Result<proto::Task, Failure> {
-        let Schedule { every, missed, missed_max, overlap, count, until } = schedule;
-        let (every, delay, due) = (Some(every), self.delay, self.due);
+        let Schedule { every, cron, zone, timetable, missed, missed_max, overlap, count, until } = schedule;
+        if every.is_none() && cron.is_none() && timetable.is_none() {
+            return Err(Failure::invalid("schedule.every: is missing, and so are 'cron' and 'timetable'"));
+        }
+        let (delay, due) = (self.delay, self.due);
         let task = task_of_job(queue.as_str(), &self.into_message(headers)?);
-        let timing = NewTask { delay, due, every, missed, missed_max, overlap, count, until, ..NewTask::default() };
-        let proto::Task { delay_ms, due_ms, repeat_interval_ms, recurrence, .. } =
+        let timing = NewTask {
+            delay,
+            due,
+            every,
+            cron,
+            zone,
+            timetable,
+            missed,
+            missed_max,
+            overlap,
+            count,
+            until,
+            ..NewTask::default()
+        };
+        let proto::Task { delay_ms, due_ms, repeat_interval_ms, recurrence, timetable, .. } =
             timing.into_message(String::new()).map_err(|failure| failure.within("schedule"))?;
-        Ok(proto::Task { delay_ms, due_ms, repeat_interval_ms, recurrence, ..task })
+        Ok(proto::Task { delay_ms, due_ms, repeat_interval_ms, recurrence, timetable, ..task })
     }
 }

@@ -5,14 +5,16 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use super::failure::Failure;
+use super::json::object_if_any;
 use super::policy::{Callback, Retry, dead_letters_to};
 use super::times::{Instant, Span};
-use crate::wire::proto::{self, Headers, Task, recurrence};
+use super::timetable::{Missed, Timetable, short_or_full};
+use crate::wire::proto::{self, Headers, Task, timetable::Overlap};
 
 /// A payload, when it is due, and where it goes
 #[derive(Debug, Default, Deserialize, ToSchema)]
@@ -44,6 +46,15 @@ pub(super) struct NewTask {
     pub due: Option<Instant>,
     /// Comes back again and again, so far apart; the first time is one interval from now, unless `delay` or `due` says when
     pub every: Option<Span>,
+    /// A cron line of five fields, or six with seconds first, instead of `delay`, `due` and `every`
+    #[schema(max_length = 512)]
+    pub cron: Option<String>,
+    /// The zone of `cron`, like `Europe/Berlin`; UTC by default
+    #[schema(max_length = 64)]
+    pub zone: Option<String>,
+    /// Several lines, exclusions, a spread and more, instead of all other fields that say when it is due
+    #[serde(default, deserialize_with = "object_if_any")]
+    pub timetable: Option<Box<Timetable>>,
     /// What becomes of due instants at which it could not start; `once` unless it is said
     pub missed: Option<Missed>,
     /// With `missed` of `all`: the latest so many of them; 100 unless it is said
@@ -72,18 +83,6 @@ pub(super) struct NewTask {
     pub idempotency_key: Option<String>,
     /// How long the key is remembered; a day unless it is said
     pub idempotency_ttl: Option<Span>,
-}
-
-/// What becomes of due instants at which a task could not start: the node was down, or the one before still out
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Missed {
-    /// They are run as one, at once
-    Once,
-    /// They are left out
-    Skip,
-    /// Each is run, one after the other
-    All,
 }
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -134,9 +133,9 @@ impl NewTask {
         let every_ms = self.every.map_or(0, |every| every.0);
         let says_more = self.missed.is_some() || self.missed_max.is_some() || self.overlap || self.count.is_some();
         let says_more = says_more || self.until.is_some();
-        if says_more && self.every.is_none() {
+        if says_more && self.every.is_none() && self.cron.is_none() {
             return Err(Failure::invalid(
-                "missed, missed_max, overlap, count, until: say more about 'every', which is missing",
+                "missed, missed_max, overlap, count, until: say more about 'every', which is missing, or about 'cron'",
             ));
         }
         if self.every.is_some_and(|every| every.0 == 0) {
@@ -145,24 +144,30 @@ impl NewTask {
         if self.idempotency_ttl.is_some() && self.idempotency_key.is_none() {
             return Err(Failure::invalid("idempotency_ttl: says more about the key, which is missing"));
         }
+        let recurrence = proto::Recurrence {
+            missed: self.missed.map_or(0, Missed::number),
+            missed_max: self.missed_max.unwrap_or(0),
+            overlap: self.overlap,
+            count: self.count.unwrap_or(0),
+            until_ms: self.until.map_or(0, |until| until.0),
+        };
+        let mut timetable = short_or_full(self.cron, self.zone, self.timetable)?;
+        if timetable.is_some() && (delay.is_some() || due.is_some()) {
+            return Err(Failure::invalid("delay, due, every: cannot be given with 'cron' or 'timetable'"));
+        }
+        if says_more {
+            let proto::Recurrence { missed, missed_max, overlap, count, until_ms: end_ms } = recurrence;
+            let overlap = i32::from(if overlap { Overlap::Allow } else { Overlap::BufferOne });
+            timetable = timetable.map(|line| proto::Timetable { missed, missed_max, overlap, count, end_ms, ..line });
+        }
         Ok(Task {
             payload,
             delay_ms: delay.map_or(0, |delay| delay.0),
             // 0 would mean that it is not given.
             due_ms: due.map_or(0, |due| due.0.max(1)),
             repeat_interval_ms: every_ms,
-            recurrence: self.every.map(|_| proto::Recurrence {
-                missed: match self.missed {
-                    None | Some(Missed::Once) => recurrence::Missed::Once,
-                    Some(Missed::Skip) => recurrence::Missed::Skip,
-                    Some(Missed::All) => recurrence::Missed::All,
-                }
-                .into(),
-                missed_max: self.missed_max.unwrap_or(0),
-                overlap: self.overlap,
-                count: self.count.unwrap_or(0),
-                until_ms: self.until.map_or(0, |until| until.0),
-            }),
+            recurrence: self.every.map(|_| recurrence),
+            timetable,
             dedup_key: self.idempotency_key.unwrap_or_default(),
             dedup_ttl_ms: self.idempotency_ttl.map_or(0, |ttl| ttl.0),
             name: self.name.unwrap_or_default(),

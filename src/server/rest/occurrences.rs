@@ -8,20 +8,40 @@ use utoipa::{IntoParams, ToSchema};
 use super::asker::{Asker, Where};
 use super::failure::{Failure, Refusals};
 use super::json::{Json, Path, Query, ok};
+use super::preview::NextTimes;
 use super::task::Occurrence;
-use super::tasks::{IDEMPOTENCY_KEY, header};
+use super::tasks::{IDEMPOTENCY_KEY, header, next_of, page_limit};
 use super::times::Instant;
 use crate::server::problem::Problem;
 use crate::task::Recurrence;
 use crate::wire::convert::recurrence_from;
 use crate::wire::problems::Code;
-use crate::wire::proto::{BackfillTaskRequest, GetTaskRequest, TriggerTaskRequest};
+use crate::wire::proto::{BackfillTaskRequest, GetTaskRequest, PreviewScheduleRequest, TaskState, TriggerTaskRequest};
 
 /// What became of a task
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct History {
     /// The latest first
     occurrences: Vec<Occurrence>,
+    /// The `cursor` of the next, older page; absent on the last one
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<String>,
+}
+
+/// Which page is shown
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct WhichPage {
+    /// Where to look; by itself, where the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
+    _namespace: Option<String>,
+    /// Entries on a page; 100 by default
+    #[param(minimum = 1, maximum = 1000)]
+    pub limit: Option<u32>,
+    /// `next` of the page before
+    pub cursor: Option<String>,
 }
 
 /// Show what became of a task
@@ -29,12 +49,22 @@ pub(super) struct History {
 /// Also of one that has ended, for as long as the node keeps it.
 #[utoipa::path(
     get, path = "/v1/tasks/{id}/history", tag = "tasks", operation_id = "get_task_history",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), WhichPage),
     responses((status = 200, description = "Its occurrences that have ended", body = History), Refusals)
 )]
-pub(super) async fn history(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
-    let past = asker.ask(GetTaskRequest { task_id: id, history: true }).await?.history;
-    Ok(ok(&History { occurrences: past.into_iter().map(Occurrence::from).collect() }))
+pub(super) async fn history(
+    asker: Asker,
+    Path(id): Path<String>,
+    Query(page): Query<WhichPage>,
+) -> Result<Response, Failure> {
+    history_of(&asker, id, page).await
+}
+
+pub(super) async fn history_of(asker: &Asker, task_id: String, page: WhichPage) -> Result<Response, Failure> {
+    let (history_limit, history_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
+    let found = asker.ask(GetTaskRequest { task_id, history: true, history_limit, history_token }).await?;
+    let occurrences = found.history.into_iter().map(Occurrence::from).collect();
+    Ok(ok(&History { occurrences, next: next_of(found.next_history_token) }))
 }
 
 /// How many due instants are shown
@@ -49,13 +79,11 @@ pub(super) struct HowMany {
     /// Of them, the next so many; 10 unless it is said
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
-}
-
-/// When a task is due
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct NextTimes {
-    /// In their order, as far as they are known now; none while the task is paused
-    times: Vec<Instant>,
+    /// With a timetable: instants strictly after this one; by default after now
+    from: Option<Instant>,
+    /// With a timetable: a second zone to show them in
+    #[param(example = "Europe/Berlin")]
+    viewer_zone: Option<String>,
 }
 
 /// Show when a task is due next
@@ -69,12 +97,30 @@ pub(super) async fn next_times(
     Path(id): Path<String>,
     Query(wanted): Query<HowMany>,
 ) -> Result<Response, Failure> {
-    let limit = match super::tasks::page_limit(wanted.limit)? {
+    next_times_of(&asker, id, wanted).await
+}
+
+pub(super) async fn next_times_of(asker: &Asker, id: String, wanted: HowMany) -> Result<Response, Failure> {
+    let limit = match page_limit(wanted.limit)? {
         0 => 10,
         limit => limit as usize,
     };
-    let found = asker.ask(GetTaskRequest { task_id: id, history: false }).await?.task;
+    let found = asker.ask(GetTaskRequest { task_id: id, history: false, ..Default::default() }).await?.task;
     let task = found.ok_or_else(|| Problem::new(Code::Failed, "the node found the task, and does not show it"))?;
+    if task.timetable.is_some() {
+        let request = PreviewScheduleRequest {
+            task_id: task.task_id.clone(),
+            from_ms: wanted.from.map_or(0, |from| from.0.max(1)),
+            count: limit as u32,
+            viewer_zone: wanted.viewer_zone.unwrap_or_default(),
+            ..Default::default()
+        };
+        let mut next = NextTimes::from(Box::pin(asker.ask(request)).await?);
+        if task.state() == TaskState::Paused {
+            next.times.clear();
+        }
+        return Ok(ok(&next));
+    }
     let recurrence = recurrence_from(task.repeat_interval_ms, task.recurrence.as_ref()).map_err(Problem::from)?;
     // While an attempt is repeated, it is due for that one; the due instants after it follow from the first.
     let (first_ms, due_ms) = (task.first_due_ms, task.expiration_ms);
@@ -84,7 +130,7 @@ pub(super) async fn next_times(
     };
     let behind = recurrence.filter(|_| due_ms > 0).into_iter().flat_map(behind);
     let next = Some(due_ms).filter(|due_ms| *due_ms > 0).into_iter().chain(behind);
-    Ok(ok(&NextTimes { times: next.take(limit).map(Instant).collect() }))
+    Ok(ok(&NextTimes::from(next.take(limit).map(Instant).collect::<Vec<_>>())))
 }
 
 /// What is due now
@@ -145,8 +191,12 @@ pub(super) struct Backfilled {
 pub(super) async fn backfill(
     asker: Asker,
     Path(id): Path<String>,
-    Json(Past { from, until }): Json<Past>,
+    Json(past): Json<Past>,
 ) -> Result<Response, Failure> {
+    backfill_of(&asker, id, past).await
+}
+
+pub(super) async fn backfill_of(asker: &Asker, id: String, Past { from, until }: Past) -> Result<Response, Failure> {
     let done = asker.ask(BackfillTaskRequest { task_id: id, from_ms: from.0, until_ms: until.0 }).await?;
     Ok(ok(&Backfilled { occurrences: done.occurrences }))
 }

@@ -264,7 +264,7 @@ async fn list(panel: Panel, wanted: Result<Query<Wanted>, Failure>) -> Result<Re
 }
 
 async fn show(panel: Panel, Path(id): Path<String>) -> Result<Response, Wrong> {
-    match panel.ask(GetTaskRequest { task_id: id, history: false }).await {
+    match panel.ask(GetTaskRequest { task_id: id, history: false, ..Default::default() }).await {
         Ok(answer) => Ok(found(One { task: answer.task.map(Shown::from) })),
         Err(problem) if matches!(problem.code, Code::NotFound | Code::InvalidRequest) => {
             Err(Wrong(StatusCode::NOT_FOUND, format!("Task not found: {}", problem.text)))

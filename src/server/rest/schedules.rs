@@ -9,9 +9,12 @@ use super::asker::{Asker, Where};
 use super::failure::{Failure, Refusals};
 use super::json::{Json, Path, Query, answer};
 use super::new_task::NewTask;
-use super::occurrences::{Triggered, trigger_now};
+use super::occurrences::{
+    Backfilled, History, HowMany, Past, Triggered, WhichPage, backfill_of, history_of, next_times_of, trigger_now,
+};
+use super::preview::NextTimes;
 use super::task::Task;
-use super::tasks::{Filter, Paused, Tasks, page, set_paused, shown, traceparent};
+use super::tasks::{Filter, Paused, Tasks, Why, page, set_paused, shown, traceparent};
 use super::times::{Instant, Span};
 use crate::wire::proto::{self, CancellationRequest};
 
@@ -132,11 +135,11 @@ pub(super) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<Sta
 /// Pause a schedule
 #[utoipa::path(
     post, path = "/v1/schedules/{name}/pause", tag = "schedules", operation_id = "pause_schedule",
-    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Where),
+    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Why),
     responses((status = 200, description = "It is paused", body = Paused), Refusals)
 )]
-pub(super) async fn pause(asker: Asker, Path(name): Path<String>) -> Result<Response, Failure> {
-    set_paused(&asker, by_name(&name), true).await
+pub(super) async fn pause(asker: Asker, Path(name): Path<String>, Query(why): Query<Why>) -> Result<Response, Failure> {
+    set_paused(&asker, by_name(&name), true, why.note).await
 }
 
 /// Resume a schedule
@@ -146,7 +149,7 @@ pub(super) async fn pause(asker: Asker, Path(name): Path<String>) -> Result<Resp
     responses((status = 200, description = "It goes on", body = Paused), Refusals)
 )]
 pub(super) async fn resume(asker: Asker, Path(name): Path<String>) -> Result<Response, Failure> {
-    set_paused(&asker, by_name(&name), false).await
+    set_paused(&asker, by_name(&name), false, None).await
 }
 
 /// Have a schedule delivered now
@@ -160,4 +163,46 @@ pub(super) async fn resume(asker: Asker, Path(name): Path<String>) -> Result<Res
 )]
 pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Path(name): Path<String>) -> Result<Response, Failure> {
     trigger_now(&asker, &headers, by_name(&name)).await
+}
+
+/// Show the ledger of a schedule
+#[utoipa::path(
+    get, path = "/v1/schedules/{name}/history", tag = "schedules", operation_id = "get_schedule_history",
+    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), WhichPage),
+    responses((status = 200, description = "What became of the due instants of the task that has the name now", body = History), Refusals)
+)]
+pub(super) async fn history(
+    asker: Asker,
+    Path(name): Path<String>,
+    Query(wanted): Query<WhichPage>,
+) -> Result<Response, Failure> {
+    history_of(&asker, by_name(&name), wanted).await
+}
+
+/// Show when a schedule is due next
+#[utoipa::path(
+    get, path = "/v1/schedules/{name}/next-times", tag = "schedules", operation_id = "get_schedule_next_times",
+    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), HowMany),
+    responses((status = 200, description = "Its next due instants", body = NextTimes), Refusals)
+)]
+pub(super) async fn next_times(
+    asker: Asker,
+    Path(name): Path<String>,
+    Query(wanted): Query<HowMany>,
+) -> Result<Response, Failure> {
+    next_times_of(&asker, by_name(&name), wanted).await
+}
+
+/// Have past occurrences of a schedule delivered again
+#[utoipa::path(
+    post, path = "/v1/schedules/{name}/backfill", tag = "schedules", operation_id = "backfill_schedule", request_body = Past,
+    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Where),
+    responses((status = 200, description = "They are due now", body = Backfilled), Refusals)
+)]
+pub(super) async fn backfill(
+    asker: Asker,
+    Path(name): Path<String>,
+    Json(wanted): Json<Past>,
+) -> Result<Response, Failure> {
+    backfill_of(&asker, by_name(&name), wanted).await
 }

@@ -8,10 +8,11 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use super::new_task::{Missed, is_json};
+use super::new_task::is_json;
 use super::policy::{Callback, FailureShown, Retry, is_false};
 use super::times::{Instant, Span};
-use crate::wire::proto::{self, Headers, TaskDetails, TaskState, occurrence, recurrence};
+use super::timetable::{Missed, Timetable};
+use crate::wire::proto::{self, Headers, TaskDetails, TaskState, occurrence};
 
 /// A payload as it can be given again: as `payload`, or as `payload_base64` where that cannot hold it.
 #[derive(Debug, Serialize, ToSchema)]
@@ -79,6 +80,12 @@ pub(super) struct Task {
     count: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     until: Option<Instant>,
+    /// Also of a task that was registered with `cron`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    timetable: Option<Timetable>,
+    /// Why it is paused
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pause_note: String,
     /// The occurrence that is due next, counted from 0
     occurrence: u64,
     /// The attempt that comes next or is out now, counted from 1
@@ -139,14 +146,12 @@ impl From<TaskDetails> for Task {
             due: (task.expiration_ms > 0).then_some(Instant(task.expiration_ms)),
             first_due: Instant(task.first_due_ms),
             every: recurrence.map(|_| Span(task.repeat_interval_ms)),
-            missed: recurrence.map(|recurrence| match recurrence.missed() {
-                recurrence::Missed::Once => Missed::Once,
-                recurrence::Missed::Skip => Missed::Skip,
-                recurrence::Missed::All => Missed::All,
-            }),
+            missed: recurrence.map(|recurrence| recurrence.missed().into()),
             overlap: recurrence.is_some_and(|recurrence| recurrence.overlap),
             count: recurrence.map(|recurrence| recurrence.count).filter(|count| *count > 0),
             until: recurrence.map(|recurrence| recurrence.until_ms).filter(|until| *until > 0).map(Instant),
+            timetable: task.timetable.map(Timetable::from),
+            pause_note: task.pause_note,
             occurrence: task.occurrence,
             attempt: task.attempt,
             callback: task.callback.as_ref().map(Callback::of),
@@ -168,10 +173,32 @@ pub(super) struct Occurrence {
     count: u64,
     outcome: Outcome,
     due: Instant,
+    /// The last of several due instants
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_due: Option<Instant>,
+    /// It was to start so much later than `due`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    spread: Option<Span>,
+    /// When its first attempt left
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fired: Option<Instant>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<OccurrenceReason>,
     ended: Instant,
     attempts: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     failure: Option<FailureShown>,
+}
+
+/// Why due instants were skipped, merged or cancelled
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum OccurrenceReason {
+    Missed,
+    Overlap,
+    Paused,
+    OverCap,
+    Superseded,
 }
 
 /// How an occurrence ended
@@ -203,6 +230,17 @@ impl From<proto::Occurrence> for Occurrence {
             occurrence: past.occurrence,
             count: past.count.max(1),
             due: Instant(past.due_ms),
+            last_due: Instant::unless_zero(past.last_due_ms),
+            spread: (past.spread_ms > 0).then_some(Span(past.spread_ms)),
+            fired: Instant::unless_zero(past.fired_ms),
+            reason: match past.reason() {
+                occurrence::Reason::NoReason => None,
+                occurrence::Reason::Missed => Some(OccurrenceReason::Missed),
+                occurrence::Reason::Overlap => Some(OccurrenceReason::Overlap),
+                occurrence::Reason::Paused => Some(OccurrenceReason::Paused),
+                occurrence::Reason::OverCap => Some(OccurrenceReason::OverCap),
+                occurrence::Reason::Superseded => Some(OccurrenceReason::Superseded),
+            },
             ended: Instant(past.ended_ms),
             attempts: past.attempts,
             failure: past.failure.map(FailureShown::from),

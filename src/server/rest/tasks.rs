@@ -255,7 +255,7 @@ pub(super) async fn show(asker: Asker, Path(id): Path<String>) -> Result<Respons
 }
 
 pub(super) async fn shown(asker: &Asker, id: String) -> Result<Response, Failure> {
-    let found = asker.ask(GetTaskRequest { task_id: id, history: false }).await?.task;
+    let found = asker.ask(GetTaskRequest { task_id: id, history: false, ..Default::default() }).await?.task;
     let task =
         Task::from(found.ok_or_else(|| Problem::new(Code::Failed, "the node found the task, and does not show it"))?);
     Ok(([(ETAG, tag(task.version))], ok(&task)).into_response())
@@ -385,8 +385,27 @@ pub(super) struct Paused {
     attempt_out: Option<u32>,
 }
 
-pub(super) async fn set_paused(asker: &Asker, id: String, paused: bool) -> Result<Response, Failure> {
-    let done = asker.ask(PauseTaskRequest { task_id: id, paused }).await?;
+/// Why a task is paused
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Why {
+    /// Where to look; by itself, where the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
+    _namespace: Option<String>,
+    /// Shown as `pause_note` until it is resumed
+    #[param(max_length = 1024)]
+    pub note: Option<String>,
+}
+
+pub(super) async fn set_paused(
+    asker: &Asker,
+    id: String,
+    paused: bool,
+    note: Option<String>,
+) -> Result<Response, Failure> {
+    let done = asker.ask(PauseTaskRequest { task_id: id, paused, note: note.unwrap_or_default() }).await?;
     let due = (done.scheduled_time_ms > 0).then_some(Instant(done.scheduled_time_ms));
     let attempt_out = done.detail.map(|detail| detail.attempt).filter(|attempt| *attempt > 0);
     Ok(ok(&Paused { paused, due, attempt_out }))
@@ -397,11 +416,11 @@ pub(super) async fn set_paused(asker: &Asker, id: String, paused: bool) -> Resul
 /// Due instants that pass meanwhile are left out.
 #[utoipa::path(
     post, path = "/v1/tasks/{id}/pause", tag = "tasks", operation_id = "pause_task",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Why),
     responses((status = 200, description = "It is paused", body = Paused), Refusals)
 )]
-pub(super) async fn pause(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
-    set_paused(&asker, id, true).await
+pub(super) async fn pause(asker: Asker, Path(id): Path<String>, Query(why): Query<Why>) -> Result<Response, Failure> {
+    set_paused(&asker, id, true, why.note).await
 }
 
 /// Resume a task
@@ -411,5 +430,5 @@ pub(super) async fn pause(asker: Asker, Path(id): Path<String>) -> Result<Respon
     responses((status = 200, description = "It goes on", body = Paused), Refusals)
 )]
 pub(super) async fn resume(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
-    set_paused(&asker, id, false).await
+    set_paused(&asker, id, false, None).await
 }

@@ -417,7 +417,7 @@ async fn a_payload_in_json_is_delivered_as_it_was_written() {
     let shown = format!("Basic {}", BASE64.encode(format!("shop:{PASSWORD}")));
     let request = Request::post("/v1/tasks").header("authorization", shown).header("content-type", "application/json");
     let id = world.send(request.body(Body::from(body)).unwrap()).await.body["id"].as_str().unwrap().to_owned();
-    let request = GetTaskRequest { task_id: id.clone(), history: false };
+    let request = GetTaskRequest { task_id: id.clone(), history: false, ..Default::default() };
     let found = world.rig.ask(&world.rig.session_of("shop"), request).await.unwrap().task.unwrap();
     assert_eq!(found.payload, written);
 

@@ -200,7 +200,7 @@ mod tests {
     async fn a_question_has_the_answer_it_gets_last() {
         let unknown = Says::answer(Payload::GetTaskResponse(refusing::<GetTaskResponse>(Code::NotFound)));
         let (rig, other) = Rig::start().await.with_leader_elsewhere([Says::Nothing, unknown]);
-        let request = GetTaskRequest { task_id: nobodys(ELSEWHERE), history: false };
+        let request = GetTaskRequest { task_id: nobodys(ELSEWHERE), history: false, ..Default::default() };
         check("gone", &rig.refusal(&rig.follows_nobody(), request).await, Code::NotFound, "the other node's words");
         assert_eq!(other.asked().len(), 2);
     }

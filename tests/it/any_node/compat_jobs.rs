@@ -58,6 +58,21 @@ pub async fn a_simple_worker_runs_a_job(nodes: &Nodes<'_>) {
     }
 }
 
+pub async fn a_job_with_a_schedule_recurs(nodes: &Nodes<'_>) {
+    let made = nodes.post("/jobs", json!({"name": "tick", "command": "date", "schedule": "* * * * * *"}), 201).await;
+    let id = made["id"].as_u64().unwrap();
+    for status in ["failed", "success"] {
+        claim(nodes, "w", id).await;
+        nodes.post(&format!("/jobs/{id}/log"), json!({"worker_id": "w", "status": status, "logs": status}), 200).await;
+    }
+    let runs = nodes.get(&format!("/jobs/{id}/runs")).await;
+    assert!(runs[0]["logs"] == "success" && runs[1]["logs"] == "failed" && runs[0]["id"] != runs[1]["id"], "{runs}");
+    assert_eq!(nodes.get(&format!("/jobs/{id}")).await["last_run"], runs[0]);
+    assert_eq!(nodes.get("/jobs").await, json!([made]), "it is listed once, however often it has run");
+    let task = &nodes.get(&format!("/v1/tasks?label=compat-job={id}&recurring=true")).await["tasks"][0];
+    nodes.post(&format!("/v1/tasks/{}/pause", text(&task["id"])), json!({}), 200).await;
+}
+
 pub async fn the_job_of_a_lost_worker_reaches_another(nodes: &Nodes<'_>) {
     let queue = "/v1/queues/compat-jobs";
     nodes.ask(Method::PUT, queue, json!({"lease": "1h", "retry": {"attempts": 9, "interval": "10ms"}}), 200).await;
@@ -81,6 +96,7 @@ pub async fn simple_clients_get_simple_errors(nodes: &Nodes<'_>) {
     for (method, path, body, expected) in [
         (Method::POST, "/jobs", json!({"name": "n"}), 400),
         (Method::POST, "/jobs", json!({"name": "", "command": "c"}), 400),
+        (Method::POST, "/jobs", json!({"name": "n", "command": "c", "schedule": "often"}), 400),
         (Method::POST, "/jobs", json!("text"), 400),
         (Method::GET, "/jobs?limit=many", json!({}), 400),
         (Method::GET, "/jobs/seven", json!({}), 400),

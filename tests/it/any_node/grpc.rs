@@ -77,7 +77,7 @@ pub async fn a_task_lives(nodes: &Nodes<'_>) {
     let event = events.next().await.unwrap().unwrap();
     assert_eq!((event.what(), &event.task_id), (What::Registered, &task_id), "{event:?}");
 
-    let get = GetTaskRequest { task_id: task_id.clone(), history: false };
+    let get = GetTaskRequest { task_id: task_id.clone(), history: false, ..Default::default() };
     assert_eq!(call!(nodes, get_task, get.clone()).unwrap().task.unwrap().payload, "hello");
     call!(nodes, cancel_task, CancellationRequest { task_id: task_id.clone() }).unwrap();
     for _ in nodes.all {

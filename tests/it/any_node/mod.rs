@@ -10,6 +10,7 @@ mod jobs;
 mod operators;
 mod original;
 mod tasks;
+mod timetables;
 mod web;
 
 use std::cell::Cell;
@@ -74,6 +75,9 @@ async fn failed_on(all: &[NodeProcess]) -> Vec<&'static str> {
         tasks::a_recurring_task_has_a_past_and_a_future,
         tasks::filters_find_tasks,
         tasks::dead_letters_are_replayed_and_purged,
+        timetables::a_cron_schedule_fires_and_keeps_a_ledger,
+        timetables::a_preview_shows_gaps_and_holidays,
+        timetables::wrong_timetables_are_refused,
         operators::clients_and_keys_come_and_go,
         operators::nodes_and_groups_are_shown,
         operators::each_trouble_is_told_once,
@@ -101,6 +105,7 @@ async fn failed_on(all: &[NodeProcess]) -> Vec<&'static str> {
         jobs::a_schedule_submits_its_job_again,
         jobs::wrong_work_is_refused_by_its_field,
         compat_jobs::a_simple_worker_runs_a_job,
+        compat_jobs::a_job_with_a_schedule_recurs,
         compat_jobs::the_job_of_a_lost_worker_reaches_another,
         compat_jobs::simple_clients_get_simple_errors,
         // These keep the nodes busy.

@@ -453,6 +453,174 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "StopBulk"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn preview_schedule(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::PreviewScheduleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::PreviewScheduleResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/PreviewSchedule",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "PreviewSchedule"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn get_zones(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::ZoneStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ZoneStatusResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/GetZones",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "GetZones"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn update_zones(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::UpdateZonesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::UpdateZonesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/UpdateZones",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "UpdateZones"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_zone_changes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::ListZoneChangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ListZoneChangesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/ListZoneChanges",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListZoneChanges"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn put_date_list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::PutDateListRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::PutDateListResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/PutDateList",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "PutDateList"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_date_lists(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::ListDateListsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ListDateListsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/ListDateLists",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "ListDateLists"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn delete_date_list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::DeleteDateListRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::DeleteDateListResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/DeleteDateList",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "DeleteDateList"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn list_events(
             &mut self,
             request: impl tonic::IntoRequest<super::super::ListEventsRequest>,
@@ -1018,6 +1186,55 @@ pub mod boomerang_server {
             request: tonic::Request<super::super::StopBulkRequest>,
         ) -> std::result::Result<
             tonic::Response<super::super::StopBulkResponse>,
+            tonic::Status,
+        >;
+        async fn preview_schedule(
+            &self,
+            request: tonic::Request<super::super::PreviewScheduleRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::PreviewScheduleResponse>,
+            tonic::Status,
+        >;
+        async fn get_zones(
+            &self,
+            request: tonic::Request<super::super::ZoneStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ZoneStatusResponse>,
+            tonic::Status,
+        >;
+        async fn update_zones(
+            &self,
+            request: tonic::Request<super::super::UpdateZonesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::UpdateZonesResponse>,
+            tonic::Status,
+        >;
+        async fn list_zone_changes(
+            &self,
+            request: tonic::Request<super::super::ListZoneChangesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ListZoneChangesResponse>,
+            tonic::Status,
+        >;
+        async fn put_date_list(
+            &self,
+            request: tonic::Request<super::super::PutDateListRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::PutDateListResponse>,
+            tonic::Status,
+        >;
+        async fn list_date_lists(
+            &self,
+            request: tonic::Request<super::super::ListDateListsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::ListDateListsResponse>,
+            tonic::Status,
+        >;
+        async fn delete_date_list(
+            &self,
+            request: tonic::Request<super::super::DeleteDateListRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::DeleteDateListResponse>,
             tonic::Status,
         >;
         async fn list_events(
@@ -1891,6 +2108,321 @@ pub mod boomerang_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StopBulkSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/PreviewSchedule" => {
+                    #[allow(non_camel_case_types)]
+                    struct PreviewScheduleSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::PreviewScheduleRequest>
+                    for PreviewScheduleSvc<T> {
+                        type Response = super::super::PreviewScheduleResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::PreviewScheduleRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::preview_schedule(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PreviewScheduleSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/GetZones" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetZonesSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::ZoneStatusRequest>
+                    for GetZonesSvc<T> {
+                        type Response = super::super::ZoneStatusResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::ZoneStatusRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::get_zones(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetZonesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/UpdateZones" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdateZonesSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::UpdateZonesRequest>
+                    for UpdateZonesSvc<T> {
+                        type Response = super::super::UpdateZonesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::UpdateZonesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::update_zones(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdateZonesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/ListZoneChanges" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListZoneChangesSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::ListZoneChangesRequest>
+                    for ListZoneChangesSvc<T> {
+                        type Response = super::super::ListZoneChangesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::ListZoneChangesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::list_zone_changes(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListZoneChangesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/PutDateList" => {
+                    #[allow(non_camel_case_types)]
+                    struct PutDateListSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::PutDateListRequest>
+                    for PutDateListSvc<T> {
+                        type Response = super::super::PutDateListResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::PutDateListRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::put_date_list(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PutDateListSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/ListDateLists" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListDateListsSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::ListDateListsRequest>
+                    for ListDateListsSvc<T> {
+                        type Response = super::super::ListDateListsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::ListDateListsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::list_date_lists(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListDateListsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/DeleteDateList" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteDateListSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::DeleteDateListRequest>
+                    for DeleteDateListSvc<T> {
+                        type Response = super::super::DeleteDateListResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::DeleteDateListRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::delete_date_list(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteDateListSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -6,8 +6,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 
+use super::recurring;
 use super::requests::{Body, Caller, Id, PAGE_MAX, QUEUE, Wrong, not_found, required};
-use super::shown::{Job, Run, SCHEDULE, meaning};
+use super::shown::{Job, Run, SCHEDULE, last_run, meaning};
 use crate::server::access::auth::random_hex;
 use crate::server::problem::Problem;
 use crate::server::rest::Rest;
@@ -29,6 +30,8 @@ const SUBMISSION: &str = "submission";
 const LIMIT_DEFAULT: usize = 100;
 /// Jobs before the offset are read too, so it is bounded.
 const OFFSET_MAX: usize = 100_000;
+/// Most runs of a recurring job that are shown; each is read by a request of its own.
+const OCCURRENCES_MAX: usize = 50;
 
 /// Longest time of one run, in milliseconds. It ends the run of a worker that goes on beating after its report was lost.
 #[derive(Clone, Copy)]
@@ -73,13 +76,23 @@ pub(super) async fn create(
         }),
         ..Default::default()
     };
-    for _ in 0..DRAWS_MAX {
+    for draw in 1..=DRAWS_MAX {
         job.dedup_key = draw_id(rest.service.clock.now_ms()).to_string();
-        let submitted = match submit_one(&caller.0, QUEUE, job.clone()).await {
-            Err(failure) if failure.code() == Code::Conflict => continue,
+        let line = job.labels.get(SCHEDULE);
+        let submitted = match line {
+            Some(line) => Box::pin(recurring::register(&caller, &job, line)).await,
+            None => submit_one(&caller.0, QUEUE, job.clone()).await.map(|submitted| submitted.job_id),
+        };
+        let stored_id = match submitted {
+            // A cluster that writes an older format refuses a timetable with a conflict too.
+            Err(failure) if failure.code() == Code::Conflict && (line.is_none() || draw < DRAWS_MAX) => continue,
             submitted => submitted?,
         };
-        let stored = fetch(&caller, submitted.job_id, false).await.map_err(|failure| {
+        let stored = match line {
+            Some(_) => recurring::fetch(&caller, stored_id).await,
+            None => fetch(&caller, stored_id, false).await,
+        };
+        let stored = stored.map_err(|failure| {
             let text = format!("job {} was submitted, and cannot be read: {}", job.dedup_key, failure.text());
             Failure::from(Problem::maybe_done(text))
         })?;
@@ -109,13 +122,26 @@ pub(super) async fn list(caller: Caller, paging: Result<Query<Paging>, Failure>)
         return Err(Failure::invalid(format!("offset: must be {OFFSET_MAX} at most; /v1/jobs goes further")).into());
     }
     let filter = ListJobsRequest { with_work: true, ..Default::default() };
-    let jobs = caller.jobs(filter, offset, limit.min(PAGE_MAX)).await?;
-    Ok(listed(jobs.iter().filter_map(Job::of)))
+    let mut jobs = recurring::list(&caller, "*").await?;
+    // Up to so many of the jobs before the offset may be recurring ones, which only merging tells.
+    let (unsure, limit) = (offset.min(jobs.len()), limit.min(PAGE_MAX));
+    jobs.extend(caller.jobs(filter, offset - unsure, unsure + limit).await?);
+    jobs.sort_by(|one, other| other.job_id.cmp(&one.job_id));
+    Ok(listed(jobs.iter().skip(unsure).take(limit).filter_map(Job::of)))
 }
 
 pub(super) async fn show(caller: Caller, Id(id): Id) -> Result<Response, Wrong> {
-    let job_id = caller.job(id).await?.job_id;
-    let job = fetch(&caller, job_id, false).await?;
+    let mut job = recurring::or_single(&caller, id).await?;
+    if job.task_id.is_empty() {
+        job = fetch(&caller, job.job_id, false).await?;
+    } else {
+        // The newest may still wait for a worker.
+        let latest = recurring::occurrences(&caller, &job.task_id, 2).await?;
+        if let Some(taken) = latest.iter().find(|one| !one.runs.is_empty()) {
+            let proto::Job { runs, progress, dedup_key, .. } = fetch(&caller, taken.job_id.clone(), false).await?;
+            job = proto::Job { state: latest[0].state, runs, progress, dedup_key, ..job };
+        }
+    }
     Ok(ok(&Job::with_last_run(&job).ok_or_else(|| not_found(id))?))
 }
 
@@ -131,10 +157,21 @@ pub(super) async fn runs(
     filter: Result<Query<RunFilter>, Failure>,
 ) -> Result<Response, Wrong> {
     let Query(RunFilter { status }) = filter?;
-    let job_id = caller.job(id).await?.job_id;
-    let job = fetch(&caller, job_id, true).await?;
-    let all = job.runs.iter().map(|run| Run::of(id, run, &job.progress));
-    Ok(listed(all.filter(|run| status.is_empty() || meaning(&run.status) == meaning(&status))))
+    let (job, mut all) = (recurring::or_single(&caller, id).await?, Vec::<Run>::new());
+    if job.task_id.is_empty() {
+        let job = fetch(&caller, job.job_id, true).await?;
+        all.extend(job.runs.iter().map(|run| Run::of(id, run, &job.progress)));
+    } else {
+        for occurrence in recurring::occurrences(&caller, &job.task_id, OCCURRENCES_MAX).await? {
+            match fetch(&caller, occurrence.job_id, false).await {
+                Ok(job) => all.extend(last_run(&job).map(|run| Run::of(id, &run, &job.progress))),
+                // It has expired since it was listed.
+                Err(failure) if failure.code() == Code::NotFound => {}
+                Err(failure) => return Err(failure.into()),
+            }
+        }
+    }
+    Ok(listed(all.into_iter().filter(|run| status.is_empty() || meaning(&run.status) == meaning(&status))))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::server::rest::asker::Asker;
 use crate::server::rest::failure::Failure;
 use crate::server::rest::json::{Json, Path};
 use crate::wire::problems::Code;
-use crate::wire::proto::{Job, ListJobsRequest};
+use crate::wire::proto::{Job, ListJobsRequest, job::State};
 
 /// The queue of all jobs of this API.
 pub(super) const QUEUE: &str = "compat-jobs";
@@ -28,7 +28,7 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
 /// Most jobs on one page.
 pub(super) const PAGE_MAX: usize = 1_000;
 /// Size at which a list is cut short, so that huge commands cannot fill the memory.
-const LIST_BYTES_MAX: usize = 4 << 20;
+pub(super) const LIST_BYTES_MAX: usize = 4 << 20;
 const JSON: &str = "application/json";
 
 /// A failure with its usual status and headers, and `{"error": "..."}` for a body.
@@ -102,13 +102,17 @@ impl Caller {
         }
     }
 
-    /// Up to `limit` jobs of [`QUEUE`] that the filter names, newest first, behind the first `skip`.
+    /// Up to `limit` jobs of [`QUEUE`] that the filter names, newest first, behind the first `skip`. Occurrences of recurring jobs are
+    /// among them only if it names a state.
     pub async fn jobs(&self, filter: ListJobsRequest, mut skip: usize, limit: usize) -> Result<Vec<Job>, Failure> {
         let mut request = ListJobsRequest { queue: QUEUE.to_owned(), ..filter };
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let (mut found, mut bytes, mut dropped) = (Vec::new(), 0, 0);
         while found.len() < limit && bytes < LIST_BYTES_MAX {
-            request.limit = skip.saturating_add(limit - found.len()).min(PAGE_MAX) as u32;
-            let page = self.insist(request.clone()).await?;
+            request.limit = skip.saturating_add(limit - found.len() + dropped).min(PAGE_MAX) as u32;
+            let mut page = self.insist(request.clone()).await?;
+            let listed = page.jobs.len();
+            page.jobs.retain(|job| job.task_id.is_empty() || request.state() != State::Any);
+            dropped += listed - page.jobs.len();
             let skipped = skip.min(page.jobs.len());
             skip -= skipped;
             bytes += page.jobs[skipped..].iter().map(prost::Message::encoded_len).sum::<usize>();
@@ -118,13 +122,8 @@ impl Caller {
             }
             request.next_token = page.next_token;
         }
+        found.truncate(limit);
         Ok(found)
-    }
-
-    /// The job with this id, as lists show it.
-    pub async fn job(&self, id: i64) -> Result<Job, Failure> {
-        let filter = ListJobsRequest { dedup_key: id.to_string(), ..Default::default() };
-        self.jobs(filter, 0, 1).await?.pop().ok_or_else(|| not_found(id))
     }
 }
 

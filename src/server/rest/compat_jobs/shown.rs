@@ -8,10 +8,20 @@ use crate::wire::proto::{self, job, run};
 
 /// The label that holds a job's `schedule`.
 pub(super) const SCHEDULE: &str = "schedule";
+/// The label that holds the id of a recurring job, on its task and on each job that this submits.
+pub(super) const RECURRING_ID: &str = "compat-job";
 
 /// `None` for a job that came into the queue in another way.
 pub(super) fn id_of(job: &proto::Job) -> Option<i64> {
-    job.dedup_key.parse::<i64>().ok().filter(|id| id.to_string() == job.dedup_key)
+    let text = if job.task_id.is_empty() { &job.dedup_key } else { job.labels.get(RECURRING_ID)? };
+    text.parse::<i64>().ok().filter(|id| id.to_string() == *text)
+}
+
+/// The last run of a job. That of an occurrence is numbered by the occurrence, which the job's key names behind the task.
+pub(super) fn last_run(job: &proto::Job) -> Option<proto::Run> {
+    let run = job.runs.first()?.clone();
+    let occurrence = job.dedup_key.split('/').nth(1).and_then(|number| number.parse::<u32>().ok());
+    Some(proto::Run { number: occurrence.map_or(run.number, |number| number.saturating_add(1)), ..run })
 }
 
 /// The last whole characters of a text that fit into so many bytes.
@@ -51,8 +61,6 @@ pub(super) struct Job {
     command: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     schedule: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    warning: Option<&'static str>,
     status: &'static str,
     created_at: Instant,
     correlation_id: String,
@@ -72,7 +80,6 @@ impl Job {
             id: id_of(job)?,
             name: job.name.clone(),
             command: command.shell.clone(),
-            warning: schedule.is_some().then_some("the schedule is not followed: the command runs now, and only once"),
             schedule,
             status: match job.state() {
                 job::State::Any | job::State::Waiting => "pending",
@@ -89,7 +96,7 @@ impl Job {
 
     pub fn with_last_run(job: &proto::Job) -> Option<Self> {
         let shown = Self::of(job)?;
-        Some(Self { last_run: job.runs.first().map(|run| Run::of(shown.id, run, &job.progress)), ..shown })
+        Some(Self { last_run: last_run(job).map(|run| Run::of(shown.id, &run, &job.progress)), ..shown })
     }
 }
 

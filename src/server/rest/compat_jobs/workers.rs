@@ -16,8 +16,9 @@ use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use super::recurring;
 use super::requests::{Body, Caller, Id, QUEUE, Wrong, required};
-use super::shown::{Job, Run, id_of, meaning, packed, tail, was_handed_out};
+use super::shown::{Job, RECURRING_ID, Run, id_of, last_run, meaning, packed, tail, was_handed_out};
 use crate::server::problem::Problem;
 use crate::server::rest::Rest;
 use crate::server::rest::failure::Failure;
@@ -58,7 +59,7 @@ async fn open_runs(caller: &Caller, worker_id: &str) -> Result<Vec<(proto::Run, 
     let filter =
         ListJobsRequest { state: job::State::Running.into(), worker_id: worker_id.to_owned(), ..Default::default() };
     let jobs = caller.jobs(filter, 0, OPEN_RUNS_MAX).await?;
-    Ok(jobs.into_iter().filter_map(|job| Some((job.runs.first()?.clone(), job))).collect())
+    Ok(jobs.into_iter().filter_map(|job| Some((last_run(&job)?, job))).collect())
 }
 
 /// A run that has ended since it was looked up needs nothing more.
@@ -185,9 +186,13 @@ impl Default for LargeReports {
 
 /// The id and token of a job's open run. A heartbeat proves that the caller's client has claimed it.
 async fn own_run(caller: &Caller, id: i64) -> Result<(String, String), Failure> {
-    let filter = ListJobsRequest { state: job::State::Running.into(), dedup_key: id.to_string(), ..Default::default() };
-    let found =
-        caller.jobs(filter, 0, 1).await?.pop().and_then(|job| Some((job.job_id, job.runs.first()?.token.clone())));
+    let running = || ListJobsRequest { state: job::State::Running.into(), ..Default::default() };
+    let mut found = caller.jobs(ListJobsRequest { dedup_key: id.to_string(), ..running() }, 0, 1).await?;
+    if found.is_empty() {
+        let labels = [(RECURRING_ID.to_owned(), id.to_string())].into();
+        found = caller.jobs(ListJobsRequest { labels, ..running() }, 0, 1).await?;
+    }
+    let found = found.pop().and_then(|job| Some((job.job_id, job.runs.first()?.token.clone())));
     let (job_id, token) = found.ok_or_else(|| Problem::stale_lease(format!("job {id} has no open run")))?;
     caller.insist(HeartbeatRequest { job_id: job_id.clone(), token: token.clone(), progress: None }).await?;
     Ok((job_id, token))
@@ -230,7 +235,7 @@ async fn reported_run(caller: &Caller, id: i64, worker_id: &str) -> Result<(prot
     if let Some(found) = found {
         return Ok(found);
     }
-    caller.job(id).await?;
+    Box::pin(recurring::or_single(caller, id)).await?;
     Err(Problem::stale_lease(format!("worker '{worker_id}' has no open run of job {id}")).into())
 }
 

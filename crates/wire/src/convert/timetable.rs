@@ -1,0 +1,173 @@
+//! Timetables and their previews.
+
+use boomerang_task::timetable::{Compiled, Dst, DstGap, DstOverlap, Every, Overlap, Previewed, Zone};
+use boomerang_task::{InstantMs, Invalid, Missed, Timetable};
+
+use crate::proto::{self, previewed_instant, recurrence, timetable};
+
+fn known<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Invalid> {
+    E::try_from(number).map_err(|_| Invalid::new(format!("timetable.{field}: {number} is unknown")))
+}
+
+/// The timetable of a registration, which then must not say in another way when it is due.
+pub fn timetable_of(task: &proto::Task) -> Result<Option<Timetable>, Invalid> {
+    let Some(message) = &task.timetable else { return Ok(None) };
+    if task.delay_ms > 0 || task.due_ms > 0 || task.repeat_interval_ms > 0 || task.recurrence.is_some() {
+        return Err(Invalid::new("timetable: cannot be given with delay_ms, due_ms, repeat_interval_ms or recurrence"));
+    }
+    timetable_from(message).map(Some)
+}
+
+/// A valid timetable; its zone, date lists and schedules may still not exist.
+pub fn timetable_from(message: &proto::Timetable) -> Result<Timetable, Invalid> {
+    let given = |number: u64| (number > 0).then_some(number);
+    let cap = |max: u32| if max == 0 { Missed::MAX_DEFAULT } else { max };
+    let every = |every: &timetable::Every| Every { interval_ms: every.interval_ms, phase_ms: every.phase_ms };
+    let read = Timetable {
+        every: message.every.iter().map(every).collect(),
+        cron: message.cron.clone(),
+        at_ms: message.at_ms.clone(),
+        except_cron: message.except_cron.clone(),
+        except_schedules: message.except_schedules.clone(),
+        except_dates: message.except_dates.clone(),
+        zone: (!message.zone.is_empty()).then(|| message.zone.clone()),
+        dst_gap: match known("dst_gap", message.dst_gap)? {
+            timetable::DstGap::GapShift => DstGap::Shift,
+            timetable::DstGap::GapSkip => DstGap::Skip,
+        },
+        dst_overlap: match known("dst_overlap", message.dst_overlap)? {
+            timetable::DstOverlap::First => DstOverlap::First,
+            timetable::DstOverlap::Both => DstOverlap::Both,
+        },
+        spread_ms: message.spread_ms,
+        start_ms: given(message.start_ms),
+        end_ms: given(message.end_ms),
+        count: given(message.count),
+        missed: match known("missed", message.missed)? {
+            recurrence::Missed::Once => Missed::Once,
+            recurrence::Missed::Skip => Missed::Skip,
+            recurrence::Missed::All => Missed::All { max: cap(message.missed_max) },
+        },
+        grace_ms: given(message.grace_ms),
+        overlap: match known("overlap", message.overlap)? {
+            timetable::Overlap::BufferOne => Overlap::BufferOne,
+            timetable::Overlap::Skip => Overlap::Skip,
+            timetable::Overlap::BufferAll => Overlap::BufferAll { max: cap(message.buffer_max) },
+            timetable::Overlap::Allow => Overlap::Allow,
+            timetable::Overlap::CancelPrevious => Overlap::CancelPrevious,
+        },
+    };
+    read.validate()?;
+    Ok(read)
+}
+
+/// The message of a timetable.
+pub fn timetable_to(given: &Timetable) -> proto::Timetable {
+    let (missed, missed_max) = match given.missed {
+        Missed::Once => (recurrence::Missed::Once, 0),
+        Missed::Skip => (recurrence::Missed::Skip, 0),
+        Missed::All { max } => (recurrence::Missed::All, max),
+    };
+    let (overlap, buffer_max) = match given.overlap {
+        Overlap::BufferOne => (timetable::Overlap::BufferOne, 0),
+        Overlap::Skip => (timetable::Overlap::Skip, 0),
+        Overlap::BufferAll { max } => (timetable::Overlap::BufferAll, max),
+        Overlap::Allow => (timetable::Overlap::Allow, 0),
+        Overlap::CancelPrevious => (timetable::Overlap::CancelPrevious, 0),
+    };
+    let every = |every: &Every| timetable::Every { interval_ms: every.interval_ms, phase_ms: every.phase_ms };
+    // 0 would mean that it is not given.
+    let number = |number: Option<u64>| number.map_or(0, |number| number.max(1));
+    proto::Timetable {
+        every: given.every.iter().map(every).collect(),
+        cron: given.cron.clone(),
+        at_ms: given.at_ms.clone(),
+        except_cron: given.except_cron.clone(),
+        except_schedules: given.except_schedules.clone(),
+        except_dates: given.except_dates.clone(),
+        zone: given.zone.clone().unwrap_or_default(),
+        dst_gap: match given.dst_gap {
+            DstGap::Shift => timetable::DstGap::GapShift.into(),
+            DstGap::Skip => timetable::DstGap::GapSkip.into(),
+        },
+        dst_overlap: match given.dst_overlap {
+            DstOverlap::First => timetable::DstOverlap::First.into(),
+            DstOverlap::Both => timetable::DstOverlap::Both.into(),
+        },
+        spread_ms: given.spread_ms,
+        start_ms: number(given.start_ms),
+        end_ms: number(given.end_ms),
+        count: number(given.count),
+        missed: missed.into(),
+        missed_max,
+        grace_ms: number(given.grace_ms),
+        overlap: overlap.into(),
+        buffer_max,
+    }
+}
+
+/// The number of due instants that a preview asks for.
+pub fn preview_count(count: u32) -> Result<usize, Invalid> {
+    match count {
+        0 => Ok(10),
+        1..=1_000 => Ok(count as usize),
+        _ => Err(Invalid::new("count: must be from 1 to 1000")),
+    }
+}
+
+/// The messages of [`Compiled::preview`].
+pub fn preview_to(
+    compiled: &Compiled,
+    after_ms: InstantMs,
+    count: usize,
+    viewer: Option<&Zone>,
+) -> Vec<proto::PreviewedInstant> {
+    let message = |Previewed { due_ms, spread_ms, dst, excluded_by }| proto::PreviewedInstant {
+        due_ms,
+        local: compiled.zone().format(due_ms),
+        viewer_local: viewer.map(|zone| zone.format(due_ms)).unwrap_or_default(),
+        abbreviation: compiled.zone().abbreviation(due_ms),
+        dst: i32::from(match dst {
+            None => previewed_instant::Dst::None,
+            Some(Dst::Shifted) => previewed_instant::Dst::Shifted,
+            Some(Dst::First) => previewed_instant::Dst::First,
+            Some(Dst::Second) => previewed_instant::Dst::Second,
+            Some(Dst::OffsetChanged) => previewed_instant::Dst::OffsetChanged,
+        }),
+        excluded_by: excluded_by.unwrap_or_default(),
+        spread_ms,
+    };
+    compiled.preview(after_ms, count).into_iter().map(message).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timetable_comes_back_from_its_message() {
+        let plain = proto::Timetable { cron: vec!["@daily".into()], ..Default::default() };
+        assert_eq!(timetable_from(&plain), Ok(Timetable::cron("@daily")), "both have the same defaults");
+        let full = Timetable {
+            every: vec![Every { interval_ms: 5, phase_ms: Some(0) }],
+            cron: vec!["@daily".into()],
+            at_ms: vec![9],
+            except_cron: vec!["@weekly".into()],
+            except_schedules: vec!["backup".into()],
+            except_dates: vec!["holidays".into()],
+            zone: Some("Europe/Berlin".into()),
+            dst_gap: DstGap::Skip,
+            dst_overlap: DstOverlap::Both,
+            spread_ms: 1,
+            start_ms: Some(2),
+            end_ms: Some(3),
+            count: Some(4),
+            missed: Missed::All { max: 6 },
+            grace_ms: Some(7),
+            overlap: Overlap::BufferAll { max: 8 },
+        };
+        assert_eq!(timetable_from(&timetable_to(&full)), Ok(full));
+        assert!(timetable_from(&proto::Timetable { overlap: 9, ..plain.clone() }).is_err());
+        assert!(timetable_of(&proto::Task { timetable: Some(plain), delay_ms: 1, ..Default::default() }).is_err());
+    }
+}

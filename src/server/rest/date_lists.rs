@@ -1,0 +1,115 @@
+//! Lists of dates that timetables exclude by name.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::asker::{Asker, Where};
+use super::failure::{Failure, Refusals};
+use super::json::{Json, Path, Query, ok};
+use super::tasks::next_of;
+use super::times::Instant;
+use crate::wire::proto::{self, DeleteDateListRequest, ListDateListsRequest, PutDateListRequest};
+
+/// Dates of a namespace, such as its holidays
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct DateList {
+    name: String,
+    /// Like `2030-12-25`, sorted
+    dates: Vec<String>,
+    note: String,
+    updated: Instant,
+}
+
+impl From<proto::DateList> for DateList {
+    fn from(list: proto::DateList) -> Self {
+        Self { name: list.name, dates: list.dates, note: list.note, updated: Instant(list.updated_ms) }
+    }
+}
+
+/// The whole content of a date list
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"dates": ["2030-12-25", "2031-01-01"], "note": "The office is closed"}))]
+pub(super) struct NewDateList {
+    /// Like `2030-12-25`; each timetable reads them in its own zone
+    #[schema(max_items = 4_000)]
+    dates: Vec<String>,
+    #[schema(max_length = 1_024)]
+    note: Option<String>,
+}
+
+/// Make or replace a date list
+///
+/// For administrators of the namespace.
+#[utoipa::path(
+    put, path = "/v1/date-lists/{name}", tag = "schedules", operation_id = "put_date_list", request_body = NewDateList,
+    params(("name" = String, Path, pattern = "^[A-Za-z0-9._-]{1,64}$", example = "holidays"), Where),
+    responses((status = 200, description = "It is stored", body = DateList), Refusals)
+)]
+pub(super) async fn put(
+    asker: Asker,
+    Path(name): Path<String>,
+    Json(given): Json<NewDateList>,
+) -> Result<Response, Failure> {
+    let done = asker.ask(PutDateListRequest { name, dates: given.dates, note: given.note.unwrap_or_default() }).await?;
+    Ok(ok(&DateList::from(done.list.ok_or_else(Failure::incomplete)?)))
+}
+
+/// Show a date list
+#[utoipa::path(
+    get, path = "/v1/date-lists/{name}", tag = "schedules", operation_id = "get_date_list",
+    params(("name" = String, Path, pattern = "^[A-Za-z0-9._-]{1,64}$", example = "holidays"), Where),
+    responses((status = 200, description = "As it stands now", body = DateList), Refusals)
+)]
+pub(super) async fn show(asker: Asker, Path(name): Path<String>) -> Result<Response, Failure> {
+    let found = asker.ask(ListDateListsRequest { name, ..Default::default() }).await?.lists.pop();
+    Ok(ok(&DateList::from(found.ok_or_else(Failure::incomplete)?)))
+}
+
+/// Delete a date list
+///
+/// Timetables that still name it exclude nothing by it.
+#[utoipa::path(
+    delete, path = "/v1/date-lists/{name}", tag = "schedules", operation_id = "delete_date_list",
+    params(("name" = String, Path, pattern = "^[A-Za-z0-9._-]{1,64}$", example = "holidays"), Where),
+    responses((status = 204, description = "It is gone"), Refusals)
+)]
+pub(super) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<StatusCode, Failure> {
+    asker.ask(DeleteDateListRequest { name }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Which date lists are shown
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Filter {
+    /// Where to look; by itself, where the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
+    _namespace: Option<String>,
+    /// `next` of the page before
+    cursor: Option<String>,
+}
+
+/// A page of date lists
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct DateLists {
+    lists: Vec<DateList>,
+    /// The `cursor` of the next page; absent on the last one
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<String>,
+}
+
+/// List date lists
+#[utoipa::path(
+    get, path = "/v1/date-lists", tag = "schedules", operation_id = "list_date_lists", params(Filter),
+    responses((status = 200, description = "A page of them, by name", body = DateLists), Refusals)
+)]
+pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
+    let request = ListDateListsRequest { next_token: filter.cursor.unwrap_or_default(), ..Default::default() };
+    let page = asker.ask(request).await?;
+    Ok(ok(&DateLists { lists: page.lists.into_iter().map(DateList::from).collect(), next: next_of(page.next_token) }))
+}
