@@ -70,6 +70,12 @@ pub enum Fault {
     TrustLog,
     /// A schedule that was replaced goes on beside the one that took its place (`shard::tests`).
     KeepReplaced,
+    /// A plan passes over a due instant without a record (`schedules`).
+    DropInstant,
+    /// A due instant is planned twice, under two numbers (`schedules`).
+    DoubleInstant,
+    /// A plan is stored whatever it was made for (`shard::tests`).
+    AcceptStalePlan,
     /// Room for registrations is given by what one node leads, whatever the others have (`tests/it/quotas.rs`).
     CountHereOnly,
     /// A heartbeat promises a longer lease than the one that is stored (`leases`).
@@ -85,7 +91,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const ALL: [Fault; 30] = [
+    pub const ALL: [Fault; 33] = [
         Fault::SkipFsync,
         Fault::IgnoreWatermark,
         Fault::SkipLease,
@@ -110,6 +116,9 @@ impl Fault {
         Fault::ForgetArmed,
         Fault::TrustLog,
         Fault::KeepReplaced,
+        Fault::DropInstant,
+        Fault::DoubleInstant,
+        Fault::AcceptStalePlan,
         Fault::CountHereOnly,
         Fault::PromiseUnstored,
         Fault::IgnoreTokens,
@@ -144,6 +153,9 @@ impl Fault {
             Fault::ForgetArmed => "forget-armed",
             Fault::TrustLog => "trust-log",
             Fault::KeepReplaced => "keep-replaced",
+            Fault::DropInstant => "drop-instant",
+            Fault::DoubleInstant => "double-instant",
+            Fault::AcceptStalePlan => "accept-stale-plan",
             Fault::CountHereOnly => "count-here-only",
             Fault::PromiseUnstored => "promise-unstored",
             Fault::IgnoreTokens => "ignore-tokens",

@@ -169,6 +169,8 @@ pub struct JobOrigin {
     pub tags: Tags,
     /// The job's deduplication key: the same for every delivery of one attempt, whichever node makes it.
     pub key: String,
+    /// Keys of earlier attempts whose jobs are cancelled before this one is submitted.
+    pub cancels: Vec<String>,
 }
 
 /// How attempts leave.

@@ -24,14 +24,15 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::FiringParts;
 use super::ledger::Handed;
-use super::steps::{Attempt, Departure, Dispatcher, Done, Down, Means};
+use super::steps::{Attempt, Departure, Dispatcher, Done, Down, Means, Move};
 use crate::callback::{Callbacks, Ticket};
 use crate::clock::Clock;
 use crate::metrics::Metrics;
+use crate::propose::planner::Standing;
 use crate::propose::{Ask, Refused};
 use crate::raft::Group;
 use crate::sabotage::Fault;
-use crate::shard::{OutAttempt, Reply, Settle};
+use crate::shard::{OutAttempt, Reply, Rider, Settle};
 use crate::store::StoreError;
 use crate::task::{GroupId, InstantMs, Outcome, TaskId};
 
@@ -96,7 +97,7 @@ async fn dispatch(group: &Group, term: u64, mut handed: mpsc::UnboundedReceiver<
                 // Those without a receiver; others that fail without being sent are settled in turns.
                 for failed in failed {
                     let (group, parts) = (group.id, parts.clone());
-                    parts.deliveries.clone().spawn(async move { settle(&parts, group, term, failed).await });
+                    parts.deliveries.clone().spawn(async move { settle(&parts, group, term, failed, None).await });
                 }
             })
         } else if Fault::ForgetOut.is_on() {
@@ -176,12 +177,24 @@ fn work(dispatcher: &mut Dispatcher, parts: &Arc<FiringParts>) -> Result<Vec<Set
                 parts.deliveries.spawn(deliver(group, term, *departure, parts.clone()));
             }
             Done::Fails(settle) => failed.push(settle),
+            Done::MovesByPlan(id, way, mut standing) => {
+                if matches!(way, Move::Detach { .. }) {
+                    standing.go_on(parts.clock.now_ms());
+                }
+                let shared = parts.clone();
+                let ask = move || way.ask().with(plan(&standing, &shared));
+                parts.deliveries.spawn_on(go_on(group, term, id, ask, parts.clone()), &parts.work);
+            }
             Done::Moves(id, way) => {
                 parts.deliveries.spawn(go_on(group, term, id, move || way.ask(), parts.clone()));
             }
         }
     }
     Ok(failed)
+}
+
+fn plan(standing: &Standing, parts: &FiringParts) -> Option<Rider> {
+    standing.plan(parts.proposer.calendar(), parts.clock.now_ms()).map(Rider::Plan)
 }
 
 /// Moves a task on in the state instead of delivering it, and gives it back if it has moved by itself.
@@ -212,7 +225,7 @@ async fn fail(tickets: Vec<Ticket>, down: Arc<Down>, group: GroupId, term: u64, 
             Ok(failed) => failed,
             Err(error) => return parts.groups.fail(&error.to_string()),
         };
-        let mut settled = join_all(failed.into_iter().map(|failed| settle(&parts, group, term, failed)));
+        let mut settled = join_all(failed.into_iter().map(|failed| settle(&parts, group, term, failed, None)));
         let in_time = tokio::time::timeout(FAILING_MAX, &mut settled).await;
         tokio::time::sleep(began.elapsed()).await;
         drop(turn);
@@ -222,14 +235,15 @@ async fn fail(tickets: Vec<Ticket>, down: Arc<Down>, group: GroupId, term: u64, 
     }
 }
 
-async fn deliver(group: GroupId, term: u64, departure: Departure, parts: Arc<FiringParts>) {
+async fn deliver(group: GroupId, term: u64, mut departure: Departure, parts: Arc<FiringParts>) {
+    let standing = departure.standing.take();
     let _alarm = parts.groups.alarm("a delivery");
     let ended = attempt(departure, &parts.callbacks, &parts.metrics, &*parts.clock).await;
     let (work, deliveries) = (parts.work.clone(), parts.deliveries.clone());
     deliveries.spawn_on(
         async move {
             let _alarm = parts.groups.alarm("who settles a delivery");
-            settle(&parts, group, term, ended).await;
+            settle(&parts, group, term, ended, standing).await;
         },
         &work,
     );
@@ -237,7 +251,8 @@ async fn deliver(group: GroupId, term: u64, departure: Departure, parts: Arc<Fir
 
 /// Delivers to a queue, and settles when the job has ended. An attempt that is abandoned before stays unsettled: whoever delivers it
 /// next finds the same job.
-fn follow_job(group: GroupId, term: u64, departure: Departure, parts: Arc<FiringParts>) {
+fn follow_job(group: GroupId, term: u64, mut departure: Departure, parts: Arc<FiringParts>) {
+    let standing = departure.standing.take();
     let Attempt { id, occurrence, attempt: number, .. } = departure.attempt;
     let Some(abandoned) = parts.ledger.set_aside(group, term, OutAttempt { id, occurrence, attempt: number }) else {
         return;
@@ -247,7 +262,7 @@ fn follow_job(group: GroupId, term: u64, departure: Departure, parts: Arc<Firing
         let _alarm = parts.groups.alarm("who waits for a job");
         let ended = Box::pin(attempt(departure, &parts.callbacks, &parts.metrics, &*parts.clock));
         if let Some(ended) = abandoned.run_until_cancelled(ended).await {
-            settle(&parts, group, term, ended).await;
+            settle(&parts, group, term, ended, standing).await;
         }
     };
     deliveries.spawn_on(followed, &work);
@@ -260,7 +275,7 @@ pub(super) async fn attempt(
     metrics: &Metrics,
     clock: &dyn Clock,
 ) -> Settle {
-    let Departure { attempt, delivery, permit, told, job } = departure;
+    let Departure { attempt, delivery, permit, told, job, .. } = departure;
     let protocol = delivery.policy.callback.protocol;
     let outcome = match job {
         Some(origin) => callbacks.run_job(permit, *origin, delivery).await,
@@ -278,9 +293,14 @@ pub(super) async fn attempt(
 
 /// Stores how an attempt ended, however long that takes: until then the task counts as out. If the lead was given away meanwhile, whoever
 /// has it now is told.
-async fn settle(parts: &FiringParts, group: GroupId, term: u64, settle: Settle) {
+async fn settle(parts: &FiringParts, group: GroupId, term: u64, settle: Settle, mut standing: Option<Box<Standing>>) {
     let Settle { id, occurrence, attempt, .. } = settle;
-    let stored = propose_until_stored(parts, group, term, id, || Ask::Settle(settle.clone())).await;
+    if let Some(standing) = &mut standing {
+        standing.timing.fire(settle.dispatched_ms);
+        standing.go_on(parts.clock.now_ms());
+    }
+    let ask = || Ask::Settle(settle.clone()).with(standing.as_deref().and_then(|standing| plan(standing, parts)));
+    let stored = propose_until_stored(parts, group, term, id, ask).await;
     if stored.is_none()
         && let Some(within) = parts.ledger.awaited_for(group, OutAttempt { id, occurrence, attempt })
     {

@@ -23,6 +23,7 @@
 //! - [`window`]: follows leadership, and reads the timeline ahead
 //! - [`dispatch`]: from a due id to a delivery and its outcome; [`steps`]: what of it needs no waiting
 //! - [`forget`]: what has been kept long enough; [`dead_letters`]: those that are too old or too many
+//! - [`review`]: plans of timetables, when zones or date lists have changed
 //! - [`hand_over`]: when another replica is to lead; [`flags`]: its settings
 
 pub mod dead_letters;
@@ -39,6 +40,7 @@ mod lines;
 mod panics;
 #[cfg(test)]
 mod races;
+mod review;
 mod steps;
 #[cfg(test)]
 mod tests;

@@ -878,6 +878,7 @@ impl<'r> World<'r> {
                 self.met.failed += 1;
                 self.asks.push(Ask::Settle(dispatcher.term, settle));
             }
+            Some(Done::MovesByPlan(..)) => unreachable!("no task here has a timetable"),
             Some(Done::Moves(_, way)) => self.asks.push(Ask::Move(dispatcher.term, way)),
             Some(Done::Here) => self.met.void_begins += u64::from(begins.is_some()),
             None => {}

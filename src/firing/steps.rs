@@ -25,11 +25,13 @@ use crate::clock::Clock;
 use crate::events::{Details, Events, Subject, What};
 use crate::metrics::Metrics;
 use crate::propose::Ask;
+use crate::propose::planner::Standing;
 use crate::shard::{self, CatchUp, Request, Settle};
 use crate::store::StoreError;
 use crate::store::keys::Key;
 use crate::store::overlay::get_row;
 use crate::store::rows::{ClientRow, CursorRow, Payload, PolicyRow, Role, TaskRow};
+use crate::store::timetable_rows::Timed;
 use crate::store::{Store, codec};
 use crate::task::{
     DeadLetterNotice, Delivery, Failure, FailureClass, Fence, GroupId, InstantMs, Outcome, Owner, Policy, PolicyId,
@@ -122,6 +124,8 @@ pub(super) enum Done {
     Fails(Settle),
     /// To be asked for; if the answer is that the task has moved by itself, it is to be put back.
     Moves(TaskId, Move),
+    /// The same for a task with a timetable, which needs a plan with it.
+    MovesByPlan(TaskId, Move, Box<Standing>),
 }
 
 /// An attempt on its way to its receiver.
@@ -132,6 +136,8 @@ pub(super) struct Departure {
     pub told: Option<EventsOfAttempt>,
     /// Present if it goes to a queue.
     pub job: Option<Box<JobOrigin>>,
+    /// Present if it has a timetable: the next plan rides with the outcome.
+    pub standing: Option<Box<Standing>>,
 }
 
 /// Whom the events of an attempt are about.
@@ -149,8 +155,7 @@ impl EventsOfAttempt {
     fn about(
         id: TaskId,
         task: &TaskRow,
-        occurrence: u64,
-        attempt: u32,
+        at: &CursorRow,
         policy: &Policy,
         now_ms: InstantMs,
         events: &Events,
@@ -158,6 +163,7 @@ impl EventsOfAttempt {
         if matches!(task.role, Role::Copy(_)) {
             return None;
         }
+        let CursorRow { occurrence, attempt, .. } = *at;
         let (shown, shown_occurrence) = shard::shown_as(id, task, occurrence);
         let subject = || Subject::new(shown, task.owner, &task.client, task.tags.as_ref());
         Some(Self {
@@ -166,7 +172,7 @@ impl EventsOfAttempt {
             details: Details {
                 occurrence: shown_occurrence,
                 attempt,
-                due_ms: shard::shown_due(task, occurrence),
+                due_ms: shard::shown_due(task, at),
                 failure: String::new(),
             },
             is_last: attempt >= policy.retry.attempts_max,
@@ -319,6 +325,11 @@ impl Dispatcher {
                 {
                     ledger.hurry(group, term, Timer::new(id, task.owner.client));
                 }
+                if let Some(way) = self.judge_timed(&ready, now_ms)
+                    && let Some(standing) = Standing::of(task, at)
+                {
+                    return Ok(Some(Done::MovesByPlan(id, way, standing)));
+                }
                 let callback = &ready.policy.callback;
                 let overlaps = task.recurrence.is_some_and(|recurrence| recurrence.overlap);
                 // An occurrence whose job may be running was not missed: the next one must not start beside it.
@@ -363,7 +374,7 @@ impl Dispatcher {
                     self.with.metrics.attempt_ended(policy.callback.protocol, false);
                     let outcome = Outcome::Failed(down.failure.clone());
                     let (now_ms, events) = (self.with.clock.now_ms(), &self.with.metrics.events);
-                    if let Some(told) = EventsOfAttempt::about(id, task, occurrence, attempt, policy, now_ms, events) {
+                    if let Some(told) = EventsOfAttempt::about(id, task, &ready.at, policy, now_ms, events) {
                         told.end(now_ms, &outcome, events);
                     }
                     return Ok(Some(Done::Fails(Settle { id, occurrence, attempt, outcome, dispatched_ms: 0 })));
@@ -388,6 +399,26 @@ impl Dispatcher {
         Ok(Some(Done::Here))
     }
 
+    /// How a task with a timetable moves on, if it does not leave.
+    fn judge_timed(&self, ready: &Ready, now_ms: InstantMs) -> Option<Move> {
+        let Ready { id, due_ms, ref task, ref at, .. } = *ready;
+        let timing = shard::timing_of(task, at).filter(|_| at.attempt == 1)?;
+        let (ledger, occurrence) = (&self.with.ledger, at.occurrence);
+        // Its grace is to it what the interval is to other tasks.
+        if timing.needs_plan(due_ms + now_ms.saturating_sub(due_ms) * PACED_PART_OF_INTERVAL) {
+            ledger.hurry(self.group, self.term, Timer::new(id, task.owner.client));
+        }
+        let detaches = task.timed().is_some_and(Timed::detaches);
+        // What an earlier leader may have sent is sent again: the history must not call it skipped.
+        let may_be_out = || {
+            !detaches && timing.due_ms().is_some() && ledger.was_armed_before(self.group, self.term, at.armed_by_ms())
+        };
+        if timing.needs_plan(now_ms) && !may_be_out() {
+            return Some(Move::CatchUp(CatchUp { id, occurrence }));
+        }
+        detaches.then_some(Move::Detach { id, occurrence })
+    }
+
     /// `None` when the task has changed since it was read, or is in a slot that is on its way.
     fn payload(&self, ready: &Ready) -> Result<Option<Bytes>, StoreError> {
         let payload = match &ready.task.payload {
@@ -406,7 +437,9 @@ impl Dispatcher {
     }
 
     fn leave(&self, ready: Ready, payload: Bytes, fence: Fence, mut permit: Permit) -> Departure {
-        let Ready { id, due_ms, task, at: CursorRow { occurrence, attempt, .. }, policy } = ready;
+        let Ready { id, due_ms, task, at, policy } = ready;
+        let CursorRow { occurrence, attempt, .. } = at;
+        let standing = Standing::of(&task, &at);
         let Means { clock, metrics, .. } = &self.with;
         permit.begin();
         let now_us = clock.now_us();
@@ -415,7 +448,7 @@ impl Dispatcher {
         metrics.dispatches.inc();
         let (shown, shown_occurrence) = shard::shown_as(id, &task, occurrence);
         let now_ms = now_us / 1000;
-        let told = EventsOfAttempt::about(id, &task, occurrence, attempt, &policy, now_ms, &metrics.events);
+        let told = EventsOfAttempt::about(id, &task, &at, &policy, now_ms, &metrics.events);
         if let Some(EventsOfAttempt { owner, subject, details, .. }) = &told {
             metrics.events.tell(now_ms, What::Dispatched, *owner, subject.clone(), details.clone());
         }
@@ -423,21 +456,25 @@ impl Dispatcher {
             Role::Copy(copy) => {
                 Some(DeadLetterNotice { id: copy.letter, attempts: copy.attempts, failure: copy.failure.clone() })
             }
-            Role::Own | Role::StandIn { .. } => None,
+            Role::Own | Role::StandIn { .. } | Role::Timetable(_) => None,
         };
         let job = policy.callback.is_queue().then(|| {
             let key = format!("{shown}/{shown_occurrence}/{attempt}");
             // Replays, backfills and copies use these numbers again, and are jobs of their own.
             let key = match &task.role {
                 Role::Own => key,
-                Role::StandIn { .. } => format!("{key}/{id}"),
+                Role::Timetable(_) if shown == id => key,
+                Role::StandIn { .. } | Role::Timetable(_) => format!("{key}/{id}"),
                 Role::Copy(copy) => format!("{key}/{}", copy.letter),
             };
-            Box::new(JobOrigin { owner: task.owner, tags: task.tags.clone().unwrap_or_default(), key })
+            let earlier = at.timing.iter().filter(|_| attempt == 1).flat_map(|timing| &timing.supersedes);
+            let cancels =
+                earlier.map(|(id, occurrence, attempt)| format!("{shown}/{occurrence}/{attempt}/{id}")).collect();
+            Box::new(JobOrigin { owner: task.owner, tags: task.tags.clone().unwrap_or_default(), key, cancels })
         });
         let delivery = Delivery {
             task: shown,
-            due_ms: shard::shown_due(&task, occurrence),
+            due_ms: shard::shown_due(&task, &at),
             client: task.client,
             name: task.tags.as_ref().and_then(|tags| tags.name().map(str::to_owned)),
             payload,
@@ -449,7 +486,7 @@ impl Dispatcher {
             dead_letter,
         };
         let attempt = Attempt { id, occurrence, attempt, dispatched_ms: now_ms };
-        Departure { attempt, delivery, permit, told, job }
+        Departure { attempt, delivery, permit, told, job, standing }
     }
 
     /// What still stands at, or before, the instants that were handed over, which are armed.

@@ -532,7 +532,8 @@ fn a_pause_does_not_hide_what_an_earlier_leader_had_armed() {
     let bench = Bench::new(FiringSettings::default(), 1_500);
     for (n, out_due_ms) in [(1, Some(1_500)), (2, Some(1_501)), (3, None)] {
         bench.store_task(n, out_due_ms.unwrap_or(1_200));
-        let paused = CursorRow { due_ms: NEVER, occurrence: 0, attempt: 1, failure: None, out_due_ms };
+        let paused =
+            CursorRow { due_ms: NEVER, occurrence: 0, attempt: 1, failure: None, out_due_ms, timing: None, note: None };
         bench
             .store
             .write_state([(Key::cursor(GROUP, id(n)), Write::Put(codec::encode(Format::NEWEST, &paused)))])

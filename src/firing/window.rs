@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 
 use super::ledger::{Horizon, Ledger, News};
 use super::lines::Timer;
-use super::{FiringParts, dispatch, forget};
+use super::{FiringParts, dispatch, forget, review};
 use crate::blocking;
 use crate::events::What;
 use crate::raft::Group;
@@ -153,6 +153,7 @@ async fn lead(group: &Group, term: u64, server: &mut ServerMetrics, parts: &Arc<
         }
         // Ends when the storage has failed.
         () = dispatch::run(group, term, dues, parts) => {}
+        Err(error) = Box::pin(review::run(group.id, parts)) => parts.groups.fail(&error.to_string()),
         Err(error) = forget::run(group.id, parts) => parts.groups.fail(&error.to_string()),
         Err(error) = dispatch::wait_for_others(group.id, term, parts) => parts.groups.fail(&error.to_string()),
     }

@@ -15,9 +15,11 @@ use rand::rngs::StdRng;
 
 use super::rows::{decode_log, decode_state, kind};
 use super::tests::fill_in;
+use super::timetable_samples;
 use crate::raft::types::{LogEntry, VoteRow, decode_entry, encode_entry};
 use crate::shard::Batch;
 use crate::shard::work::tests::{World, replayed};
+use crate::store::calendar_keys::CalendarKey;
 use crate::store::codec::{Stored, decode, encode};
 use crate::store::engine::Family;
 use crate::store::format::Format;
@@ -28,6 +30,7 @@ use crate::store::rows::{
     HistoryUseRow, LabelUseRow, NamespaceRow, OwnedRow, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, ScheduleRow,
     SenderRow, ShardMetaRow, SlotsRow, StandInsRow, TaskRow, TimelineRow, UsageRow,
 };
+use crate::store::timetable_rows::{CalendarRow, DatesRow, MovedRow, ReviewRow, ZoneRow};
 use crate::task::DedupHash;
 
 const UPDATE: &str = "UPDATE_FORMATS";
@@ -36,6 +39,9 @@ const UPDATE: &str = "UPDATE_FORMATS";
 fn samples(format: Format) -> Vec<String> {
     let store = MemoryDisk::default().open();
     fill_in(format, &store);
+    if format >= Format::TIMETABLES {
+        timetable_samples::fill_in(format, &store);
+    }
     let lines = |name: &str, family| {
         let mut rows = store.pin(family, &Key::first(), None);
         let mut lines = Vec::new();
@@ -97,6 +103,12 @@ fn again(family: &str, key: &[u8], value: &[u8]) -> Vec<u8> {
         Parsed::PayloadUses(_) => same::<PayloadUsesRow>(value),
         Parsed::Usage(_) => same::<UsageRow>(value),
         Parsed::HistoryUse(_) => same::<HistoryUseRow>(value),
+        Parsed::Calendar(CalendarKey::Version) => same::<CalendarRow>(value),
+        Parsed::Calendar(CalendarKey::Zone(_)) => same::<ZoneRow>(value),
+        Parsed::Calendar(CalendarKey::Dates(..)) => same::<DatesRow>(value),
+        Parsed::Calendar(CalendarKey::Review) => same::<ReviewRow>(value),
+        Parsed::Calendar(CalendarKey::User(_)) => same::<()>(value),
+        Parsed::Calendar(CalendarKey::Moved(..)) => same::<MovedRow>(value),
         Parsed::Bulk(_) => same::<BulkRow>(value),
         Parsed::Quota(_) => same::<QuotaRow>(value),
         Parsed::LabelUse(..) => same::<LabelUseRow>(value),

@@ -7,6 +7,7 @@
 //! - `folder`: the data folder of a node that does not run; `summary`: all of it on a page; `task`: what there is of one
 //!   task; [`inspect`] puts them together as `boomerang inspect`
 
+mod calendar;
 pub mod digest;
 mod folder;
 #[cfg(test)]
@@ -16,6 +17,8 @@ mod summary;
 mod task;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod timetable_samples;
 mod work;
 
 use std::io::{self, Write};

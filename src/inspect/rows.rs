@@ -15,7 +15,7 @@ use data_encoding::HEXLOWER;
 use openraft::entry::EntryPayload;
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 
-use super::work;
+use super::{calendar, work};
 use crate::raft::state_machine::decode_membership;
 use crate::raft::types::{LogId, Membership, ReplicaId, StoredMembership, Vote, VoteRow, decode_entry, term_of};
 use crate::shard::Batch;
@@ -167,6 +167,8 @@ pub enum StateRow {
     PayloadUses(PayloadUsesRow),
     Usage(UsageRow),
     HistoryUse(HistoryUseRow),
+    /// Of the calendar, as it is shown.
+    Calendar(String),
     Quota(QuotaRow),
     Bulk(BulkRow),
     /// Of a queue, a job or a worker, as it is shown.
@@ -202,6 +204,7 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::Audit(_) => StateRow::Audit(read(value)?),
         Parsed::Payload(_) => StateRow::Payload(read(value)?),
         Parsed::PayloadUses(_) => StateRow::PayloadUses(read(value)?),
+        Parsed::Calendar(key) => StateRow::Calendar(calendar::shown(key, value)?),
         Parsed::Usage(_) => StateRow::Usage(read(value)?),
         Parsed::HistoryUse(_) => StateRow::HistoryUse(read(value)?),
         Parsed::Quota(_) => StateRow::Quota(read(value)?),
@@ -242,6 +245,7 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::Audit(_) => "audit",
         Parsed::Payload(_) => "payload",
         Parsed::PayloadUses(_) => "payload-uses",
+        Parsed::Calendar(key) => calendar::kind(key),
         Parsed::Usage(_) => "usage",
         Parsed::HistoryUse(_) => "history-use",
         Parsed::Quota(_) => "quota",
@@ -270,6 +274,7 @@ fn state_name(key: &Parsed) -> String {
         Parsed::LabelUse(of, label) => format!("{kind} {} {label:?}", owner(*of)),
         Parsed::LetterOfClient(of, letter) => format!("{kind} {} {letter}", owner(*of)),
         Parsed::Client(name) | Parsed::ApiKey(name) | Parsed::Namespace(name) => format!("{kind} {name:?}"),
+        Parsed::Calendar(key) => calendar::name(key),
         Parsed::Audit(number) => format!("{kind} {number}"),
         Parsed::Payload(PayloadId { task, version }) | Parsed::PayloadUses(PayloadId { task, version }) => {
             format!("{kind} {task} version={version}")
@@ -320,7 +325,7 @@ impl StateRow {
                 "dead-letters={dead_letters} dead-letter-bytes={dead_letter_bytes} tasks={tasks} task-bytes={task_bytes}"
             ),
             Self::Quota(QuotaRow(quota)) => quota_shown(quota),
-            Self::Work(shown) => shown,
+            Self::Work(shown) | Self::Calendar(shown) => shown,
             Self::Bulk(BulkRow(changes)) => format!("{changes:?}"),
             Self::LabelUse(LabelUseRow { scheduled, retrying, paused }) => {
                 format!("scheduled={scheduled} retrying={retrying} paused={paused}")
@@ -438,6 +443,7 @@ fn task(row: TaskRow) -> String {
         more(format!(" schedule={}", HEXLOWER.encode(&schedule.name.0)));
     }
     match role {
+        Role::Timetable(timed) => more(format!(" {timed:?}")),
         Role::Own => {}
         Role::StandIn { task, occurrence, due_ms } => more(format!(" stands-in-for={task}.{occurrence} of={due_ms}")),
         Role::Copy(copy) => more(format!(" copy-of={}", copy.letter)),
@@ -472,10 +478,12 @@ fn timeline(row: TimelineRow) -> String {
 }
 
 fn cursor(row: CursorRow) -> String {
-    let CursorRow { due_ms, occurrence, attempt, failure, out_due_ms } = row;
+    let CursorRow { due_ms, occurrence, attempt, failure, out_due_ms, timing, note } = row;
+    let timing = timing.map_or_else(String::new, |timing| format!(" {timing:?}"));
+    let note = note.map_or_else(String::new, |note| format!(" note={note:?}"));
     let failure = failure.map_or_else(String::new, |(failure, at)| format!(" failed={at} error={:?}", failure.text));
     let out = out_due_ms.map_or_else(String::new, |due_ms| format!(" out-since={due_ms}"));
-    format!("due={due_ms} occurrence={occurrence} attempt={attempt}{out}{failure}")
+    format!("due={due_ms} occurrence={occurrence} attempt={attempt}{out}{failure}{timing}{note}")
 }
 
 fn sender(row: SenderRow) -> String {
@@ -491,10 +499,11 @@ fn dedup(row: DedupRow) -> String {
 }
 
 fn history(row: HistoryRow) -> String {
-    let HistoryRow { owner: of, ended, count, due_ms, dispatched_ms, attempts, failure } = row;
+    let HistoryRow { owner: of, ended, count, due_ms, dispatched_ms, attempts, failure, timing } = row;
+    let timing = timing.map_or_else(String::new, |timing| format!(" {timing:?}"));
     let failure = failure.map_or_else(String::new, |failure| format!(" error={:?}", failure.text));
     format!(
-        "{ended:?} owner={} count={count} due={due_ms} dispatched={dispatched_ms} attempts={attempts}{failure}",
+        "{ended:?} owner={} count={count} due={due_ms} dispatched={dispatched_ms} attempts={attempts}{failure}{timing}",
         owner(of)
     )
 }

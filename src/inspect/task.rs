@@ -101,6 +101,7 @@ fn key_names(key: &Parsed, id: TaskId) -> bool {
         | Parsed::StandIns(task) => *task == id,
         Parsed::DeadLetter(letter) | Parsed::LetterOfClient(_, letter) => letter.task == id,
         Parsed::Payload(payload) | Parsed::PayloadUses(payload) => payload.task == id,
+        Parsed::Calendar(key) => key.task() == Some(id),
         Parsed::Policy(_)
         | Parsed::Dedup(_)
         | Parsed::Schedule(_)
@@ -129,6 +130,7 @@ fn key_names(key: &Parsed, id: TaskId) -> bool {
 fn value_names(row: &StateRow, id: TaskId) -> bool {
     match row {
         StateRow::Task(row) => match &row.role {
+            Role::Timetable(timed) => timed.backfills == Some(id),
             Role::Own => false,
             Role::StandIn { task, .. } => *task == id,
             Role::Copy(copy) => copy.letter.task == id,
@@ -157,6 +159,7 @@ fn value_names(row: &StateRow, id: TaskId) -> bool {
         | StateRow::Payload(_)
         | StateRow::PayloadUses(_)
         | StateRow::Usage(_)
+        | StateRow::Calendar(_)
         | StateRow::HistoryUse(_)
         | StateRow::Quota(_)
         | StateRow::Bulk(_)
@@ -171,6 +174,7 @@ fn tasks_of(request: &Request) -> Vec<TaskId> {
     let found = match request {
         Request::Work(request) => return request.jobs().to_vec(),
         Request::Expire(letters) => return letters.iter().map(|letter| letter.task).collect(),
+        Request::Review(review) => return review.plans.iter().map(|(id, ..)| *id).collect(),
         Request::SetBack(to) => return to.may_be_out.clone(),
         Request::StillOut(out) => return out.attempts.iter().map(|out| out.id).collect(),
         Request::Register(register) => [Some(register.id), None],
@@ -187,6 +191,7 @@ fn tasks_of(request: &Request) -> Vec<TaskId> {
         Request::Administer(_)
         | Request::Seen(_)
         | Request::Bulk(..)
+        | Request::Rider(_)
         | Request::Forget(_)
         | Request::Mark(_)
         | Request::Move(_)
@@ -217,6 +222,8 @@ fn verb(request: &Request) -> &'static str {
         Request::Bulk(..) => "bulk",
         Request::Forget(_) => "forget",
         Request::Mark(_) => "mark",
+        Request::Rider(_) => "rider",
+        Request::Review(_) => "review",
         Request::Expire(_) => "expire",
         Request::Move(_) => "move slots",
         Request::Map(_) => "map slots",

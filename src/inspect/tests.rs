@@ -50,7 +50,7 @@ pub fn put(store: &Store, key: Key, value: &impl Stored) {
     put_in(Format::NEWEST, store, key, value);
 }
 
-fn put_in(format: Format, store: &Store, key: Key, value: &impl Stored) {
+pub fn put_in(format: Format, store: &Store, key: Key, value: &impl Stored) {
     store.write_state([(key, StateWrite::Put(codec::encode(format, value)))]).unwrap();
 }
 
@@ -292,7 +292,8 @@ pub fn fill_in(format: Format, store: &Store) {
     }
     let failure = Failure::new(FailureClass::Refused, "refused");
     let failed = Some((failure.clone(), 4));
-    let cursor = CursorRow { due_ms: 5, occurrence: 1, attempt: 2, failure: failed, out_due_ms: None };
+    let cursor =
+        CursorRow { due_ms: 5, occurrence: 1, attempt: 2, failure: failed, out_due_ms: None, timing: None, note: None };
     put_in(format, store, Key::cursor(GROUP, id()), &cursor);
     let key = DedupHash::new(owner, "key").unwrap();
     put_in(
@@ -314,6 +315,7 @@ pub fn fill_in(format: Format, store: &Store) {
         dispatched_ms: 3,
         attempts: 1,
         failure: None,
+        timing: None,
     };
     put_in(format, store, Key::history(GROUP, 4, id(), 0), &ended);
     put_in(format, store, Key::policy(GROUP, policy().id()), &PolicyRow { policy: policy(), tasks: 1 });

@@ -183,6 +183,14 @@ impl Maker {
         for Asked { ask, answer, room } in asked {
             size += ask.payload_bytes() + REQUEST_BYTES;
             let mut held = None;
+            let ask = match ask {
+                Ask::With(rider, ask) => {
+                    batch.requests.push(Request::Rider(rider));
+                    entry.answers.push(Waited { answer: Box::new(|_| ()), room: None, held: None });
+                    *ask
+                }
+                ask => ask,
+            };
             let request = match ask {
                 Ask::Register {
                     owner,
@@ -281,6 +289,7 @@ impl Maker {
                     }
                     request
                 }
+                Ask::With(..) => unreachable!("a request has one rider at most"),
                 Ask::Arm(up_to) => {
                     arm_up_to = arm_up_to.max(up_to);
                     entry.others.push(answer);

@@ -13,7 +13,9 @@
 //! already waited, [`Refused::Stopping`] are the ones where it may.
 
 mod admission;
+pub mod calendar;
 pub(crate) mod maker;
+pub mod planner;
 pub mod pressure;
 pub mod slots;
 #[cfg(test)]
@@ -27,6 +29,7 @@ use std::time::Duration;
 pub use admission::Admission;
 use admission::{Message, Queue, Waiting};
 use bytes::Bytes;
+use calendar::Calendar;
 pub use maker::part_of_shard;
 use maker::{Entry, Maker};
 use openraft::errors::ClientWriteError;
@@ -43,7 +46,9 @@ use crate::clock::Clock;
 use crate::raft::types::{Command, leader_of};
 use crate::raft::{Group, Groups};
 use crate::random;
-use crate::shard::{Change, Claim, MapStep, MoveStep, NewSchedule, Numbered, Reply, Request, STAND_INS_MAX, Settle};
+use crate::shard::{
+    Act, Change, Claim, MapStep, MoveStep, NewSchedule, Numbered, Reply, Request, Rider, STAND_INS_MAX, Settle,
+};
 use crate::store::Store;
 use crate::store::rows::SaidHash;
 use crate::task::locks::Mutex;
@@ -159,9 +164,19 @@ pub enum Ask {
     Plain(Request),
     /// Whatever is due up to here is about to be dispatched.
     Arm(InstantMs),
+    /// A request with its rider, which go into one entry. Made by [`Ask::with`].
+    With(Box<Rider>, Box<Ask>),
 }
 
 impl Ask {
+    /// The same with a rider, if there is one. It must be a request, and have none yet.
+    pub fn with(self, rider: Option<Rider>) -> Self {
+        match rider {
+            Some(rider) => Ask::With(Box::new(rider), Box::new(self)),
+            None => self,
+        }
+    }
+
     /// What it takes besides [`REQUEST_BYTES`].
     pub fn payload_bytes(&self) -> usize {
         match self {
@@ -173,6 +188,11 @@ impl Ask {
             }
             Ask::Edit { change: Change { payload: Some(payload), .. }, .. } => payload.len(),
             Ask::Plain(Request::Work(request)) => request.bytes(),
+            Ask::With(rider, ask) => rider.bytes() + ask.payload_bytes(),
+            Ask::Plain(Request::Administer(administer)) => match &administer.act {
+                Act::Calendar(act) => act.bytes(),
+                _ => 0,
+            },
             Ask::Replay { payload_bytes, .. } => *payload_bytes,
             // Names for a hundred tasks, and what it takes to make them.
             Ask::Backfill { .. } => STAND_INS_MAX * BACKFILLED_BYTES,
@@ -182,6 +202,9 @@ impl Ask {
 
     /// Whether it is work that this node has not taken on yet, and need not.
     fn is_new(&self) -> bool {
+        if let Ask::With(_, ask) = self {
+            return ask.is_new();
+        }
         if let Ask::Plain(Request::Work(request)) = self {
             return request.is_new();
         }
@@ -194,6 +217,7 @@ impl Ask {
     /// Whether somebody waits for this who should rather be told than wait until there is room on the disk.
     fn refused_by(&self, disk: &DiskState) -> Option<String> {
         match (self, disk) {
+            (Ask::With(_, ask), _) => ask.refused_by(disk),
             // What makes room is let through as long as anything is.
             (
                 Ask::Plain(Request::Purge(_) | Request::Expire(_) | Request::Forget(_) | Request::Bulk(..)),
@@ -204,7 +228,7 @@ impl Ask {
             (Ask::Plain(Request::Map(asked)), DiskState::Low(_)) if !matches!(asked.step, MapStep::Begin(_)) => None,
             // Old work goes on.
             (Ask::Plain(Request::Work(request)), DiskState::Low(_)) if !request.is_new() => None,
-            (Ask::Plain(Request::CatchUp(_)), _) => None,
+            (Ask::Plain(Request::CatchUp(_) | Request::Review(_)), _) => None,
             (
                 Ask::Register { .. }
                 | Ask::Edit { .. }
@@ -234,6 +258,7 @@ impl fmt::Debug for Ask {
             Ask::Settle(_) => "settle",
             Ask::Plain(_) => "plain",
             Ask::Arm(_) => "arm",
+            Ask::With(_, ask) => return fmt::Debug::fmt(ask, f),
         })
     }
 }
@@ -280,6 +305,7 @@ struct ProposerInner {
     room: Arc<Semaphore>,
     disk: watch::Receiver<DiskState>,
     turns: Turns,
+    calendar: Calendar,
 }
 
 /// Which shard gets the next new task, of those that may have any: tasks that arrive together go to one shard, so that
@@ -352,6 +378,7 @@ impl Proposer {
             room: Arc::new(Semaphore::new(PAYLOAD_BYTES_WAITING_MAX)),
             disk: parts.disk.clone(),
             turns: Turns::starting_at(0),
+            calendar: Calendar::new(parts.store.clone()),
             parts: Arc::new(parts),
         };
         for group in inner.groups.all() {
@@ -363,6 +390,11 @@ impl Proposer {
     /// Who owns which slots, as far as this node knows.
     pub fn slots(&self) -> &Arc<SlotOwners> {
         &self.inner.parts.slots
+    }
+
+    /// Zones and date lists, as far as this node knows them.
+    pub fn calendar(&self) -> &Calendar {
+        &self.inner.calendar
     }
 
     /// The group that `tasks` new tasks go to: each in turn.

@@ -9,6 +9,7 @@ use super::access::sessions::SessionError;
 use super::access::tokens::TokenError;
 use crate::placement::ControlError;
 use crate::propose::Refused;
+use crate::propose::calendar::Unplannable;
 use crate::store::StoreError;
 use crate::task::Invalid;
 use crate::wire::answers::{Answer, Refusal};
@@ -94,6 +95,15 @@ impl From<Problem> for Refusal {
 impl From<Invalid> for Problem {
     fn from(invalid: Invalid) -> Self {
         Self::invalid(invalid.to_string())
+    }
+}
+
+impl From<Unplannable> for Problem {
+    fn from(error: Unplannable) -> Self {
+        match error {
+            Unplannable::Store(error) => error.into(),
+            Unplannable::Invalid(why) => why.into(),
+        }
     }
 }
 

@@ -26,6 +26,7 @@ impl Shard<'_, '_> {
                 self.meta.format = self.meta.format.max(format);
                 Reply::Stored
             }
+            Act::Calendar(act) => self.change_calendar(act)?,
             Act::Spread(shards, began_with) => self.spread(shards, began_with)?,
             Act::PutQuota(of, quota) => {
                 match quota.is_none() {

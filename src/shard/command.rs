@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::plan::{CalendarAct, Review, Rider};
 use super::slots::{Floors, Map, Move};
 use super::work::{WorkReply, WorkRequest};
 use crate::sealing::{KeyName, WrappedKey};
@@ -170,6 +171,9 @@ pub enum Request {
     Bulk(Owner, u64, Box<BulkStep>),
     /// Since [`Format::QUEUES`].
     Work(Box<WorkRequest>),
+    /// Since [`Format::TIMETABLES`], as the next one.
+    Rider(Box<Rider>),
+    Review(Box<Review>),
 }
 
 /// An event in the life of a bulk change.
@@ -432,6 +436,8 @@ pub enum Act {
     PutQuota(Owner, Quota),
     /// Whom the namespace's operators have told of dead letters and missed occurrences.
     PutNotices(NamespaceName, Option<Policy>),
+    /// Since [`Format::TIMETABLES`].
+    Calendar(CalendarAct),
 }
 
 /// What a node has seen at its listeners since it said so last.

@@ -2,9 +2,10 @@
 //!
 //! An edit happens only if no attempt is out and the task can do with it, and says so otherwise: then nothing is changed.
 
-use super::{Change, Claim, Edit, Pause, Reply, Shard};
+use super::{Change, Claim, Edit, Pause, Reply, Rider, Shard};
 use crate::store::StoreError;
 use crate::store::format::Format;
+use crate::store::keys::Key;
 use crate::store::rows::{CursorRow, NEVER, Payload, Schedule, TaskRow};
 use crate::task::{Invalid, Policy};
 
@@ -64,6 +65,11 @@ impl Shard<'_, '_> {
 
     /// Whether the task could still be delivered, and end, as it would be then.
     fn check(&self, task: &TaskRow, change: &Change) -> Result<Result<(), Invalid>, StoreError> {
+        if task.timed().is_some() && change.due_ms.is_some() {
+            return Ok(Err(Invalid::new(
+                "due_ms: its timetable says when it is due; register it again with another one",
+            )));
+        }
         if let (Some(recurrence), Some(due_ms)) = (&task.recurrence, change.due_ms)
             && let Err(why) = recurrence.validate(Some(due_ms))
         {
@@ -88,11 +94,14 @@ impl Shard<'_, '_> {
             let due_ms = if at.is_paused() { self.resume(id, &task, &at, out.is_some())? } else { at.due_ms };
             return Ok(Reply::Resumed { due_ms });
         }
+        let note = if let Some(Rider::Note(note)) = self.rider.take() { Some(note.into_boxed_str()) } else { None };
         if !at.is_paused() {
-            let to = CursorRow { due_ms: NEVER, out_due_ms: out.map(|_| at.armed_by_ms()), ..at.clone() };
+            let to = CursorRow { due_ms: NEVER, note, out_due_ms: out.map(|_| at.armed_by_ms()), ..at.clone() };
             self.unschedule(id, &task, &at)?;
             self.schedule(id, &task, &to)?;
             // No effect: an attempt that is out stays out, and what waits is held back by whoever asked.
+        } else if note.is_some() {
+            self.rows.put(Key::cursor(self.group, id), &CursorRow { note, ..at });
         }
         Ok(Reply::Paused { out })
     }

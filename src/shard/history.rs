@@ -23,10 +23,11 @@ impl Shard<'_, '_> {
             owner: task.owner,
             ended,
             count: 1,
-            due_ms: shown_due(task, at.occurrence),
+            due_ms: shown_due(task, at),
             dispatched_ms,
             attempts: at.attempt,
             failure,
+            timing: at.timing.as_ref().map(|timing| timing.recorded(None)),
         };
         self.put_down(shown, occurrence, row);
     }
@@ -34,13 +35,17 @@ impl Shard<'_, '_> {
     /// Puts down that due instants from `first` on are not run, though they should have been.
     pub(super) fn miss(&mut self, id: TaskId, task: &TaskRow, first: u64, count: u64, how: Ended) {
         self.record_left_out(id, task, first, count, how);
+        self.tell_missed(id, task, first, occurrence_due(task, first), count);
+    }
+
+    pub(super) fn tell_missed(&mut self, id: TaskId, task: &TaskRow, first: u64, due_ms: InstantMs, count: u64) {
         self.effects.push(Effect::Trouble(Box::new(Trouble {
             task: id,
             owner: task.owner,
             client: task.client.clone(),
             tags: task.tags.clone(),
             occurrence: first,
-            due_ms: occurrence_due(task, first),
+            due_ms,
             count,
             dead: None,
         })));
@@ -57,11 +62,12 @@ impl Shard<'_, '_> {
             dispatched_ms: 0,
             attempts: 0,
             failure: None,
+            timing: None,
         };
         self.put_down(id, first, row);
     }
 
-    fn put_down(&mut self, id: TaskId, occurrence: u64, row: HistoryRow) {
+    pub(super) fn put_down(&mut self, id: TaskId, occurrence: u64, row: HistoryRow) {
         if self.history_each > 0 {
             let key = Key::history(self.group, self.meta.now_ms, id, occurrence);
             self.history.entry(row.owner).or_default().push((key, row));

@@ -32,6 +32,7 @@
 //! one: skipping it would let replicas differ.
 
 mod bulk;
+mod calendar;
 mod cancel;
 mod clients;
 mod command;
@@ -41,6 +42,7 @@ mod forget;
 mod history;
 mod labels;
 mod payloads;
+mod plan;
 mod recur;
 mod register;
 mod schedule;
@@ -50,6 +52,7 @@ mod settle;
 mod slots;
 #[cfg(test)]
 mod tests;
+mod timetable;
 mod trigger;
 mod usage;
 pub mod work;
@@ -66,6 +69,7 @@ pub use command::{
     Request, Seen, SetBack, Settle, StillOut, Trigger,
 };
 pub use payloads::with_payload;
+pub use plan::{CalendarAct, LeftOut, Plan, Review, Rider};
 pub use recur::{STAND_INS_MAX, must_catch_up};
 pub use slots::{Floors, Map, MapStep, Move, MoveStep, owned};
 pub use trigger::past_occurrences;
@@ -81,6 +85,7 @@ use crate::store::overlay::{Overlay, Rows};
 use crate::store::rows::{
     self, CursorRow, HistoryRow, OwnedRow, Payload, PolicyRow, Role, SenderRow, ShardMetaRow, TaskRow, TimelineRow,
 };
+use crate::store::timetable_rows::Timing;
 use crate::store::work_keys::WorkKey;
 use crate::store::work_rows::PartitionRow;
 use crate::store::{StoreError, codec};
@@ -183,6 +188,7 @@ pub fn apply(
         meta,
         history_each,
         history,
+        rider: None,
         owned,
         policies,
         policy_changes,
@@ -201,7 +207,11 @@ pub fn apply(
         let together = requests.len().min(READ_TOGETHER);
         shard.read_ahead(&requests.as_slice()[..together])?;
         for request in requests.by_ref().take(together) {
+            let is_rider = matches!(request, Request::Rider(_));
             replies.push(shard.carry_out(request)?);
+            if !is_rider {
+                shard.rider = None;
+            }
         }
     }
     shard.store_policy_changes()?;
@@ -225,6 +235,8 @@ struct Shard<'a, 'b> {
     history_each: u64,
     /// Those that ended in this batch; stored once, at the end.
     history: BTreeMap<Owner, Vec<(Key, HistoryRow)>>,
+    /// What came with the request that is being carried out.
+    rider: Option<Rider>,
     /// As it began, if that is not stored.
     owned: Option<OwnedRow>,
     /// What this batch brings, and what its requests need besides.
@@ -305,6 +317,11 @@ impl Shard<'_, '_> {
                 self.effects.push(Effect::StillOut(out.into()));
                 Ok(Reply::Stored)
             }
+            Request::Rider(rider) => {
+                self.rider = Some(*rider);
+                Ok(Reply::Stored)
+            }
+            Request::Review(review) => self.review(*review),
             Request::Mark(mark) => {
                 self.effects.push(Effect::Marked { mark });
                 Ok(Reply::Stored)
@@ -382,7 +399,8 @@ impl Shard<'_, '_> {
     fn remove(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
         self.unschedule(id, task, at)?;
         self.take_task(id, task)?;
-        if let Role::StandIn { task, .. } = task.role {
+        self.unenrol(id, task);
+        if let Some(task) = task.stands_in_for() {
             self.forget_stand_in(task, id)?;
         }
         if let Some(schedule) = task.schedule {
@@ -398,7 +416,7 @@ impl Shard<'_, '_> {
         let row = TimelineRow {
             occurrence: at.occurrence,
             attempt: at.attempt,
-            recurring: task.recurrence.is_some(),
+            recurring: task.is_recurring(),
             namespace: task.owner.namespace,
             client: task.owner.client,
         };
@@ -425,7 +443,8 @@ impl Shard<'_, '_> {
     }
 
     /// Moves a task from where it stands to its next attempt.
-    fn advance(&mut self, id: TaskId, task: &TaskRow, from: &CursorRow, to: CursorRow) -> Result<(), StoreError> {
+    fn advance(&mut self, id: TaskId, task: &TaskRow, from: &CursorRow, mut to: CursorRow) -> Result<(), StoreError> {
+        to.note = from.note.clone().filter(|_| to.is_paused());
         self.unschedule(id, task, from)?;
         self.schedule(id, task, &to)?;
         self.tell_due(id, task, to.due_ms);
@@ -475,7 +494,7 @@ pub fn first_cursor(task: &TaskRow) -> CursorRow {
 
 /// Where every occurrence begins.
 fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
-    CursorRow { due_ms, occurrence, attempt: 1, failure: None, out_due_ms: None }
+    CursorRow { due_ms, occurrence, attempt: 1, failure: None, out_due_ms: None, timing: None, note: None }
 }
 
 /// The task and occurrence in whose name this one goes out.
@@ -484,16 +503,23 @@ pub fn shown_as(id: TaskId, task: &TaskRow, occurrence: u64) -> (TaskId, u64) {
         Role::Own => (id, occurrence),
         Role::StandIn { task, occurrence, .. } => (*task, *occurrence),
         Role::Copy(copy) => (copy.letter.task, copy.occurrence),
+        Role::Timetable(timed) => (timed.backfills.unwrap_or(id), occurrence),
     }
 }
 
-/// When the occurrence that goes out was due.
-pub fn shown_due(task: &TaskRow, occurrence: u64) -> InstantMs {
+/// When the occurrence that goes out was due; 0 if it is not planned yet.
+pub fn shown_due(task: &TaskRow, at: &CursorRow) -> InstantMs {
     match &task.role {
-        Role::Own => occurrence_due(task, occurrence),
+        Role::Own => occurrence_due(task, at.occurrence),
         Role::StandIn { due_ms, .. } => *due_ms,
         Role::Copy(copy) => copy.due_ms,
+        Role::Timetable(_) => at.timing.as_ref().and_then(|timing| timing.due_ms()).unwrap_or(0),
     }
+}
+
+/// Where a task stands in its own timetable; `None` if it has none.
+pub fn timing_of<'a>(task: &TaskRow, at: &'a CursorRow) -> Option<&'a Timing> {
+    task.timed().and(at.timing.as_deref())
 }
 
 /// A task and where it stands, as the firing room and `get` read it.

@@ -7,7 +7,7 @@
 //! to write this down would be caught up for ever and never start. With overlap, an occurrence that starts becomes a task of its own (a stand-in),
 //! and the next one waits for nothing but its due instant.
 
-use super::{CatchUp, Detach, Reply, Shard, first_attempt, occurrence_due};
+use super::{CatchUp, Detach, Reply, Shard, first_attempt, occurrence_due, timing_of};
 use crate::store::StoreError;
 use crate::store::keys::Key;
 use crate::store::rows::{CursorRow, Ended, NEVER, Role, StandInsRow, TaskRow};
@@ -21,7 +21,16 @@ const LATE_MS_MAX: u64 = 1_000;
 
 /// What a task carries, as another one that is due once.
 pub(super) fn once(task: &TaskRow, due_ms: InstantMs) -> TaskRow {
-    TaskRow { first_due_ms: due_ms, first_occurrence: 0, recurrence: None, version: 1, schedule: None, ..task.clone() }
+    let role = if task.timed().is_some() { Role::Own } else { task.role.clone() };
+    TaskRow {
+        role,
+        first_due_ms: due_ms,
+        first_occurrence: 0,
+        recurrence: None,
+        version: 1,
+        schedule: None,
+        ..task.clone()
+    }
 }
 
 /// What follows an occurrence.
@@ -85,6 +94,9 @@ pub fn must_catch_up(task: &TaskRow, at: &CursorRow, now_ms: InstantMs) -> bool 
 impl Shard<'_, '_> {
     /// After an occurrence has ended: to the next one, or to the end of the task.
     pub(super) fn go_on(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
+        if let Some(timing) = timing_of(task, at) {
+            return self.go_on_timed(id, task, at, timing);
+        }
         self.go_to(id, task, at, at.occurrence.saturating_add(1), self.meta.now_ms)
     }
 
@@ -116,7 +128,13 @@ impl Shard<'_, '_> {
         let CatchUp { id, occurrence } = catch_up;
         let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
         let at = self.cursor(id, &task)?;
-        if at.occurrence != occurrence || at.is_paused() || !must_catch_up(&task, &at, self.meta.now_ms) {
+        if at.occurrence != occurrence || at.is_paused() {
+            return Ok(Reply::Stale);
+        }
+        if let Some(timing) = timing_of(&task, &at) {
+            return self.catch_up_timed(id, &task, &at, timing);
+        }
+        if !must_catch_up(&task, &at, self.meta.now_ms) {
             return Ok(Reply::Stale);
         }
         self.go_to(id, &task, &at, occurrence, self.meta.now_ms)?;
@@ -129,6 +147,9 @@ impl Shard<'_, '_> {
         let at = self.cursor(id, &task)?;
         if (at.occurrence, at.attempt) != (occurrence, 1) || at.is_paused() {
             return Ok(Reply::Stale);
+        }
+        if let Some(timing) = timing_of(&task, &at) {
+            return self.detach_timed(id, &task, &at, timing, stand_in);
         }
         if self.stand_ins(id)?.len() >= STAND_INS_MAX {
             self.miss(id, &task, occurrence, 1, Ended::Skipped);
@@ -185,11 +206,15 @@ impl Shard<'_, '_> {
         at: &CursorRow,
         out: bool,
     ) -> Result<InstantMs, StoreError> {
+        if let Some(timing) = timing_of(task, at) {
+            return self.resume_timed(id, task, at, timing, out);
+        }
         let now_ms = self.meta.now_ms;
         if out {
             let due_ms = occurrence_due(task, at.occurrence);
             // It says more than the new due instant only if the time was set back meanwhile.
-            let to = CursorRow { due_ms, out_due_ms: at.out_due_ms.filter(|out_ms| *out_ms == 0), ..at.clone() };
+            let to =
+                CursorRow { due_ms, out_due_ms: at.out_due_ms.filter(|out_ms| *out_ms == 0), note: None, ..at.clone() };
             self.unschedule(id, task, at)?;
             self.schedule(id, task, &to)?;
             // No effect: it is settled as if nothing had been.

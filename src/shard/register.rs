@@ -1,6 +1,6 @@
 //! A new task. Touches: task, payload, timeline, policy, dedup, sender, schedule.
 
-use super::{Dedup, Register, Reply, Shard, first_cursor};
+use super::{Dedup, Register, Reply, Rider, Shard, first_attempt};
 use crate::sabotage::Fault;
 use crate::store::StoreError;
 use crate::store::format::Format;
@@ -48,6 +48,16 @@ impl Shard<'_, '_> {
             .get(usize::from(policy))
             .ok_or_else(|| StoreError::damaged("a log entry", "a registration names a policy that is not in it"))?;
         let payload = self.lay(id, 1, payload);
+        let (role, first) = match self.rider.take() {
+            Some(Rider::Timetable(timed, mut timing)) => {
+                if let Some(before) = &before {
+                    self.take_over(before, &timed, &mut timing);
+                }
+                self.enrol(id, &timed, &mut timing)?;
+                (Role::Timetable(timed), self.timed_cursor(0, timing, false))
+            }
+            _ => (Role::Own, first_attempt(begins_ms, 0)),
+        };
         let task = TaskRow {
             owner,
             client,
@@ -57,33 +67,33 @@ impl Shard<'_, '_> {
             recurrence,
             version: 1,
             tags,
-            role: Role::Own,
+            role,
             payload,
             headers: headers.filter(|_| self.meta.format >= Format::HEADERS),
             schedule: schedule.map(|schedule| schedule.of),
         };
         if let Some(schedule) = schedule {
             let is_first = before.is_none();
+            let note = before.as_ref().and_then(|before| before.at.note.clone());
             let is_paused = before.map(|before| self.give_place(before)).transpose()? == Some(true);
-            let first = first_cursor(&task);
-            let at = if is_paused { CursorRow { due_ms: NEVER, ..first } } else { first };
+            let at = if is_paused { CursorRow { due_ms: NEVER, note, ..first } } else { first };
             self.add_at(id, &task, &at)?;
             self.rows.put(Key::schedule(self.group, schedule.of.name), &ScheduleRow(id));
             self.tell_due(id, &task, at.due_ms);
-            let due_ms = at.due_ms;
+            let due_ms = if is_paused { NEVER } else { begins_ms };
             return Ok(match is_first {
                 true => Reply::Registered { id, due_ms, duplicate: false },
                 false => Reply::Replaced { id, due_ms },
             });
         }
-        self.add(id, &task)?;
+        self.add_at(id, &task, &first)?;
         if let Some(dedup) = dedup {
             self.remember_key(dedup, id, due_ms);
         }
         if let Some(numbered) = numbered {
             self.remember(numbered, id, due_ms);
         }
-        self.tell_due(id, &task, due_ms);
+        self.tell_due(id, &task, first.due_ms);
         Ok(Reply::Registered { id, due_ms, duplicate: false })
     }
 

@@ -5,18 +5,19 @@
 //! client says when. An occurrence that may be out or is being retried ends as it began, under the old id; nothing follows it there.
 //! What is paused stays paused, and what of it was being retried is given up. The name is free when the task has ended.
 
-use super::{Register, Reply, Shard, occurrence_due};
+use super::{Register, Reply, Shard, occurrence_due, shown_due, timing_of};
 use crate::sabotage::Fault;
 use crate::store::StoreError;
 use crate::store::keys::Key;
-use crate::store::rows::{CursorRow, ScheduleRow, TaskRow};
+use crate::store::rows::{CursorRow, Role, ScheduleRow, TaskRow};
+use crate::store::timetable_rows::{Next, Timed, Timing};
 use crate::task::{DedupHash, InstantMs, TaskId};
 
 /// A task and where it stands.
 pub(super) struct Standing {
     id: TaskId,
     task: TaskRow,
-    at: CursorRow,
+    pub at: CursorRow,
 }
 
 impl Standing {
@@ -45,7 +46,8 @@ impl Shard<'_, '_> {
 
     /// An occurrence may be out, or is being retried.
     fn is_under_way(&self, before: &Standing) -> bool {
-        !before.at.is_paused() && (before.at.attempt > 1 || self.was_armed(&before.at))
+        let is_planned = before.at.timing.as_ref().is_none_or(|timing| timing.due_ms().is_some());
+        is_planned && !before.at.is_paused() && (before.at.attempt > 1 || self.was_armed(&before.at))
     }
 
     /// When a schedule is due first.
@@ -54,6 +56,7 @@ impl Shard<'_, '_> {
         let interval_ms = register.recurrence.map(|recurrence| recurrence.interval_ms);
         if goes_on
             && let Some(before) = before
+            && before.task.timed().is_none()
             && before.task.recurrence.map(|recurrence| recurrence.interval_ms) == interval_ms
         {
             let is_over = self.is_under_way(before);
@@ -72,18 +75,42 @@ impl Shard<'_, '_> {
         }
     }
 
+    /// Has a timetable begin behind what the schedule before it has run; with the same rhythm, exactly where that one stops.
+    pub(super) fn take_over(&self, before: &Standing, timed: &Timed, timing: &mut Timing) {
+        let Standing { task, at, .. } = before;
+        let (run_ms, stops_ms) = match timing_of(task, at) {
+            _ if self.is_under_way(before) => (shown_due(task, at), shown_due(task, at)),
+            Some(old) => (old.done_ms, old.before_ms()),
+            None => return,
+        };
+        let goes_on = task.timed().is_some_and(|old| old.has_rhythm_of(timed));
+        let done_ms = run_ms.max(if goes_on { stops_ms.min(timing.done_ms) } else { timing.done_ms });
+        if !(timing.done_ms..=timing.before_ms()).contains(&done_ms) {
+            timing.next = Next::After(done_ms);
+        }
+        timing.done_ms = done_ms;
+        timing.resumed_ms = at.timing.as_ref().map_or(0, |old| old.resumed_ms);
+    }
+
     /// Takes the name from a schedule, of which nothing follows any more. Returns whether it was paused.
     pub(super) fn give_place(&mut self, before: Standing) -> Result<bool, StoreError> {
         let is_under_way = self.is_under_way(&before);
         let Standing { id, task: old, at } = before;
         if is_under_way || Fault::KeepReplaced.is_on() {
-            let last = TaskRow {
+            let mut last = TaskRow {
                 first_due_ms: occurrence_due(&old, at.occurrence),
                 first_occurrence: at.occurrence,
                 recurrence: if Fault::KeepReplaced.is_on() { old.recurrence } else { None },
                 schedule: None,
                 ..old.clone()
             };
+            if let Role::Timetable(timed) = &mut last.role
+                && !Fault::KeepReplaced.is_on()
+            {
+                timed.own.timetable.count = Some(at.occurrence + 1);
+                // Plans that are on their way know nothing of this end.
+                last.version += 1;
+            }
             self.unschedule(id, &old, &at)?;
             self.replace(id, &old, &last)?;
             self.schedule(id, &last, &at)?;

@@ -13,7 +13,10 @@ impl Shard<'_, '_> {
     pub(super) fn settle(&mut self, settle: Settle) -> Result<Reply, StoreError> {
         let Settle { id, occurrence, attempt, outcome, dispatched_ms } = settle;
         let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
-        let at = self.cursor(id, &task)?;
+        let mut at = self.cursor(id, &task)?;
+        if let Some(timing) = &mut at.timing {
+            timing.fire(dispatched_ms);
+        }
         if (at.occurrence, at.attempt) != (occurrence, attempt) {
             return Ok(Reply::Stale);
         }
@@ -35,7 +38,7 @@ impl Shard<'_, '_> {
                         if at.is_paused() { NEVER } else { due_ms.max(at.due_ms.saturating_add(1)).min(NEVER - 1) };
                     let failure = Some((failure, self.meta.now_ms));
                     let attempt = attempt + 1;
-                    let to = CursorRow { due_ms, occurrence, attempt, failure, out_due_ms: None };
+                    let to = CursorRow { due_ms, attempt, failure, out_due_ms: None, ..at.clone() };
                     self.advance(id, &task, &at, to)?;
                     return Ok(Reply::Settled);
                 }
@@ -63,11 +66,11 @@ impl Shard<'_, '_> {
             letter.died_ms += step;
             step *= 2;
         }
-        let due_ms = super::shown_due(task, at.occurrence);
+        let due_ms = super::shown_due(task, at);
         // In older formats `queue://` is plain text.
         let copy = policy.for_copy().filter(|copy| !copy.callback.is_queue() || self.meta.format >= Format::QUEUES);
         // Those of one recurring task share a payload.
-        let own_bytes = if shown == id && task.recurrence.is_none() { task.payload.size() } else { 0 };
+        let own_bytes = if shown == id && !task.is_recurring() { task.payload.size() } else { 0 };
         let row = DeadLetterRow {
             owner: task.owner,
             client: task.client.clone(),

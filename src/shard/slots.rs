@@ -114,6 +114,8 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         Request::Administer(_)
         | Request::Seen(_)
         | Request::Bulk(..)
+        | Request::Rider(_)
+        | Request::Review(_)
         | Request::Forget(_)
         | Request::Mark(_)
         | Request::Expire(_)

@@ -133,7 +133,7 @@ impl World {
                     use_payload(&task.payload);
                     let row: TimelineRow = self.get(&Key::timeline(GROUP, cursor.due_ms, id)).expect("it is scheduled");
                     let timeline = (row.occurrence, row.attempt, row.recurring);
-                    let expected = (cursor.occurrence, cursor.attempt, task.recurrence.is_some());
+                    let expected = (cursor.occurrence, cursor.attempt, task.is_recurring());
                     assert_eq!(timeline, expected, "the timeline says of {id} what its cursor and its task say");
                     let mine = Key::by_client(GROUP, task.owner, cursor.due_ms, id);
                     assert_eq!(self.get::<TimelineRow>(&mine), Some(row), "its client's timeline says the same");
@@ -150,7 +150,8 @@ impl World {
                         let uses = labels.entry(Key::label_use(GROUP, task.owner, &label)).or_default();
                         *uses = uses.plus(LabelUseRow::one(cursor.due_ms, cursor.attempt));
                     }
-                    let due_ms = occurrence_due(&task, cursor.occurrence);
+                    let due_ms =
+                        timing_of(&task, &cursor).map_or(occurrence_due(&task, cursor.occurrence), Timing::start_ms);
                     assert!(cursor.due_ms >= due_ms, "{id} is due at {due_ms}, and stands early: {cursor:?}");
                     if let Role::StandIn { due_ms, .. } = task.role {
                         assert!(task.first_due_ms >= due_ms, "a stand-in for {due_ms} is due early: {task:?}");
@@ -173,7 +174,7 @@ impl World {
                     assert!(!ids.is_empty(), "a list of no stand-ins is left behind for {of}");
                     for id in ids {
                         let (task, _) = read_task(&self.rows, GROUP, id).unwrap().expect("a stand-in is a task");
-                        let is_of = matches!(task.role, Role::StandIn { task, .. } if task == of);
+                        let is_of = task.stands_in_for() == Some(of);
                         assert!(is_of, "{id} is in the list of stand-ins of {of}: {task:?}");
                     }
                 }
@@ -187,7 +188,7 @@ impl World {
                     assert_eq!(hashes[0], first, "a row of keys that expire is called by its first key");
                     dedup_ends.extend(hashes.into_iter().map(|hash| (expires_ms, hash)));
                 }
-                Parsed::History(..) => {}
+                Parsed::History(..) | Parsed::Calendar(_) => {}
                 Parsed::Timeline(due_ms, id) => {
                     timeline += 1;
                     assert!(
@@ -324,8 +325,19 @@ macro_rules! scripts {
     };
 }
 
+#[test]
+#[cfg(debug_assertions)]
+fn a_shard_that_takes_stale_plans_is_found_out() {
+    sabotage::on_this_thread(&[Fault::AcceptStalePlan]);
+    let head: Vec<_> = include_str!("scripts/a_timetable_goes_by_plans_that_fit.txt").lines().take(7).collect();
+    assert!(script::differs(&head.join("\n")), "the script does not notice a stale plan");
+    sabotage::on_this_thread(&[]);
+}
+
 scripts! {
     a_task_lives_once
+    a_timetable_goes_by_plans_that_fit
+    a_timetable_takes_over_behind_what_is_under_way
     failures_are_tried_again_and_end_as_a_dead_letter
     a_retry_is_never_due_at_the_same_instant_again
     a_recurring_task_does_not_drift_and_merges_what_it_missed

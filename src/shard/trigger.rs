@@ -26,7 +26,7 @@ impl Shard<'_, '_> {
         let Trigger { id, reach, claim, copy } = trigger;
         let Some(task) = self.reached(id, reach)? else { return Ok(Reply::NotFound) };
         let due_ms = self.meta.now_ms;
-        if task.recurrence.is_some() {
+        if task.is_recurring() {
             self.add(copy, &once(&task, due_ms))?;
             self.tell_due(copy, &task, due_ms);
             return Ok(Reply::Triggered { id: copy, due_ms });
@@ -41,7 +41,7 @@ impl Shard<'_, '_> {
             version: task.version + 1,
             ..task.clone()
         };
-        let to = CursorRow { due_ms, out_due_ms: None, ..at.clone() };
+        let to = CursorRow { due_ms, out_due_ms: None, note: None, ..at.clone() };
         self.unschedule(id, &task, &at)?;
         self.replace(id, &task, &moved)?;
         self.schedule(id, &moved, &to)?;
@@ -67,6 +67,9 @@ impl Shard<'_, '_> {
     pub(super) fn backfill(&mut self, backfill: Backfill) -> Result<Reply, StoreError> {
         let Backfill { id, reach, from_ms, until_ms, stand_ins } = backfill;
         let Some(task) = self.reached(id, reach)? else { return Ok(Reply::NotFound) };
+        if task.timed().is_some() {
+            return self.backfill_timed(id, &task, &stand_ins);
+        }
         let at = self.cursor(id, &task)?;
         let Some(Range { start: first, end }) = past_occurrences(&task, &at, from_ms, until_ms) else {
             return Ok(Reply::Unfit(Invalid::new("task_id: is due once, so there is no past to go through again")));

@@ -31,6 +31,7 @@
 //!      26 label use    owner, text
 //!      27 bulk changes owner                (group 0 only)
 //!      28 to 42        queues, jobs and workers: see work_keys.rs
+//!      43 to 48        zones and date lists: see calendar_keys.rs
 //! ```
 //!
 //! What is indexed by client begins with its owner, which is the client's number and that of the namespace, so that a page of
@@ -41,6 +42,7 @@
 //! All numbers are big-endian, so that the order of bytes is the order of values. A tag is never reused and a key never
 //! changes its meaning.
 
+use super::calendar_keys::{self, CalendarKey, CalendarPrefix};
 use super::rows::PayloadId;
 use super::work_keys::{self, WorkKey, WorkPrefix};
 use crate::task::{
@@ -104,7 +106,9 @@ pub fn is_read_alone(key: &[u8]) -> bool {
         LABEL_USE,
         BULK,
     ];
-    key.get(2).is_some_and(|tag| READ_ALONE.contains(tag) || work_keys::READ_ALONE.contains(tag))
+    key.get(2).is_some_and(|tag| {
+        READ_ALONE.contains(tag) || work_keys::READ_ALONE.contains(tag) || calendar_keys::READ_ALONE.contains(tag)
+    })
 }
 
 /// What history is forgotten by.
@@ -382,6 +386,15 @@ impl Key {
         Self(bytes)
     }
 
+    pub fn calendar(group: GroupId, key: &CalendarKey) -> Self {
+        Self::behind_group(group, key.bytes())
+    }
+
+    /// The first key with this beginning, and one behind the last: names are ASCII, and ids shorter.
+    pub fn calendar_range(group: GroupId, prefix: CalendarPrefix) -> (Self, Self) {
+        (Self::behind_group(group, prefix.with(&[])), Self::behind_group(group, prefix.with(&[u8::MAX; 17])))
+    }
+
     /// The bulk changes that somebody has started.
     pub fn bulk(of: Owner) -> Self {
         Self::new(GroupId::CLUSTER.0, BULK, &[&of.to_bytes()])
@@ -556,6 +569,7 @@ pub enum Parsed {
     PayloadUses(PayloadId),
     Usage(Owner),
     HistoryUse(Owner),
+    Calendar(CalendarKey),
     Quota(Owner),
     Bulk(Owner),
     Work(WorkKey),
@@ -577,6 +591,7 @@ impl Parsed {
             | Self::StandIns(id) => Some(id.slot()),
             Self::DeadLetter(letter) | Self::LetterOfClient(_, letter) => Some(letter.task.slot()),
             Self::Dedup(hash) | Self::Sender(hash) | Self::Schedule(hash) => Some(hash.slot()),
+            Self::Calendar(key) => key.task().map(|id| id.slot()),
             Self::Payload(id) | Self::PayloadUses(id) => Some(id.task.slot()),
             Self::Work(key) => key.slot(),
             Self::Policy(_)
@@ -697,6 +712,7 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         AUDIT => Parsed::Audit(u64::from_be_bytes(rest.try_into().ok()?)),
         PAYLOAD => Parsed::Payload(payload(rest)?),
         PAYLOAD_USES => Parsed::PayloadUses(payload(rest)?),
+        tag if CalendarKey::has_tag(tag) => Parsed::Calendar(CalendarKey::parse(tag, rest)?),
         BULK => Parsed::Bulk(Owner::from_bytes(rest.try_into().ok()?)),
         QUOTA => Parsed::Quota(Owner::from_bytes(rest.try_into().ok()?)),
         USAGE => Parsed::Usage(Owner::from_bytes(rest.try_into().ok()?)),

@@ -15,6 +15,7 @@
 //! - [`engine`]: what keeps the rows, as a contract; kept in files by `rocks`, in a simulation by [`memory`]
 //! - [`keys`]: the order of everything stored; [`rows`]: what the values hold; [`codec`]: their bytes
 //! - [`work_keys`], [`work_rows`]: the same for queues, jobs and workers
+//! - [`calendar_keys`], [`timetable_rows`]: the same for timetables, zones and date lists
 //! - [`overlay`]: the writes of one `apply`, readable before they are stored
 //! - [`writer`]: all writes of a node's groups, by one thread; [`syncer`]: one fsync for all of them
 //! - [`format`](mod@format): in which formats a node reads and writes, so that a cluster can be upgraded
@@ -23,6 +24,7 @@
 //! - [`export`]: a shard's rows as a stream, and back
 //! - [`flags`]: its settings
 
+pub mod calendar_keys;
 pub mod codec;
 pub mod engine;
 mod error;
@@ -38,6 +40,7 @@ pub mod rows;
 pub mod space;
 mod synced;
 pub mod syncer;
+pub mod timetable_rows;
 pub mod wal;
 pub mod work_keys;
 pub mod work_rows;

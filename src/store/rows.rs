@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::codec::{Stored, read_fields, stored, write_fields};
 use super::error::StoreError;
 use super::format::Format;
+use super::timetable_rows::{Recorded, Timed, Timing};
 use crate::sabotage::Fault;
 use crate::sealing::WrappedKey;
 use crate::task::{
@@ -98,6 +99,19 @@ pub struct Schedule {
 pub struct ScheduleRow(pub TaskId);
 
 impl<P> TaskRow<P> {
+    pub fn timed(&self) -> Option<&Timed> {
+        if let Role::Timetable(timed) = &self.role { Some(timed) } else { None }
+    }
+
+    pub fn is_recurring(&self) -> bool {
+        self.recurrence.is_some() || self.timed().is_some()
+    }
+
+    /// The task in whose name it delivers occurrences, if that is another one.
+    pub fn stands_in_for(&self) -> Option<TaskId> {
+        if let Role::StandIn { task, .. } = self.role { Some(task) } else { self.timed()?.backfills }
+    }
+
     fn map_payload<Q>(self, map: impl FnOnce(P) -> Q) -> TaskRow<Q> {
         let Self {
             owner,
@@ -173,6 +187,8 @@ pub enum Role {
     StandIn { task: TaskId, occurrence: u64, due_ms: InstantMs },
     /// It takes the copy of a dead letter to its destination.
     Copy(Box<CopyOf>),
+    /// It is due by a timetable, and its cursor has a [`Timing`]. Since [`Format::TIMETABLES`].
+    Timetable(Box<Timed>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -230,6 +246,32 @@ pub struct CursorRow {
     /// When it was due, if it is paused and this attempt may have been out by then. 0: it may be out whatever the watermark says, because the
     /// shard's time was set back.
     pub out_due_ms: Option<InstantMs>,
+    /// Present for a task with a timetable, and for its stand-ins. Since [`Format::TIMETABLES`], as the next one.
+    #[serde(skip)]
+    pub timing: Option<Box<Timing>>,
+    /// Why it is paused.
+    #[serde(skip)]
+    pub note: Option<Box<str>>,
+}
+
+impl Stored for CursorRow {
+    const NAME: &'static str = "a cursor";
+
+    fn write(&self, format: Format, out: &mut Vec<u8>) {
+        write_fields(self, out);
+        if format >= Format::TIMETABLES {
+            write_fields(&self.timing, out);
+            write_fields(&self.note, out);
+        }
+    }
+
+    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
+        if format >= Format::TIMETABLES {
+            let (row, timing, note): (Self, _, _) = read_fields(fields)?;
+            return Ok(Self { timing, note, ..row });
+        }
+        read_fields(fields)
+    }
 }
 
 impl CursorRow {
@@ -577,6 +619,28 @@ pub struct HistoryRow {
     pub dispatched_ms: InstantMs,
     pub attempts: u32,
     pub failure: Option<Failure>,
+    /// Present for a task with a timetable. Since [`Format::TIMETABLES`].
+    #[serde(skip)]
+    pub timing: Option<Recorded>,
+}
+
+impl Stored for HistoryRow {
+    const NAME: &'static str = "history";
+
+    fn write(&self, format: Format, out: &mut Vec<u8>) {
+        write_fields(self, out);
+        if format >= Format::TIMETABLES {
+            write_fields(&self.timing, out);
+        }
+    }
+
+    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
+        if format >= Format::TIMETABLES {
+            let (row, timing): (Self, _) = read_fields(fields)?;
+            return Ok(Self { timing, ..row });
+        }
+        read_fields(fields)
+    }
 }
 
 /// How an occurrence ended. Append only.
@@ -846,12 +910,10 @@ stored! {
     BulkRow: "the bulk changes of a client",
     LabelUseRow: "the uses of a label",
     HistoryUseRow: "how much of a client has ended",
-    CursorRow: "a cursor",
     PolicyRow: "a policy",
     ScheduleRow: "the name of a schedule",
     Vec<DedupHash>: "expired deduplication keys",
     SenderRow: "a sender",
-    HistoryRow: "history",
     StandInsRow: "stand-ins",
     OwnedRow: "the slots of a shard",
     SlotsRow: "the slots of the cluster",

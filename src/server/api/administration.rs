@@ -7,7 +7,7 @@ use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::access::sightings::done_by;
 use crate::server::problem::Problem;
-use crate::shard::{Act, Administer, PutApiKey, PutClient, Reply, Request};
+use crate::shard::{Act, Administer, CalendarAct, PutApiKey, PutClient, Reply, Request};
 use crate::store::StoreError;
 use crate::store::keys::Key;
 use crate::store::rows::ClientRow;
@@ -37,8 +37,13 @@ pub(super) async fn administer(
         | Act::PutClient(PutClient { client, .. })
         | Act::RemoveClient(client, _) => unknown_client(client),
         Act::PutNamespace(name, _) | Act::PutNotices(name, _) => unknown_namespace(name),
+        Act::Calendar(CalendarAct::RemoveDates(_, name)) => {
+            Problem::new(Code::NotFound, format!("date list '{name}' is not known"))
+        }
         // Never said of these.
-        Act::Upgrade(_) | Act::Spread(..) | Act::PutQuota(..) => Problem::new(Code::NotFound, "there is no such thing"),
+        Act::Upgrade(_) | Act::Spread(..) | Act::PutQuota(..) | Act::Calendar(_) => {
+            Problem::new(Code::NotFound, "there is no such thing")
+        }
         Act::PutSealing(..) => unreachable!("nodes do that by themselves"),
     };
     let entry = done_by(&session.caller, action, subject, note);

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use super::operation::{Operation, Respond};
 use super::tasks::{Wanted, not_found, room_for, since};
+use super::timetables::backfill_plan;
 use crate::blocking;
 use crate::propose::{Ask, Refused};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::server::quotas::Room;
-use crate::shard::{Reply, STAND_INS_MAX, first_cursor, past_occurrences};
+use crate::shard::{Reply, Rider, STAND_INS_MAX, first_cursor, past_occurrences};
 use crate::store::format::Format;
 use crate::store::keys::Key;
 use crate::store::overlay::get_row;
@@ -20,10 +21,15 @@ use crate::wire::proto::{BackfillTaskRequest, BackfillTaskResponse};
 
 impl Operation for BackfillTaskRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let (Wanted { id, group, reach }, room) = match wanted(service, &session, &self).await {
+        let (Wanted { id, group, reach }, room, plan) = match wanted(service, &session, &self).await {
             Ok(wanted) => wanted,
             Err(problem) => return respond(Err(problem)),
         };
+        let (rider, occurrences) = plan.unzip();
+        let planned = BackfillTaskResponse { occurrences: occurrences.unwrap_or(0), ..Default::default() };
+        if occurrences == Some(0) {
+            return respond(Ok(planned));
+        }
         let reply = move |result: Result<Reply, Refused>| {
             drop(room);
             respond(match result {
@@ -31,6 +37,7 @@ impl Operation for BackfillTaskRequest {
                     occurrences: occurrences.try_into().expect("a hundred at most"),
                     ..Default::default()
                 }),
+                Ok(Reply::Stored) => Ok(planned),
                 Ok(Reply::NotFound) => Err(not_found(id)),
                 Ok(Reply::Unfit(why)) => Err(why.into()),
                 Ok(other) => unreachable!("a backfill is never answered with {other:?}"),
@@ -38,21 +45,25 @@ impl Operation for BackfillTaskRequest {
             });
         };
         let ask = Ask::Backfill { id, reach, from_ms: self.from_ms, until_ms: self.until_ms };
-        service.proposer.submit(group, ask, Box::new(reply)).await;
+        service.proposer.submit(group, ask.with(rider), Box::new(reply)).await;
     }
 }
 
-/// The task, and room for its occurrences: each is a task of its own until it is settled.
+/// The task, and room for its occurrences: each is a task of its own until it is settled. With a timetable one task runs them all.
 async fn wanted(
     service: &Service,
     session: &Session,
     request: &BackfillTaskRequest,
-) -> Result<(Wanted, Option<Room>), Problem> {
+) -> Result<(Wanted, Option<Room>, Option<(Rider, u32)>), Problem> {
     since(service, Format::SCHEDULES)?;
     if request.until_ms < request.from_ms {
         return Err(Invalid::new("until_ms: is before from_ms").into());
     }
     let wanted = Wanted::of(service, session, &request.task_id).await?;
+    if let Some(plan) = backfill_plan(service, &wanted, request.from_ms, request.until_ms)? {
+        let room = room_for(service, &wanted, |task| (1, task.payload.size())).await?;
+        return Ok((wanted, room, Some(plan)));
+    }
     let at = blocking::in_place(|| get_row::<CursorRow>(&service.store, &Key::cursor(wanted.group, wanted.id)))?;
     let stand_ins = |task: &TaskRow| {
         let at = at.unwrap_or_else(|| first_cursor(task));
@@ -63,7 +74,7 @@ async fn wanted(
         }
     };
     let room = room_for(service, &wanted, stand_ins).await?;
-    Ok((wanted, room))
+    Ok((wanted, room, None))
 }
 
 #[cfg(test)]

@@ -2,22 +2,17 @@
 
 use std::sync::Arc;
 
+use super::history::History;
 use super::operation::{Operation, Respond};
 use super::tasks::{details, named, not_found};
 use crate::blocking;
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
+use crate::server::routing::pages::page_bytes;
 use crate::shard;
-use crate::store::keys::{HISTORY_BUCKET_MS, Key, Parsed, parse_state};
-use crate::store::rows::{Ended, HistoryRow};
-use crate::store::{StoreError, codec};
-use crate::task::{GroupId, InstantMs, Right, TaskId};
-use crate::wire::convert::failure_to;
-use crate::wire::proto::{GetTaskRequest, GetTaskResponse, Occurrence, occurrence::Outcome};
-
-/// Occurrences shown of one task.
-const HISTORY_MAX: usize = 100;
+use crate::task::{GroupId, Right, TaskId};
+use crate::wire::proto::{GetTaskRequest, GetTaskResponse};
 
 impl Operation for GetTaskRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -26,7 +21,7 @@ impl Operation for GetTaskRequest {
             Err(problem) => return respond(Err(problem)),
         };
         // It may have to be read from disk.
-        respond(blocking::in_place(|| get(service, &session, id, group, self.history)));
+        respond(blocking::in_place(|| get(service, &session, id, group, &self)));
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -39,69 +34,26 @@ fn get(
     session: &Session,
     id: TaskId,
     group: GroupId,
-    with_history: bool,
+    request: &GetTaskRequest,
 ) -> Result<GetTaskResponse, Problem> {
     let found = shard::read_task(&service.store, group, id)?;
     let found = found.filter(|(task, _)| session.caller.reach(Right::See).holds(task.owner));
+    let timed = found.as_ref().filter(|(task, _)| task.timed().is_some_and(|timed| timed.backfills.is_none()));
+    let stands_at = timed.map(|(_, at)| at.occurrence);
     let found = found.map(|found| shard::read_payload(&service.store, group, id, found)).transpose();
-    let history = if with_history { history(service, session, group, id)? } else { Vec::new() };
+    let task = found
+        .map_err(Problem::from)
+        .and_then(|found| found.flatten().map(|found| details(service, group, id, found)).transpose());
+    let task_bytes = task.as_ref().ok().and_then(Option::as_ref).map_or(0, prost::Message::encoded_len);
+    let history = History { service, reach: session.caller.reach(Right::See), group, id, stands_at };
+    let page = request.history.then(|| history.page(request, page_bytes(service).saturating_sub(task_bytes)));
     // Of a slot that is on its way, not all may be here, and this is not the one to say so.
     service.still_owns(group, id.slot())?;
-    let task = found?.flatten().map(|found| details(service, group, id, found)).transpose()?;
-    if task.is_none() && history.is_empty() {
+    let (task, (history, next_history_token)) = (task?, page.transpose()?.unwrap_or_default());
+    if task.is_none() && history.is_empty() && request.history_token.is_empty() {
         return Err(not_found(id));
     }
-    Ok(GetTaskResponse { task, history, ..Default::default() })
-}
-
-/// What became of a task's occurrences, the latest first: from the hour it was made in, or as far back as is kept.
-fn history(service: &Service, session: &Session, group: GroupId, id: TaskId) -> Result<Vec<Occurrence>, StoreError> {
-    if service.history_ms == 0 {
-        return Ok(Vec::new());
-    }
-    let now_ms = service.clock.now_ms();
-    let bucket = |at_ms: InstantMs| at_ms - at_ms % HISTORY_BUCKET_MS;
-    // The clock of another leader may have been a little ahead.
-    let last = bucket(now_ms + HISTORY_BUCKET_MS);
-    let first = bucket(id.made_at().max(now_ms.saturating_sub(service.history_ms)));
-    let mut shown = Vec::new();
-    let mut at = last;
-    while at >= first && shown.len() < HISTORY_MAX {
-        let (from, until) = Key::history_of(group, at, id);
-        for (key, value) in service.store.scan_state_back(&from, &until, HISTORY_MAX)? {
-            let Some((_, Parsed::History(_, occurrence, ended_ms))) = parse_state(&key) else {
-                return Err(StoreError::damaged("history", "a key is not one of ours"));
-            };
-            let row: HistoryRow = codec::decode(&value)?;
-            if session.caller.reach(Right::See).holds(row.owner) && shown.len() < HISTORY_MAX {
-                shown.push(occurrence_shown(occurrence, ended_ms, row));
-            }
-        }
-        let Some(before) = at.checked_sub(HISTORY_BUCKET_MS) else { break };
-        at = before;
-    }
-    Ok(shown)
-}
-
-fn occurrence_shown(occurrence: u64, ended_ms: InstantMs, row: HistoryRow) -> Occurrence {
-    let HistoryRow { owner: _, ended, count, due_ms, dispatched_ms, attempts, failure } = row;
-    let outcome = match ended {
-        Ended::Acknowledged => Outcome::Acknowledged,
-        Ended::Dead => Outcome::Dead,
-        Ended::Cancelled => Outcome::Cancelled,
-        Ended::Skipped => Outcome::Skipped,
-        Ended::Merged => Outcome::Merged,
-    };
-    Occurrence {
-        occurrence,
-        outcome: outcome.into(),
-        due_ms,
-        dispatched_ms,
-        ended_ms,
-        attempts,
-        failure: failure.map(|failure| failure_to(&failure, ended_ms)),
-        count,
-    }
+    Ok(GetTaskResponse { task, history, next_history_token, ..Default::default() })
 }
 
 #[cfg(test)]
@@ -109,10 +61,10 @@ mod tests {
     use super::super::rig::{ELSEWHERE, HERE, Receivers, Rig, check, in_an_hour, nobodys};
     use super::*;
     use crate::wire::problems::Code;
-    use crate::wire::proto::TaskState;
+    use crate::wire::proto::{TaskState, occurrence::Outcome};
 
     fn get(task_id: impl Into<String>) -> GetTaskRequest {
-        GetTaskRequest { task_id: task_id.into(), history: true }
+        GetTaskRequest { task_id: task_id.into(), history: true, ..Default::default() }
     }
 
     #[tokio::test(start_paused = true)]

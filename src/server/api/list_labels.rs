@@ -171,7 +171,7 @@ mod tests {
         rig.ask(&rig.stranger(), labelled(&[("team", "blue")])).await.unwrap();
         rig.ask(&rig.stranger(), labelled(&[("team", "red")])).await.unwrap();
         rig.register().await;
-        rig.ask(&rig.client(), PauseTaskRequest { task_id: first, paused: true }).await.unwrap();
+        rig.ask(&rig.client(), PauseTaskRequest { task_id: first, paused: true, ..Default::default() }).await.unwrap();
         let all = ListLabelsRequest::default();
         let own = rig.ask(&rig.client(), all.clone()).await.unwrap();
         assert_eq!(shown(&own), ["city=Bern 0/0/1", "team=blue 1/0/1"]);

@@ -413,7 +413,7 @@ impl Filter {
             && name.contains(&self.name_part)
             && self.labels.iter().all(|label| label.is_of(tags))
             && self.is_schedule.is_none_or(|wanted| wanted == task.schedule.is_some())
-            && self.recurring.is_none_or(|wanted| wanted == task.recurrence.is_some())
+            && self.recurring.is_none_or(|wanted| wanted == task.is_recurring())
             && in_time
             && !matches!(task.role, Role::Copy(_))
     }

@@ -6,6 +6,8 @@
 //! - [`operation`]: what an operation is
 //! - tasks: [`register_task`], [`register_tasks`], [`cancel_task`], [`cancel_tasks`], [`update_task`], [`pause_task`],
 //!   [`trigger_task`], [`backfill_task`], [`get_task`], [`list_tasks`]; what they share: [`tasks`], [`gathered`]
+//! - timetables: [`preview_schedule`], [`zones`], [`list_zone_changes`], [`date_lists`]; what they share: [`timetables`]; the ledger:
+//!   [`history`]
 //! - all tasks that a filter names: [`start_bulk`], [`list_bulk`], [`stop_bulk`]; what they share: [`bulk_changes`]
 //! - the logs of jobs: [`append_log`], [`read_log`]
 //! - [`list_labels`]: how many tasks have which
@@ -28,6 +30,7 @@ mod cancel_task;
 mod cancel_tasks;
 pub(super) mod cluster;
 mod create_key;
+mod date_lists;
 mod dead_letters;
 mod drain_worker;
 mod finish_job;
@@ -36,6 +39,7 @@ mod get_dead_letter;
 mod get_job;
 mod get_task;
 mod heartbeat;
+mod history;
 mod labels;
 mod list_audit;
 mod list_bulk;
@@ -49,10 +53,12 @@ mod list_namespaces;
 mod list_queues;
 mod list_tasks;
 mod list_workers;
+mod list_zone_changes;
 pub(super) mod operation;
 mod partition;
 mod pause_task;
 mod poll;
+mod preview_schedule;
 mod purge_dead_letters;
 mod purge_queue;
 mod put_namespace;
@@ -74,11 +80,15 @@ mod start_bulk;
 mod stop_bulk;
 mod submit_jobs;
 pub(super) mod tasks;
+#[cfg(test)]
+mod timetable_tests;
+mod timetables;
 mod trigger_task;
 mod update_task;
 mod upgrade;
 mod usage;
 mod worker_beat;
+mod zones;
 
 use std::sync::Arc;
 

@@ -3,17 +3,22 @@
 use std::sync::Arc;
 
 use super::operation::{Operation, Respond};
-use super::tasks::{ChangeEvent, Wanted, not_found};
+use super::tasks::{ChangeEvent, Wanted, not_found, since};
+use super::timetables::resume_plan;
 use crate::events::What;
 use crate::propose::{Ask, Refused};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
-use crate::shard::Reply;
+use crate::server::problem::Problem;
+use crate::shard::{Reply, Rider};
+use crate::store::format::Format;
 use crate::wire::proto::{Detail, PauseTaskRequest, PauseTaskResponse};
+
+const NOTE_BYTES_MAX: usize = 1_024;
 
 impl Operation for PauseTaskRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let Wanted { id, group, reach } = match Wanted::of(service, &session, &self.task_id).await {
+        let (Wanted { id, group, reach }, rider) = match wanted(service, &session, &self).await {
             Ok(wanted) => wanted,
             Err(problem) => return respond(Err(problem)),
         };
@@ -36,8 +41,29 @@ impl Operation for PauseTaskRequest {
                 Err(refused) => Err(refused.into()),
             });
         };
-        service.proposer.submit(group, Ask::Pause { id, reach, paused: self.paused }, Box::new(reply)).await;
+        service
+            .proposer
+            .submit(group, Ask::Pause { id, reach, paused: self.paused }.with(rider), Box::new(reply))
+            .await;
     }
+}
+
+async fn wanted(
+    service: &Service,
+    session: &Session,
+    request: &PauseTaskRequest,
+) -> Result<(Wanted, Option<Rider>), Problem> {
+    let wanted = Wanted::of(service, session, &request.task_id).await?;
+    let rider = match request.note.len() {
+        _ if !request.paused => resume_plan(service, &wanted)?,
+        0 => None,
+        1..=NOTE_BYTES_MAX => {
+            since(service, Format::TIMETABLES)?;
+            Some(Rider::Note(request.note.clone()))
+        }
+        _ => return Err(Problem::invalid(format!("note: more than {NOTE_BYTES_MAX} bytes"))),
+    };
+    Ok((wanted, rider))
 }
 
 #[cfg(test)]
@@ -47,7 +73,7 @@ mod tests {
     use crate::wire::problems::Code;
 
     fn pause(task_id: impl Into<String>) -> PauseTaskRequest {
-        PauseTaskRequest { task_id: task_id.into(), paused: true }
+        PauseTaskRequest { task_id: task_id.into(), paused: true, ..Default::default() }
     }
 
     fn resume(task_id: impl Into<String>) -> PauseTaskRequest {

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::operation::{Operation, Respond, answered};
 use super::tasks::{due, due_or_zero, since};
+use super::timetables::first_plan;
 use crate::events::{Details, Events, Subject, What};
 use crate::propose::{Admission, Ask, Refused};
 use crate::server::Service;
@@ -17,9 +19,11 @@ use crate::server::problem::Problem;
 use crate::server::quotas::Room;
 use crate::server::routing::leader::{in_the_background, seek, spawn_holding};
 use crate::server::task_jobs;
-use crate::shard::{NewSchedule, Numbered, Reply};
+use crate::shard::{NewSchedule, Numbered, Reply, Rider};
+use crate::store::codec::write_fields;
 use crate::store::format::Format;
 use crate::store::rows::Schedule;
+use crate::store::timetable_rows::{Timed, Timing};
 use crate::task::{DedupHash, Due, GroupId, Invalid, Limited, PolicyId, SLOTS, Tags};
 use crate::wire::convert::{headers_from, recurrence_from};
 use crate::wire::problems::Code;
@@ -164,10 +168,16 @@ pub(super) async fn register(
         Err(lack) if may_be_stored && lack.limited != Limited::Registrations => (None, Some(lack)),
         Err(lack) => return respond(Err(lack.into())),
     };
-    let (group, ask) = match place.and_then(|place| registration(service, session, task, place, lack.is_some())) {
-        Ok(found) => found,
+    let planned = if task.timetable.is_some() { first_plan(service, session, &task).boxed().await } else { Ok(None) };
+    let planned = match planned {
+        Ok(planned) => planned,
         Err(problem) => return respond(Err(problem)),
     };
+    let (group, ask) =
+        match place.and_then(|place| registration(service, session, task, place, lack.is_some(), planned.as_ref())) {
+            Ok(found) => found,
+            Err(problem) => return respond(Err(problem)),
+        };
     let arrived_us = service.clock.now_us();
     let owner = session.caller.owner;
     let about = match &ask {
@@ -222,7 +232,8 @@ pub(super) async fn register(
             Err(refused) => Err(refused.into()),
         });
     };
-    admission.put(group, ask, Box::new(reply)).await;
+    let rider = planned.map(|(timed, timing)| Rider::Timetable(timed, timing));
+    admission.put(group, ask.with(rider), Box::new(reply)).await;
 }
 
 fn registration(
@@ -231,11 +242,13 @@ fn registration(
     mut task: Task,
     place: Place,
     without_room: bool,
+    planned: Option<&(Box<Timed>, Timing)>,
 ) -> Result<(GroupId, Ask), Problem> {
     let limits = service.limits.with(session.limits);
     limits.check_payload(task.payload.len())?;
     limits.check_interval(task.repeat_interval_ms)?;
     let due = due(service, session, Some(task.delay_ms).filter(|delay| *delay > 0), task.due_ms)?;
+    let due = planned.map(|(_, timing)| Due::At(timing.start_ms())).or(due);
     let recurrence = recurrence_from(task.repeat_interval_ms, task.recurrence.as_ref())?;
     // Or when the one before would have been.
     let goes_on = task.schedule && due.is_none();
@@ -277,7 +290,13 @@ fn registration(
         numbered = None;
         let name = DedupHash::of_schedule(session.caller.owner, &task.name)?;
         group = service.slots().group_of(name.slot());
-        let definition = definition(&task, &tags, policy.id());
+        let mut definition = definition(&task, &tags, policy.id());
+        if let Some((timed, _)) = planned {
+            // It is another one when a schedule that it excludes has changed.
+            let mut said = definition.to_vec();
+            write_fields(&timed.excluded, &mut said);
+            definition.copy_from_slice(&Sha256::digest(said)[..16]);
+        }
         schedule = Some(NewSchedule { of: Schedule { name, definition }, goes_on });
     }
     let mut dedup = None;
@@ -405,7 +424,7 @@ mod tests {
         assert!(other.replaced && again.duplicate && again.task_id == other.task_id, "{other:?} {again:?}");
         assert_eq!(other.scheduled_time_ms, first.scheduled_time_ms, "it goes on where the one before was");
         // By its name it is found, and by its client alone.
-        let get = || GetTaskRequest { task_id: format!("@{name}"), history: false };
+        let get = || GetTaskRequest { task_id: format!("@{name}"), history: false, ..Default::default() };
         let found = rig.ask(&rig.client(), get()).await.unwrap().task.unwrap();
         assert!(found.schedule && found.task_id == other.task_id, "{found:?}");
         let ended = rig.ask(&rig.client(), CancellationRequest { task_id: format!("@{name}") }).await;

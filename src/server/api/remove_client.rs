@@ -200,7 +200,7 @@ mod tests {
         rig.ask(&rig.admin(), orders()).await.unwrap();
         let second = rig.session_of("orders");
         assert_ne!(second.caller.owner, first.caller.owner);
-        let get = |id: &String| GetTaskRequest { task_id: id.clone(), history: false };
+        let get = |id: &String| GetTaskRequest { task_id: id.clone(), history: false, ..Default::default() };
         check("inherited", &rig.refusal(&second, get(&ids[0])).await, Code::NotFound, "is not known");
         let old = format!("#{}", kept.client_number);
         let left = ListTasksRequest { client_id: old, ..Default::default() };
@@ -224,7 +224,9 @@ mod tests {
         rig.ask(&rig.admin(), moved).await.unwrap();
         let answer = rig.ask(&rig.admin_of("shop"), remove("orders", Tasks::Cancel)).await.unwrap();
         assert_eq!(answer.tasks, 0, "nor does it hear of them");
-        rig.ask(&rig.admin(), GetTaskRequest { task_id: elsewhere, history: false }).await.expect("it is still there");
+        rig.ask(&rig.admin(), GetTaskRequest { task_id: elsewhere, history: false, ..Default::default() })
+            .await
+            .expect("it is still there");
     }
 
     #[tokio::test(start_paused = true)]

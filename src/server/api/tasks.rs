@@ -15,7 +15,9 @@ use crate::store::keys::Key;
 use crate::store::overlay::get_row;
 use crate::store::rows::{CursorRow, NEVER, PolicyRow, ScheduleRow, TaskRow};
 use crate::task::{ClientRef, DedupHash, Due, GroupId, InstantMs, Invalid, Owner, Reach, Right, TaskId, TaskRef};
-use crate::wire::convert::{callback_shown, dead_letter_shown, failure_to, headers_to, recurrence_to, retry_to};
+use crate::wire::convert::{
+    callback_shown, dead_letter_shown, failure_to, headers_to, recurrence_to, retry_to, timetable_to,
+};
 use crate::wire::problems::Code;
 use crate::wire::proto::{TaskDetails, TaskState};
 use crate::wire::routing::Access;
@@ -156,6 +158,8 @@ pub(super) fn details(
     let policy: Option<PolicyRow> = get_row(&service.store, &Key::policy(group, task.policy))?;
     let policy = policy.map(|row| row.policy);
     let (_, occurrence) = shard::shown_as(id, &task, at.occurrence);
+    let (timetable, anchor_ms) =
+        task.timed().map(|timed| (timetable_to(&timed.own.timetable), timed.own.anchor_ms)).unzip();
     let tags = task.tags.unwrap_or_default();
     Ok(TaskDetails {
         task_id: id.to_string(),
@@ -178,6 +182,9 @@ pub(super) fn details(
         last_failure: at.failure.as_ref().map(|(failure, at_ms)| failure_to(failure, *at_ms)),
         headers: task.headers.as_deref().map(headers_to),
         schedule: task.schedule.is_some(),
+        timetable,
+        anchor_ms: anchor_ms.unwrap_or(0),
+        pause_note: at.note.as_deref().unwrap_or_default().to_owned(),
     })
 }
 

@@ -47,7 +47,7 @@ impl Operation for TriggerTaskRequest {
             Err(problem) => return respond(Err(problem)),
         };
         // Of one that comes back again and again, another one is made.
-        let copy = |task: &TaskRow| task.recurrence.map_or((0, 0), |_| (1, task.payload.size()));
+        let copy = |task: &TaskRow| if task.is_recurring() { (1, task.payload.size()) } else { (0, 0) };
         let room = match room_for(service, &wanted, copy).await {
             Ok(room) => room,
             Err(problem) => return respond(Err(problem)),
@@ -93,7 +93,7 @@ mod tests {
         let id = rig.ask(&rig.client(), recurring).await.unwrap().task_id;
         let now = rig.ask(&rig.client(), trigger(&id)).await.unwrap();
         assert_ne!(now.task_id, id, "it goes on beside what is due now");
-        let still = GetTaskRequest { task_id: id, history: false };
+        let still = GetTaskRequest { task_id: id, history: false, ..Default::default() };
         let still = rig.ask(&rig.client(), still).await.unwrap().task.unwrap();
         assert!(still.expiration_ms > now.scheduled_time_ms + 3_000_000, "{still:?}");
     }

@@ -19,7 +19,11 @@
 //! settle a 0.1 ok|failed              catch-up a 3                        detach a 3 stand-in
 //! replay a@died stand-in [by=client]  purge a@died [by=client]            expire a@died
 //! forget - [key=k..expiry] [sender=s..seen]
+//! review a revision=2 PLAN
 //! ```
+//!
+//! A request may have a rider: `timetable=5` (due first at 5), or a PLAN, `plan=version.occurrence:from..to [skips=2] [revision=1]`.
+//! `from` is the instant after which the task is to be planned, or `@` and the one that it is planned for.
 //!
 //! `0.1` is the first attempt of occurrence 0. CLAIM is what the leader knows of the task's next attempt: `held` (it is
 //! kept in), `out=0.1` (this one may be out), or `unknown`. What can be shown: `rows`, `counts`, `task a`, `history a`,
@@ -30,6 +34,9 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use super::*;
+use crate::store::rows::Ended;
+use crate::store::timetable_rows::{Anchored, Next, Reason, ReviewRow, Timed};
+use crate::task::timetable::Timetable;
 
 /// Re-records instead of comparing, if it is `1`.
 const UPDATE: &str = "UPDATE_SCRIPTS";
@@ -56,6 +63,12 @@ pub fn check(name: &str) {
         "{file}: something else came of it than is recorded:\n{difference}\nIf all of this is as it should be:\n  \
          {UPDATE}=1 cargo test --lib -- --exact shard::tests::{name}\n"
     );
+}
+
+/// Whether something else comes of these lines than they say.
+#[cfg(debug_assertions)]
+pub fn differs(text: &str) -> bool {
+    !replay(text).expect("a script").difference.is_empty()
 }
 
 /// The names of all scripts there are.
@@ -114,9 +127,14 @@ fn replay(text: &str) -> Result<Replayed, Malformed> {
                 policy = *new;
                 None
             }
-            Line::Ask { now_ms, request } => {
-                let applied = world.apply(vec![batch(policy.clone(), now_ms, *request)]).remove(0);
-                Some(reply_and_effects(&applied.replies[0], &applied.effects))
+            Line::Ask { now_ms, request, rider } => {
+                let mut batch = batch(policy.clone(), now_ms, *request);
+                if let Some(rider) = rider {
+                    batch.format = Format::NEWEST;
+                    batch.requests.insert(0, Request::Rider(rider));
+                }
+                let applied = world.apply(vec![batch]).remove(0);
+                applied.replies.last().map(|reply| reply_and_effects(reply, &applied.effects))
             }
             Line::Show(what) => Some(show(&world, &what)),
         };
@@ -167,7 +185,7 @@ pub fn batch(policy: Policy, now_ms: InstantMs, request: Request) -> Batch {
 enum Line {
     Comment,
     Policy(Box<Policy>),
-    Ask { now_ms: InstantMs, request: Box<Request> },
+    Ask { now_ms: InstantMs, request: Box<Request>, rider: Option<Box<Rider>> },
     Show(Show),
 }
 
@@ -197,7 +215,11 @@ impl Line {
             "show" => Self::Show(parse_show(&mut words)?),
             time => {
                 let now_ms = parse("a time in milliseconds", time)?;
-                Self::Ask { now_ms, request: Box::new(parse_request(&mut words)?) }
+                Self::Ask {
+                    now_ms,
+                    request: Box::new(parse_request(&mut words)?),
+                    rider: parse_rider(&mut words)?.map(Box::new),
+                }
             }
         };
         words.end()?;
@@ -248,6 +270,11 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
         }
         "catch-up" => {
             Request::CatchUp(CatchUp { id: task()?, occurrence: parse("an occurrence", words.next("an occurrence")?)? })
+        }
+        "review" => {
+            let (id, plan) = (task()?, parse_plan(words)?.ok_or("plan= is missing")?);
+            let progress = ReviewRow { revision: plan.revision.unwrap_or(0), ..ReviewRow::default() };
+            Request::Review(Box::new(Review { plans: vec![(id, plan, None)], progress }))
         }
         "trigger" => {
             let (id, copy) = (task()?, parse_task(words.next("a copy")?)?);
@@ -321,6 +348,35 @@ fn parse_register(id: TaskId, words: &mut Words<'_>) -> Result<Register, String>
             .transpose()?
             .map(|of| NewSchedule { of, goes_on: words.flag("goes-on") }),
     })
+}
+
+fn planned_at(due_ms: InstantMs) -> Next {
+    Next::At { due_ms, spread_ms: 0, missed_ms: due_ms + 1_000 }
+}
+
+fn parse_rider(words: &mut Words<'_>) -> Result<Option<Rider>, String> {
+    let Some(due_ms) = words.wanted("timetable")? else { return Ok(parse_plan(words)?.map(Rider::Plan)) };
+    let own = Anchored { timetable: Timetable::cron("never evaluated"), seed: 0, anchor_ms: 0 };
+    let timed = Box::new(Timed { own, excluded: Vec::new(), backfills: None });
+    Ok(Some(Rider::Timetable(timed, Timing { next: planned_at(due_ms), ..Timing::after(0) })))
+}
+
+fn parse_plan(words: &mut Words<'_>) -> Result<Option<Plan>, String> {
+    let Some(text) = words.named("plan") else { return Ok(None) };
+    let (of, step) = split(text, ":", "version.occurrence:from..to")?;
+    let ((version, occurrence), (from, to)) = (split(of, ".", "version.occurrence")?, split(step, "..", "from..to")?);
+    let from_ms = parse("an instant", from.trim_start_matches('@'))?;
+    let skipped =
+        |count| LeftOut { count, first_ms: from_ms, last_ms: 0, ended: Ended::Skipped, reason: Reason::Missed };
+    Ok(Some(Plan {
+        version: parse("a version", version)?,
+        occurrence: parse("an occurrence", occurrence)?,
+        from: if from.starts_with('@') { planned_at(from_ms) } else { Next::After(from_ms) },
+        revision: words.wanted("revision")?,
+        left_out: words.wanted("skips")?.map(skipped).into_iter().collect(),
+        done_ms: from_ms,
+        next: Some(planned_at(parse("an instant", to)?)),
+    }))
 }
 
 fn parse_recurrence(words: &mut Words<'_>) -> Result<Option<Recurrence>, String> {

@@ -2984,6 +2984,7 @@ pub mod occurrence {
     )]
     #[repr(i32)]
     pub enum Outcome {
+        /// A gap: the history had no room for these occurrences, or keeps them no longer.
         Unknown = 0,
         Acknowledged = 1,
         /// Every attempt failed.
@@ -3135,6 +3136,9 @@ pub struct TaskDetails {
     /// Why it is paused.
     #[prost(string, tag = "36")]
     pub pause_note: ::prost::alloc::string::String,
+    /// With a timetable: the instant from which its intervals count that have neither phase nor start.
+    #[prost(uint64, tag = "110")]
+    pub anchor_ms: u64,
 }
 /// An occurrence whose every attempt failed.
 #[allow(clippy::all)]

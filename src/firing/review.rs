@@ -1,0 +1,113 @@
+//! Checks a shard's plans when the calendar has changed or slots have come, a page at a time.
+//!
+//! The first proposal only raises the revision below which the shard takes no plan, so none can slip in behind a page. Progress is
+//! stored with each page, and the next leader goes on from there. A leader whose group 0 lags begins when it has caught up.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use super::FiringParts;
+use crate::blocking;
+use crate::propose::Ask;
+use crate::propose::calendar::Calendar;
+use crate::propose::planner::{Standing, planned};
+use crate::shard::{self, Plan, Reply, Request, Review};
+use crate::store::StoreError;
+use crate::store::calendar_keys::{CalendarKey, CalendarPrefix};
+use crate::store::keys::{Key, Parsed, parse_state};
+use crate::store::overlay::get_row;
+use crate::store::rows::OwnedRow;
+use crate::store::timetable_rows::{MovedRow, Next, ReviewRow, ZoneRow};
+use crate::task::{GroupId, InstantMs};
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+const PAGE_TASKS: usize = 256;
+/// An instant that new zone data moves into the past by no more than this counts as late or missed, and does not vanish.
+const SHIFT_MS_MAX: u64 = 3 * 3_600_000;
+
+/// Runs as long as this node leads the shard.
+pub(super) async fn run(group: GroupId, parts: &FiringParts) -> Result<Infallible, StoreError> {
+    loop {
+        let goes_on = match next_step(group, parts)? {
+            Some(review) => {
+                parts.proposer.ask(group, Ask::Plain(Request::Review(Box::new(review)))).await == Ok(Reply::Stored)
+            }
+            None => false,
+        };
+        if !goes_on {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+}
+
+fn next_step(group: GroupId, parts: &FiringParts) -> Result<Option<Review>, StoreError> {
+    let revision = parts.proposer.calendar().version()?.revision;
+    if revision == 0 {
+        return Ok(None);
+    }
+    let known: ReviewRow = get_row(&parts.store, &Key::calendar(group, &CalendarKey::Review))?.unwrap_or_default();
+    let turn = get_row::<OwnedRow>(&parts.store, &Key::owned(group))?.map_or(0, |owned| owned.turn);
+    let is_begun = (revision, turn) == (known.revision, known.turn);
+    if revision < known.revision || (is_begun && known.is_done) {
+        return Ok(None);
+    }
+    if !is_begun {
+        return Ok(Some(Review {
+            plans: Vec::new(),
+            progress: ReviewRow { revision, turn, behind: None, is_done: false },
+        }));
+    }
+    blocking::in_place(|| page(group, parts, known)).map(Some)
+}
+
+fn page(group: GroupId, parts: &FiringParts, mut progress: ReviewRow) -> Result<Review, StoreError> {
+    let (first, until) = Key::calendar_range(group, CalendarPrefix::Users);
+    let from = progress.behind.map_or(first, |id| Key::calendar(group, &CalendarKey::User(id)).join(&[0]));
+    let rows = parts.store.scan_state(&from, &until, PAGE_TASKS)?;
+    progress.is_done = rows.len() < PAGE_TASKS;
+    let (mut plans, now_ms) = (Vec::new(), parts.clock.now_ms());
+    for (key, _) in rows {
+        let Some((_, Parsed::Calendar(CalendarKey::User(id)))) = parse_state(&key) else {
+            return Err(StoreError::damaged("the users of the calendar", "a key is not one of ours"));
+        };
+        progress.behind = Some(id);
+        let standing = shard::read_task(&parts.store, group, id)?.and_then(|(task, at)| Standing::of(&task, &at));
+        if let Some(standing) = standing
+            && standing.timing.revision < Some(progress.revision)
+            && standing.timing.start_ms() > now_ms
+            && let Some((plan, moved)) = changed(&standing, parts.proposer.calendar(), now_ms)?
+        {
+            plans.push((id, plan, moved));
+        }
+    }
+    Ok(Review { plans, progress })
+}
+
+/// The new plan, unless it is the old one.
+fn changed(
+    standing: &Standing,
+    calendar: &Calendar,
+    now_ms: InstantMs,
+) -> Result<Option<(Plan, Option<MovedRow>)>, StoreError> {
+    let Standing { timed, timing, .. } = standing;
+    let Some((compiled, revision)) = standing.compile(calendar) else { return Ok(None) };
+    let mut new_zones = None;
+    for name in timed.zones() {
+        let zone: Option<ZoneRow> = calendar.row(&CalendarKey::Zone(name.to_owned()))?;
+        new_zones = new_zones.max(zone.map(|zone| zone.revision).filter(|revision| Some(*revision) > timing.revision));
+    }
+    // What was excluded when its time came stays so.
+    let back_ms = if new_zones.is_some() { SHIFT_MS_MAX } else { 0 };
+    let after_ms = timing.before_ms().saturating_sub(back_ms).min(now_ms).max(timing.done_ms);
+    let (next, new_due_ms) = match compiled.next_after(after_ms) {
+        Ok(Some(due_ms)) if Some(due_ms) == timing.due_ms() => return Ok(None),
+        Ok(Some(due_ms)) if due_ms <= now_ms => (Next::After(after_ms), due_ms),
+        Ok(Some(due_ms)) => (planned(&timed.own.timetable, &compiled, due_ms, now_ms), due_ms),
+        // It ends when it would have been due: until then the change can be taken back.
+        Ok(None) => (Next::After(timing.before_ms()), 0),
+        Err(unfinished) => (Next::After(unfinished.reached_ms), 0),
+    };
+    let moved =
+        new_zones.zip(timing.due_ms()).map(|(revision, old_due_ms)| MovedRow { revision, old_due_ms, new_due_ms });
+    Ok(Some((standing.plan_to(Some(next), revision), moved)))
+}

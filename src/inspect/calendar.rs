@@ -1,0 +1,42 @@
+//! The rows of the calendar, for people.
+
+use crate::store::StoreError;
+use crate::store::calendar_keys::CalendarKey;
+use crate::store::codec::decode;
+use crate::store::timetable_rows::{CalendarRow, DatesRow, MovedRow, ReviewRow, ZoneRow};
+
+pub(super) fn kind(key: &CalendarKey) -> &'static str {
+    match key {
+        CalendarKey::Version => "calendar",
+        CalendarKey::Zone(_) => "zone",
+        CalendarKey::Dates(..) => "dates",
+        CalendarKey::Review => "review",
+        CalendarKey::User(_) => "calendar-user",
+        CalendarKey::Moved(..) => "moved",
+    }
+}
+
+pub(super) fn name(key: &CalendarKey) -> String {
+    let kind = kind(key);
+    match key {
+        CalendarKey::Version | CalendarKey::Review => kind.to_owned(),
+        CalendarKey::Zone(name) => format!("{kind} {name:?}"),
+        CalendarKey::Dates(namespace, name) => format!("{kind} {} {name:?}", namespace.0),
+        CalendarKey::User(id) | CalendarKey::Moved(_, id) => format!("{kind} {id}"),
+    }
+}
+
+pub(super) fn shown(key: &CalendarKey, value: &[u8]) -> Result<String, StoreError> {
+    match key {
+        CalendarKey::Version => decode(value).map(|row: CalendarRow| format!("{row:?}")),
+        CalendarKey::Zone(_) => {
+            decode(value).map(|row: ZoneRow| format!("revision={} bytes={}", row.revision, row.tzif.len()))
+        }
+        CalendarKey::Dates(..) => {
+            decode(value).map(|row: DatesRow| format!("note={:?} {}", row.note, row.dates.texts().join(" ")))
+        }
+        CalendarKey::Review => decode(value).map(|row: ReviewRow| format!("{row:?}")),
+        CalendarKey::User(_) => decode(value).map(|()| String::new()),
+        CalendarKey::Moved(..) => decode(value).map(|row: MovedRow| format!("{row:?}")),
+    }
+}

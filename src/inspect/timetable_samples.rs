@@ -1,0 +1,75 @@
+//! One of each row and request that timetables have brought, for the test of frozen formats.
+
+use openraft::entry::EntryPayload;
+
+use super::tests::{GROUP, id, put_in};
+use crate::raft::types::{Command, LogEntry, encode_entry, log_id};
+use crate::shard::{Act, Administer, Batch, CalendarAct, LeftOut, Plan, Request, Review, Rider, read_task};
+use crate::store::calendar_keys::CalendarKey;
+use crate::store::format::Format;
+use crate::store::keys::Key;
+use crate::store::overlay::get_row;
+use crate::store::rows::{CursorRow, Ended, HistoryRow, Role, TaskRow};
+use crate::store::timetable_rows::{
+    Anchored, CalendarRow, DatesRow, MovedRow, Next, Reason, ReviewRow, Timed, Timing, ZoneRow,
+};
+use crate::store::{LogWrite, Store};
+use crate::task::timetable::{Dates, Every, Overlap, Timetable};
+use crate::task::{GroupId, NamespaceId};
+
+/// Adds them, in a group of their own, to a store that has the other samples.
+pub fn fill_in(format: Format, store: &Store) {
+    let (group, namespace) = (GroupId(9), NamespaceId(3));
+    let every = vec![Every { interval_ms: 9, phase_ms: Some(2) }];
+    let timetable = Timetable { every, overlap: Overlap::BufferAll { max: 3 }, ..Timetable::cron("H 2 * * *") };
+    let own = Anchored { timetable, seed: 1, anchor_ms: 2 };
+    let timed = Box::new(Timed { excluded: vec![("other".into(), own.clone())], own, backfills: Some(id()) });
+    let (next, revision) = (Next::At { due_ms: 5, spread_ms: 1, missed_ms: 8 }, Some(2));
+    let timing = Timing {
+        next,
+        done_ms: 4,
+        revision,
+        busy: Some((1, 2)),
+        resumed_ms: 3,
+        fired_ms: 7,
+        supersedes: vec![(id(), 1, 2)],
+    };
+    let (task, at) = read_task(store, GROUP, id()).unwrap().unwrap();
+    let ended: HistoryRow = get_row(store, &Key::history(GROUP, 4, id(), 0)).unwrap().unwrap();
+    put_in(format, store, Key::task(group, id()), &TaskRow { role: Role::Timetable(timed.clone()), ..task });
+    let at = CursorRow { timing: Some(Box::new(timing.clone())), note: Some("why".into()), ..at };
+    put_in(format, store, Key::cursor(group, id()), &at);
+    let ended = HistoryRow { timing: Some(timing.recorded(Some(Reason::Superseded))), ..ended };
+    put_in(format, store, Key::history(group, 4, id(), 0), &ended);
+
+    let key = |key| Key::calendar(group, &key);
+    let version = CalendarRow { revision: 2, zones_revision: 1, zones_version: "2026f".into(), zones_updated_ms: 3 };
+    let dates = DatesRow { dates: Dates::parse(&["2030-12-25".into()]).unwrap(), note: "why".into(), updated_ms: 3 };
+    let progress = ReviewRow { revision: 2, turn: 3, behind: Some(id()), is_done: true };
+    let moved = MovedRow { revision: 2, old_due_ms: 4, new_due_ms: 5 };
+    put_in(format, store, key(CalendarKey::Version), &version);
+    put_in(format, store, key(CalendarKey::Zone("A/B".into())), &ZoneRow { tzif: "TZif".into(), revision: 1 });
+    put_in(format, store, key(CalendarKey::Dates(namespace, "off".into())), &dates);
+    put_in(format, store, key(CalendarKey::Review), &progress);
+    put_in(format, store, key(CalendarKey::User(id())), &());
+    put_in(format, store, key(CalendarKey::Moved(namespace, id())), &moved);
+
+    let left_out = vec![LeftOut { count: 2, first_ms: 3, last_ms: 4, ended: Ended::Merged, reason: Reason::Overlap }];
+    let plan =
+        Plan { version: 1, occurrence: 6, from: Next::After(2), revision, left_out, done_ms: 4, next: Some(next) };
+    let mut requests =
+        vec![Request::Review(Box::new(Review { plans: vec![(id(), plan.clone(), Some(moved))], progress }))];
+    let riders = [Rider::Plan(plan), Rider::Timetable(timed, timing), Rider::Note("why".into())];
+    requests.extend(riders.map(|rider| Request::Rider(Box::new(rider))));
+    for act in [
+        CalendarAct::PutZones { version: "2026f".into(), zones: vec![("A/B".into(), "TZif".into())], is_seed: true },
+        CalendarAct::PutDates(namespace, "off".into(), dates),
+        CalendarAct::RemoveDates(namespace, "off".into()),
+    ] {
+        let entry = get_row(store, &Key::audit(1)).unwrap().unwrap();
+        requests.push(Request::Administer(Box::new(Administer { act: Act::Calendar(act), entry, within: None })));
+    }
+    let payload = EntryPayload::Normal(Command(Batch { format, requests, ..Batch::default() }.encode(0)));
+    let entry = encode_entry(&LogEntry { log_id: log_id(1, 1), payload });
+    store.write_log(vec![LogWrite::Put(Key::log_entry(group, 1), entry)]).unwrap();
+}

@@ -1,0 +1,125 @@
+//! Stores, shows and removes the date lists of a namespace.
+
+use std::sync::Arc;
+
+use super::administration::{administer, page};
+use super::operation::{Operation, Respond};
+use super::tasks::since;
+use crate::blocking;
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::server::routing::pages::{ITEM_BYTES, page_bytes};
+use crate::shard::{Act, CalendarAct};
+use crate::store::calendar_keys::{CalendarKey, CalendarPrefix};
+use crate::store::format::Format;
+use crate::store::keys::{Key, Parsed, parse_state};
+use crate::store::timetable_rows::DatesRow;
+use crate::store::{StoreError, codec};
+use crate::task::timetable::Dates;
+use crate::task::{GroupId, NamespaceId};
+use crate::wire::problems::Code;
+use crate::wire::proto::{
+    DateList, DeleteDateListRequest, DeleteDateListResponse, ListDateListsRequest, ListDateListsResponse,
+    PutDateListRequest, PutDateListResponse,
+};
+
+/// Lists of one namespace.
+const LISTS_MAX: usize = 256;
+const NOTE_BYTES_MAX: usize = 1_024;
+
+impl Operation for PutDateListRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(put(service, &session, self).await);
+    }
+
+    fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
+        frame_bytes_max
+    }
+}
+
+impl Operation for ListDateListsRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(blocking::in_place(|| list(service, session.caller.owner.namespace, self)));
+    }
+
+    fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
+        frame_bytes_max
+    }
+}
+
+impl Operation for DeleteDateListRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(delete(service, &session, self.name).await);
+    }
+}
+
+fn shown(name: String, row: DatesRow) -> DateList {
+    DateList { name, dates: row.dates.texts(), note: row.note, updated_ms: row.updated_ms }
+}
+
+fn stored(service: &Service, namespace: NamespaceId) -> Result<Vec<(String, DatesRow)>, StoreError> {
+    let take = |key: &[u8], value: &[u8]| match parse_state(key) {
+        Some((_, Parsed::Calendar(CalendarKey::Dates(_, name)))) => {
+            codec::decode(value).map(|row: DatesRow| Some((name, row)))
+        }
+        _ => Err(StoreError::damaged("a date list", "its key is not one")),
+    };
+    Ok(page(service, Key::calendar_range(GroupId::CLUSTER, CalendarPrefix::Dates(namespace)), usize::MAX, take)?.0)
+}
+
+async fn put(
+    service: &Service,
+    session: &Session,
+    request: PutDateListRequest,
+) -> Result<PutDateListResponse, Problem> {
+    since(service, Format::TIMETABLES)?;
+    let (PutDateListRequest { name, dates, note }, namespace) = (request, session.caller.owner.namespace);
+    Dates::check_name(&name)?;
+    if note.len() > NOTE_BYTES_MAX {
+        return Err(Problem::invalid(format!("note: more than {NOTE_BYTES_MAX} bytes")));
+    }
+    let row = DatesRow { dates: Dates::parse(&dates)?, note, updated_ms: service.clock.now_ms() };
+    let others = blocking::in_place(|| stored(service, namespace))?.iter().filter(|(other, _)| *other != name).count();
+    if others >= LISTS_MAX {
+        return Err(Problem::new(Code::LimitReached, format!("this namespace has {LISTS_MAX} date lists; delete one")));
+    }
+    let act = Act::Calendar(CalendarAct::PutDates(namespace, name.clone(), row.clone()));
+    administer(service, session, act, "dates.put", &name, format!("{} dates", dates.len())).await?;
+    Ok(PutDateListResponse { list: Some(shown(name, row)), ..Default::default() })
+}
+
+fn list(
+    service: &Service,
+    namespace: NamespaceId,
+    request: ListDateListsRequest,
+) -> Result<ListDateListsResponse, Problem> {
+    let ListDateListsRequest { name, next_token } = request;
+    let mut answer = ListDateListsResponse::default();
+    if !name.is_empty() {
+        Dates::check_name(&name)?;
+        let row = service.proposer.calendar().row(&CalendarKey::Dates(namespace, name.clone()))?;
+        let row = row.ok_or_else(|| Problem::new(Code::NotFound, format!("date list '{name}' is not known")))?;
+        answer.lists.push(shown(name, row));
+        return Ok(answer);
+    }
+    let mut bytes = 0;
+    for (name, row) in stored(service, namespace)?.into_iter().filter(|(name, _)| *name >= next_token) {
+        let list = shown(name, row);
+        bytes += ITEM_BYTES + prost::Message::encoded_len(&list);
+        if bytes > page_bytes(service) && !answer.lists.is_empty() {
+            answer.next_token = list.name;
+            break;
+        }
+        answer.lists.push(list);
+    }
+    Ok(answer)
+}
+
+async fn delete(service: &Service, session: &Session, name: String) -> Result<DeleteDateListResponse, Problem> {
+    since(service, Format::TIMETABLES)?;
+    Dates::check_name(&name)?;
+    let act = Act::Calendar(CalendarAct::RemoveDates(session.caller.owner.namespace, name.clone()));
+    administer(service, session, act, "dates.delete", name, "").await?;
+    Ok(DeleteDateListResponse::default())
+}

@@ -1,0 +1,82 @@
+//! Shows the next due instants of a timetable or of a task.
+
+use std::sync::Arc;
+
+use super::operation::{Operation, Respond};
+use super::tasks::{details, named, not_found};
+use super::timetables::{resolve, timetable_shown};
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::shard;
+use crate::store::timetable_rows::{Anchored, Timed};
+use crate::task::timetable::bundled_version;
+use crate::task::{InstantMs, Right};
+use crate::wire::convert::{preview_count, preview_to, timetable_from};
+use crate::wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
+
+impl Operation for PreviewScheduleRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(Box::pin(preview(service, session, self)).await);
+    }
+
+    fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
+        frame_bytes_max
+    }
+}
+
+async fn preview(
+    service: &Arc<Service>,
+    session: Arc<Session>,
+    request: PreviewScheduleRequest,
+) -> Result<PreviewScheduleResponse, Problem> {
+    let PreviewScheduleRequest { timetable, task_id, name, from_ms, count, viewer_zone } = request;
+    let count = preview_count(count)?;
+    let (timed, stands) = match (timetable, task_id.is_empty()) {
+        (Some(timetable), true) => (resolve(service, &session, timetable_from(&timetable)?, &name).await?, None),
+        (None, false) => of_task(service, &session, &task_id).await?,
+        _ => return Err(Problem::invalid("give either a timetable or a task_id")),
+    };
+    let after_ms = if from_ms == 0 { service.clock.now_ms() } else { from_ms };
+    let compute = move |service: &Service, session: &Session| -> Result<_, Problem> {
+        let calendar = service.proposer.calendar();
+        let version = calendar.version()?;
+        let (compiled, _) = calendar.compile(session.caller.owner.namespace, &timed)?;
+        let viewer = (!viewer_zone.is_empty()).then(|| calendar.zone(&viewer_zone, &version)).transpose()?;
+        let Anchored { timetable, seed, .. } = &timed.own;
+        let used = stands.filter(|_| timetable.count.is_some()).map_or(0, |(occurrence, before_ms)| {
+            occurrence.saturating_add(compiled.count(before_ms, after_ms.max(before_ms)).count)
+        });
+        let count = count.min(usize::try_from(timed.left_from(used)).unwrap_or(usize::MAX));
+        Ok(PreviewScheduleResponse {
+            instants: preview_to(&compiled, after_ms, count, viewer.as_ref()),
+            explanation: timetable.explain(*seed)?,
+            zone: timetable.zone_name().to_owned(),
+            zones_version: if version.zones_revision > 0 { version.zones_version } else { bundled_version().into() },
+            ..Default::default()
+        })
+    };
+    service.read_page(session, compute).await
+}
+
+/// A task's timetable, the occurrence that it stands at, and the instant after which that is due.
+async fn of_task(
+    service: &Service,
+    session: &Session,
+    task: &str,
+) -> Result<(Timed, Option<(u64, InstantMs)>), Problem> {
+    let (id, group) = named(service, session, task).await?;
+    let found = shard::read_task(&service.store, group, id)?;
+    service.still_owns(group, id.slot())?;
+    let (task, at) =
+        found.filter(|(task, _)| session.caller.reach(Right::See).holds(task.owner)).ok_or_else(|| not_found(id))?;
+    if let (Some(timed), Some(timing)) = (task.timed(), &at.timing) {
+        return Ok((timed.clone(), Some((at.occurrence, timing.before_ms()))));
+    }
+    let stands = (at.occurrence, shard::shown_due(&task, &at).saturating_sub(1));
+    let timetable = timetable_shown(&details(service, group, id, (task, at, bytes::Bytes::new()))?)?;
+    Ok((
+        Timed { own: Anchored { timetable, seed: 0, anchor_ms: 0 }, excluded: Vec::new(), backfills: None },
+        Some(stands),
+    ))
+}

@@ -1,0 +1,150 @@
+//! Timetables through all rooms of a node, from the request to the ledger. The rig's time begins on 2027-01-15 at 08:00 UTC.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::rig::{HOUR_MS, Rig, check};
+use crate::firing::FiringSettings;
+use crate::store::format::Format;
+use crate::store::timetable_rows::BACKFILLED;
+use crate::task::timetable::{Overlap, Timetable, bundled_zones};
+use crate::wire::convert::{task_of_job, timetable_to};
+use crate::wire::problems::Code;
+use crate::wire::proto::occurrence::{Outcome, Reason};
+use crate::wire::proto::{self, GetTaskRequest, Occurrence, Task, TaskDetails};
+
+fn each_second() -> Timetable {
+    Timetable::cron("* * * * * *")
+}
+
+fn schedule(timetable: &Timetable) -> Task {
+    Task { name: "s".into(), schedule: true, timetable: Some(timetable_to(timetable)), ..Task::default() }
+}
+
+async fn details(rig: &Rig) -> TaskDetails {
+    rig.ask(&rig.client(), GetTaskRequest { task_id: "@s".into(), ..Default::default() }).await.unwrap().task.unwrap()
+}
+
+async fn reached(rig: &Rig, occurrence: u64) {
+    rig.until("it goes on", async || (details(rig).await.occurrence >= occurrence).then_some(())).await;
+}
+
+/// All pages, the last entry first.
+async fn ledger(rig: &Rig) -> Vec<Occurrence> {
+    let (mut all, mut history_token) = (Vec::new(), String::new());
+    loop {
+        let request = GetTaskRequest { task_id: "@s".into(), history: true, history_limit: 2, history_token };
+        let page = rig.ask(&rig.client(), request).await.unwrap();
+        all.extend(page.history);
+        history_token = page.next_history_token;
+        if history_token.is_empty() {
+            all.reverse();
+            return all;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_instant_is_in_the_ledger_once_across_a_pause() {
+    let rig = Rig::start().await.with_all_shards().await;
+    rig.ask(&rig.client(), schedule(&Timetable { spread_ms: 300, ..each_second() })).await.unwrap();
+    reached(&rig, 2).await;
+    let pause = |paused, note: &str| proto::PauseTaskRequest { task_id: "@s".into(), paused, note: note.into() };
+    rig.ask(&rig.client(), pause(true, "repairs")).await.unwrap();
+    assert_eq!(details(&rig).await.pause_note, "repairs");
+    sleep(Duration::from_millis(3_500)).await;
+    let resumed = rig.ask(&rig.client(), pause(false, "")).await.unwrap();
+    assert!(resumed.scheduled_time_ms > rig.service.clock.now_ms(), "it names no instant to come: {resumed:?}");
+    assert_eq!(details(&rig).await.pause_note, "");
+    reached(&rig, 7).await;
+    let all = ledger(&rig).await;
+    let told: Vec<_> = all.iter().map(|one| (one.occurrence, one.count, one.outcome(), one.reason())).collect();
+    let run = |number| (number, 1, Outcome::Acknowledged, Reason::NoReason);
+    assert_eq!(told, [run(0), run(1), (2, 3, Outcome::Skipped, Reason::Paused), run(5), run(6)]);
+    for one in &all {
+        assert_eq!(one.due_ms, all[0].due_ms + 1_000 * one.occurrence, "{one:?}");
+        assert!(one.attempts == 0 || one.fired_ms >= one.due_ms + one.spread_ms, "it left early: {one:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_the_history_had_no_room_for_shows_as_a_gap() {
+    let rig = Rig::start_with(Format::NEWEST, FiringSettings { history_each: 4, ..Default::default() }).await;
+    let rig = rig.with_all_shards().await;
+    rig.ask(&rig.client(), schedule(&each_second())).await.unwrap();
+    reached(&rig, 5).await;
+    assert_eq!(ledger(&rig).await[2..], [Occurrence { occurrence: 2, count: 3, ..Default::default() }]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_zones_and_dates_move_the_next_instant() {
+    let rig = Rig::start().await.with_all_shards().await;
+    let noon = Timetable {
+        zone: Some("Europe/Berlin".into()),
+        except_dates: vec!["off".into()],
+        ..Timetable::cron("0 12 * * *")
+    };
+    check("no list", &rig.refusal(&rig.client(), schedule(&noon)).await, Code::InvalidRequest, "except_dates");
+    let off =
+        |date: &str| proto::PutDateListRequest { name: "off".into(), dates: vec![date.into()], note: String::new() };
+    rig.ask(&rig.admin(), off("2027-12-25")).await.unwrap();
+    let first_ms = rig.ask(&rig.client(), schedule(&noon)).await.unwrap().scheduled_time_ms;
+    let is_later = async |hours: u64| (details(&rig).await.expiration_ms == first_ms + hours * HOUR_MS).then_some(());
+
+    let (_, london) = bundled_zones().find(|(name, _)| *name == "Europe/London").unwrap();
+    let zones = vec![proto::ZoneData { name: "Europe/Berlin".into(), tzif: london.into() }];
+    let update = proto::UpdateZonesRequest { zones, version: "test".into(), dry_run: false };
+    assert_eq!(rig.ask(&rig.admin(), update).await.unwrap().changed_zones, ["Europe/Berlin"]);
+    rig.until("it follows the zone", async || is_later(1).await).await;
+    let changes = rig.ask(&rig.client(), proto::ListZoneChangesRequest::default()).await.unwrap().changes;
+    let moves: Vec<_> = changes.iter().map(|change| (change.old_due_ms, change.new_due_ms)).collect();
+    assert_eq!(moves, [(first_ms, first_ms + HOUR_MS)]);
+    assert_eq!(rig.ask(&rig.stranger(), proto::ListZoneChangesRequest::default()).await.unwrap().changes, []);
+
+    rig.ask(&rig.admin(), off("2027-01-15")).await.unwrap();
+    rig.until("it leaves out the day", async || is_later(25).await).await;
+    rig.ask(&rig.admin(), proto::DeleteDateListRequest { name: "off".into() }).await.unwrap();
+    rig.until("it has the day again", async || is_later(1).await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_schedule_is_excluded_from_previews_and_backfills() {
+    let rig = Rig::start().await.with_all_shards().await;
+    rig.ask(&rig.client(), Task { name: "odd".into(), ..schedule(&Timetable::cron("0 1-23/2 * * *")) }).await.unwrap();
+    let even = schedule(&Timetable { except_schedules: vec!["odd".into()], ..Timetable::cron("0 * * * *") });
+    let ten_ms = rig.ask(&rig.client(), even.clone()).await.unwrap().scheduled_time_ms;
+    assert!(rig.ask(&rig.client(), even).await.unwrap().duplicate);
+    let preview = proto::PreviewScheduleRequest { task_id: "@s".into(), count: 1, ..Default::default() };
+    let instants = rig.ask(&rig.client(), preview).await.unwrap().instants;
+    let shown: Vec<_> = instants.iter().map(|one| (one.due_ms, one.excluded_by.as_str())).collect();
+    assert_eq!(shown, [(ten_ms - HOUR_MS, "schedule:odd"), (ten_ms, "")]);
+
+    let past = proto::BackfillTaskRequest { task_id: "@s".into(), from_ms: ten_ms - 6 * HOUR_MS, until_ms: u64::MAX };
+    assert_eq!(rig.ask(&rig.client(), past).await.unwrap().occurrences, 3);
+    let all = rig.until("all three are run", async || Some(ledger(&rig).await).filter(|all| all.len() == 3)).await;
+    let numbers: Vec<_> = all.iter().map(|one| one.occurrence).collect();
+    assert_eq!(numbers, [6, 4, 2].map(|hours| BACKFILLED + ten_ms - hours * HOUR_MS));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_occurrence_cancels_the_job_of_the_one_before() {
+    let rig = Rig::start().await.with_all_shards().await;
+    let callback = task_of_job("mail", &proto::NewJob::default()).callback;
+    let task = Task { callback, ..schedule(&Timetable { overlap: Overlap::CancelPrevious, ..each_second() }) };
+    rig.ask(&rig.client(), task).await.unwrap();
+    reached(&rig, 3).await;
+    // Time passes only when nothing else is left to do.
+    sleep(Duration::from_millis(500)).await;
+    let told: Vec<_> = ledger(&rig).await.iter().map(|one| (one.occurrence, one.reason())).collect();
+    assert_eq!(told, [(0, Reason::Superseded), (1, Reason::Superseded)], "the third is under way, and no gap");
+    let poll =
+        proto::PollRequest { queues: vec!["mail".into()], worker_id: "w".into(), slots: 9, wait_ms: 100, free: None };
+    assert_eq!(rig.ask(&rig.admin(), poll).await.unwrap().leases.len(), 1, "only the latest job is left");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_older_format_takes_no_timetable() {
+    let rig = Rig::start_in(Format::QUEUES).await;
+    check("format 15", &rig.refusal(&rig.client(), schedule(&each_second())).await, Code::Conflict, "upgrade");
+}

@@ -1,0 +1,156 @@
+//! Shows and updates the zone data of the cluster.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::administration::{administer, page};
+use super::operation::{Operation, Respond};
+use super::tasks::since;
+use crate::blocking;
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::shard::{Act, CalendarAct};
+use crate::store::calendar_keys::{CalendarKey, CalendarPrefix};
+use crate::store::format::Format;
+use crate::store::keys::{Key, Parsed, parse_state};
+use crate::store::timetable_rows::ZoneRow;
+use crate::store::{StoreError, codec};
+use crate::task::timetable::{Zone, bundled_version, bundled_zones};
+use crate::task::{GroupId, Owner};
+use crate::wire::problems::Code;
+use crate::wire::proto::{UpdateZonesRequest, UpdateZonesResponse, ZoneData, ZoneStatusRequest, ZoneStatusResponse};
+
+/// About twice as many as there are.
+const ZONES_MAX: usize = 1_200;
+const VERSION_BYTES_MAX: usize = 32;
+const TZIF_BYTES_MAX: usize = 16 * 1024;
+/// All that one update changes is one log entry.
+const UPDATE_BYTES_MAX: usize = 1024 * 1024;
+
+impl Operation for ZoneStatusRequest {
+    async fn here(self, service: &Arc<Service>, _: Arc<Session>, respond: Respond<Self>) {
+        respond(status(service));
+    }
+
+    fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
+        frame_bytes_max
+    }
+}
+
+impl Operation for UpdateZonesRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(Box::pin(update(service, &session, self)).await);
+    }
+
+    fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
+        frame_bytes_max
+    }
+}
+
+fn stored(service: &Service) -> Result<BTreeMap<String, ZoneRow>, StoreError> {
+    let take = |key: &[u8], value: &[u8]| match parse_state(key) {
+        Some((_, Parsed::Calendar(CalendarKey::Zone(name)))) => {
+            codec::decode(value).map(|row: ZoneRow| Some((name, row)))
+        }
+        _ => Err(StoreError::damaged("a zone", "its key is not one")),
+    };
+    let range = Key::calendar_range(GroupId::CLUSTER, CalendarPrefix::Zones);
+    Ok(blocking::in_place(|| page(service, range, ZONES_MAX, take))?.0.into_iter().collect())
+}
+
+fn bundled() -> Vec<(String, Bytes)> {
+    bundled_zones().map(|(name, tzif)| (name.to_owned(), Bytes::from_static(tzif))).collect()
+}
+
+fn status(service: &Service) -> Result<ZoneStatusResponse, Problem> {
+    let (version, known) = (service.proposer.calendar().version()?, stored(service)?);
+    let changed = known.iter().filter(|(_, row)| row.revision == version.zones_revision);
+    let changed_zones = changed.map(|(name, _)| name.clone()).collect();
+    let mut zones: Vec<String> = known.into_keys().collect();
+    if zones.is_empty() {
+        zones.extend(bundled_zones().map(|(name, _)| name.to_owned()));
+        zones.sort_unstable();
+    }
+    Ok(ZoneStatusResponse {
+        version: version.zones_version,
+        revision: version.zones_revision,
+        updated_ms: version.zones_updated_ms,
+        bundled_version: bundled_version().to_owned(),
+        zones,
+        changed_zones,
+        ..Default::default()
+    })
+}
+
+fn check(version: &str, zones: &[ZoneData]) -> Result<(), Problem> {
+    if !(1..=VERSION_BYTES_MAX).contains(&version.len()) {
+        return Err(Problem::invalid(format!("version: must have 1 to {VERSION_BYTES_MAX} bytes")));
+    }
+    for ZoneData { name, tzif } in zones {
+        Zone::check_name(name)?;
+        if tzif.len() > TZIF_BYTES_MAX {
+            return Err(Problem::invalid(format!("zones: '{name}' has more than {TZIF_BYTES_MAX} bytes")));
+        }
+        Zone::from_tzif(name, tzif)?;
+    }
+    Ok(())
+}
+
+async fn put(
+    service: &Service,
+    session: &Session,
+    version: &str,
+    zones: Vec<(String, Bytes)>,
+    is_seed: bool,
+) -> Result<(), Problem> {
+    let note = format!("{} zones", zones.len());
+    let act = Act::Calendar(CalendarAct::PutZones { version: version.to_owned(), zones, is_seed });
+    administer(service, session, act, if is_seed { "zones.seed" } else { "zones.update" }, version, note).await
+}
+
+async fn update(
+    service: &Service,
+    session: &Session,
+    request: UpdateZonesRequest,
+) -> Result<UpdateZonesResponse, Problem> {
+    since(service, Format::TIMETABLES)?;
+    let UpdateZonesRequest { zones, version, dry_run } = request;
+    // A node that needs zones for a registration. It may be behind, and must not undo an administrator's update.
+    if session.caller.owner == Owner::default() {
+        return put(service, session, bundled_version(), bundled(), true)
+            .await
+            .map(|()| UpdateZonesResponse::default());
+    }
+    let calendar = service.proposer.calendar();
+    let (version, mut zones): (String, BTreeMap<_, _>) = if zones.is_empty() {
+        (bundled_version().to_owned(), bundled().into_iter().collect())
+    } else {
+        blocking::in_place(|| check(&version, &zones))?;
+        if !dry_run && calendar.version()?.zones_revision == 0 {
+            put(service, session, bundled_version(), bundled(), true).await?;
+        }
+        (version, zones.into_iter().map(|zone| (zone.name, Bytes::copy_from_slice(&zone.tzif))).collect())
+    };
+    let known = stored(service)?;
+    zones.retain(|name, tzif| known.get(name).is_none_or(|row| row.tzif != *tzif));
+    let total = known.len() + zones.keys().filter(|name| !known.contains_key(*name)).count();
+    if total > ZONES_MAX || zones.values().map(Bytes::len).sum::<usize>() > UPDATE_BYTES_MAX {
+        let text =
+            format!("zones: there may be {ZONES_MAX} in all, and one update may change {UPDATE_BYTES_MAX} bytes");
+        return Err(Problem::new(Code::LimitReached, text));
+    }
+    let changed_zones = zones.keys().cloned().collect();
+    let is_news = !zones.is_empty() || calendar.version()?.zones_version != version;
+    if is_news && !dry_run {
+        put(service, session, &version, zones.into_iter().collect(), false).await?;
+    }
+    Ok(UpdateZonesResponse {
+        version,
+        revision: calendar.version()?.zones_revision,
+        changed_zones,
+        ..Default::default()
+    })
+}

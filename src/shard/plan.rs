@@ -1,0 +1,90 @@
+//! What a leader has computed from timetables, and changes of the calendar, as they lie in the log. All enums are append only.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::store::rows::Ended;
+use crate::store::timetable_rows::{DatesRow, MovedRow, Next, Reason, ReviewRow, Timed, Timing};
+use crate::task::{InstantMs, NamespaceId, TaskId};
+
+/// An addition to the request that follows it in the same log entry, and to no other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Rider {
+    /// With a settle, detach, catch-up or resume: how the task goes on.
+    Plan(Plan),
+    /// With a registration or backfill: the new task's timetable, and where it begins.
+    Timetable(Box<Timed>, Timing),
+    /// With a pause: why.
+    Note(String),
+}
+
+/// A step in a timetable. It is stale unless the task still has this `version`, `occurrence` and `from`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    pub version: u64,
+    pub occurrence: u64,
+    pub from: Next,
+    /// The revision of the calendar that it was made with, if it needs one.
+    pub revision: Option<u64>,
+    /// Due instants that take the numbers from `occurrence` on.
+    pub left_out: Vec<LeftOut>,
+    /// The instant up to which everything due then has its number.
+    pub done_ms: InstantMs,
+    /// `None`: the task ends.
+    pub next: Option<Next>,
+}
+
+/// Due instants in a row that are not run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeftOut {
+    pub count: u64,
+    pub first_ms: InstantMs,
+    /// 0 if there is only one, or it is not known.
+    pub last_ms: InstantMs,
+    pub ended: Ended,
+    pub reason: Reason,
+}
+
+/// A page of a shard's review: the plans that a new calendar changes, each with what is listed of it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Review {
+    pub plans: Vec<(TaskId, Plan, Option<MovedRow>)>,
+    pub progress: ReviewRow,
+}
+
+/// A change of the calendar.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CalendarAct {
+    /// All at once; with `is_seed` only if the cluster has none.
+    PutZones {
+        version: String,
+        zones: Vec<(String, Bytes)>,
+        is_seed: bool,
+    },
+    PutDates(NamespaceId, String, DatesRow),
+    RemoveDates(NamespaceId, String),
+}
+
+impl Rider {
+    /// About what it takes in the log.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Plan(_) => size_of::<Plan>(),
+            Self::Timetable(timed, _) => encoded_bytes(timed),
+            Self::Note(note) => note.len(),
+        }
+    }
+}
+
+impl CalendarAct {
+    /// About what it takes in the log.
+    pub fn bytes(&self) -> usize {
+        encoded_bytes(self)
+    }
+}
+
+fn encoded_bytes(value: &impl Serialize) -> usize {
+    let mut bytes = Vec::new();
+    crate::store::codec::write_fields(value, &mut bytes);
+    bytes.len()
+}

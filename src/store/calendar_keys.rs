@@ -1,0 +1,97 @@
+//! The keys of the calendar, and of what a shard keeps in order to follow it.
+//!
+//! ```text
+//!   tag 43 version                          (group 0 only)
+//!       44 zone      name                   (group 0 only)
+//!       45 dates     namespace:u32 name     (group 0 only)
+//!       46 review
+//!       47 user      id
+//!       48 moved     namespace:u32 id
+//! ```
+
+use crate::task::{NamespaceId, TaskId};
+
+const VERSION: u8 = 43;
+const ZONE: u8 = 44;
+const DATES: u8 = 45;
+const REVIEW: u8 = 46;
+const USER: u8 = 47;
+const MOVED: u8 = 48;
+
+pub(super) const READ_ALONE: [u8; 4] = [VERSION, ZONE, DATES, REVIEW];
+
+/// A key without its group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CalendarKey {
+    Version,
+    Zone(String),
+    Dates(NamespaceId, String),
+    Review,
+    /// A task whose timetable uses the calendar.
+    User(TaskId),
+    Moved(NamespaceId, TaskId),
+}
+
+/// The common beginning of keys that are scanned.
+#[derive(Debug, Clone, Copy)]
+pub enum CalendarPrefix {
+    Zones,
+    Dates(NamespaceId),
+    Users,
+    Moved(NamespaceId),
+}
+
+impl CalendarPrefix {
+    pub(super) fn with(self, rest: &[u8]) -> Vec<u8> {
+        let (tag, namespace) = match self {
+            Self::Zones => (ZONE, None),
+            Self::Dates(namespace) => (DATES, Some(namespace)),
+            Self::Users => (USER, None),
+            Self::Moved(namespace) => (MOVED, Some(namespace)),
+        };
+        let mut bytes = vec![tag];
+        bytes.extend(namespace.iter().flat_map(|namespace| namespace.0.to_be_bytes()));
+        bytes.extend_from_slice(rest);
+        bytes
+    }
+}
+
+impl CalendarKey {
+    pub(super) fn bytes(&self) -> Vec<u8> {
+        match self {
+            Self::Version => vec![VERSION],
+            Self::Zone(name) => CalendarPrefix::Zones.with(name.as_bytes()),
+            Self::Dates(namespace, name) => CalendarPrefix::Dates(*namespace).with(name.as_bytes()),
+            Self::Review => vec![REVIEW],
+            Self::User(id) => CalendarPrefix::Users.with(id.as_bytes()),
+            Self::Moved(namespace, id) => CalendarPrefix::Moved(*namespace).with(id.as_bytes()),
+        }
+    }
+
+    pub(super) fn has_tag(tag: u8) -> bool {
+        (VERSION..=MOVED).contains(&tag)
+    }
+
+    pub(super) fn parse(tag: u8, rest: &[u8]) -> Option<Self> {
+        let id = |bytes: &[u8]| Some(TaskId::from_stored(bytes.try_into().ok()?));
+        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
+        let within = rest.split_first_chunk().map(|(number, rest)| (NamespaceId(u32::from_be_bytes(*number)), rest));
+        Some(match (tag, within) {
+            (VERSION, _) if rest.is_empty() => Self::Version,
+            (ZONE, _) => Self::Zone(text(rest)?),
+            (DATES, Some((namespace, name))) => Self::Dates(namespace, text(name)?),
+            (REVIEW, _) if rest.is_empty() => Self::Review,
+            (USER, _) => Self::User(id(rest)?),
+            (MOVED, Some((namespace, task))) => Self::Moved(namespace, id(task)?),
+            _ => return None,
+        })
+    }
+
+    /// The task in whose slot the row lies.
+    pub fn task(&self) -> Option<TaskId> {
+        match self {
+            Self::User(id) | Self::Moved(_, id) => Some(*id),
+            Self::Version | Self::Zone(_) | Self::Dates(..) | Self::Review => None,
+        }
+    }
+}
