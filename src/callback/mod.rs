@@ -173,6 +173,8 @@ pub struct JobOrigin {
     pub step: Option<StepOrigin>,
     /// The job's deduplication key: the same for every delivery of one attempt, whichever node makes it.
     pub key: String,
+    /// Keys of earlier attempts whose jobs are cancelled before this one is submitted.
+    pub cancels: Vec<String>,
 }
 
 /// What the job or the sub-workflow of a step takes from its run.

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::plan::{CalendarAct, Review, Rider};
 use super::runs::{RunReply, RunRequest};
 use super::slots::{Floors, Map, Move};
 use super::work::{WorkReply, WorkRequest};
@@ -171,6 +172,9 @@ pub enum Request {
     Bulk(Owner, u64, Box<BulkStep>),
     /// Since [`Format::QUEUES`].
     Work(Box<WorkRequest>),
+    /// Since [`Format::TIMETABLES`], as the next one.
+    Rider(Box<Rider>),
+    Review(Box<Review>),
     /// Since [`Format::WORKFLOWS`], as the next one.
     Run(Box<RunRequest>),
     /// A task of a run that is not delivered has come due.
@@ -437,6 +441,8 @@ pub enum Act {
     PutQuota(Owner, Quota),
     /// Whom the namespace's operators have told of dead letters and missed occurrences.
     PutNotices(NamespaceName, Option<Policy>),
+    /// Since [`Format::TIMETABLES`].
+    Calendar(CalendarAct),
 }
 
 /// What a node has seen at its listeners since it said so last.
