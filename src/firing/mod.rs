@@ -41,6 +41,7 @@ mod panics;
 #[cfg(test)]
 mod races;
 mod review;
+pub mod runs;
 mod steps;
 #[cfg(test)]
 mod tests;

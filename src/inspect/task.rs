@@ -123,6 +123,7 @@ fn key_names(key: &Parsed, id: TaskId) -> bool {
         | Parsed::Bulk(_)
         | Parsed::LabelUse(..)
         | Parsed::NodeOpened => false,
+        Parsed::Run(key) => key.run() == Some(id),
         Parsed::Work(key) => key.job() == Some(id),
     }
 }
@@ -131,7 +132,7 @@ fn value_names(row: &StateRow, id: TaskId) -> bool {
     match row {
         StateRow::Task(row) => match &row.role {
             Role::Timetable(timed) => timed.backfills == Some(id),
-            Role::Own => false,
+            Role::Own | Role::Run(_) => false,
             Role::StandIn { task, .. } => *task == id,
             Role::Copy(copy) => copy.letter.task == id,
         },
@@ -180,6 +181,8 @@ fn tasks_of(request: &Request) -> Vec<TaskId> {
         Request::Register(register) => [Some(register.id), None],
         Request::Cancel(cancel) => [Some(cancel.id), None],
         Request::Settle(settle) => [Some(settle.id), None],
+        Request::Run(request) => [request.id(), None],
+        Request::Wake(id) => [Some(*id), None],
         Request::Edit(edit) => [Some(edit.id), None],
         Request::Pause(pause) => [Some(pause.id), None],
         Request::CatchUp(catch_up) => [Some(catch_up.id), None],
@@ -224,6 +227,8 @@ fn verb(request: &Request) -> &'static str {
         Request::Mark(_) => "mark",
         Request::Rider(_) => "rider",
         Request::Review(_) => "review",
+        Request::Run(_) => "workflow",
+        Request::Wake(_) => "wake",
         Request::Expire(_) => "expire",
         Request::Move(_) => "move slots",
         Request::Map(_) => "map slots",

@@ -53,8 +53,8 @@ use crate::store::Store;
 use crate::store::rows::SaidHash;
 use crate::task::locks::Mutex;
 use crate::task::{
-    ClientId, DeadLetterId, DedupHash, Due, GroupId, Headers, InstantMs, Owner, Policy, Reach, Recurrence, SHARDS_MAX,
-    Tags, TaskId,
+    ClientId, DeadLetterId, DedupHash, Due, GroupId, Headers, InstantMs, Outcome, Owner, Policy, Reach, Recurrence,
+    SHARDS_MAX, Tags, TaskId,
 };
 
 /// How far ahead of now the armed watermark is set. After a failover a cancel of what is due within this span can only
@@ -193,6 +193,8 @@ impl Ask {
                 Act::Calendar(act) => act.bytes(),
                 _ => 0,
             },
+            Ask::Plain(Request::Run(request)) => request.bytes(),
+            Ask::Settle(Settle { outcome: Outcome::Answered(output), .. }) => output.len(),
             Ask::Replay { payload_bytes, .. } => *payload_bytes,
             // Names for a hundred tasks, and what it takes to make them.
             Ask::Backfill { .. } => STAND_INS_MAX * BACKFILLED_BYTES,
@@ -204,6 +206,9 @@ impl Ask {
     fn is_new(&self) -> bool {
         if let Ask::With(_, ask) = self {
             return ask.is_new();
+        }
+        if let Ask::Plain(Request::Run(request)) = self {
+            return request.is_new();
         }
         if let Ask::Plain(Request::Work(request)) = self {
             return request.is_new();
@@ -227,8 +232,9 @@ impl Ask {
             (Ask::Plain(Request::Move(asked)), DiskState::Low(_)) if asked.step != MoveStep::Ask => None,
             (Ask::Plain(Request::Map(asked)), DiskState::Low(_)) if !matches!(asked.step, MapStep::Begin(_)) => None,
             // Old work goes on.
+            (Ask::Plain(Request::Run(request)), DiskState::Low(_)) if !request.is_new() => None,
             (Ask::Plain(Request::Work(request)), DiskState::Low(_)) if !request.is_new() => None,
-            (Ask::Plain(Request::CatchUp(_) | Request::Review(_)), _) => None,
+            (Ask::Plain(Request::CatchUp(_) | Request::Review(_) | Request::Wake(_)), _) => None,
             (
                 Ask::Register { .. }
                 | Ask::Edit { .. }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::plan::{CalendarAct, Review, Rider};
+use super::runs::{RunReply, RunRequest};
 use super::slots::{Floors, Map, Move};
 use super::work::{WorkReply, WorkRequest};
 use crate::sealing::{KeyName, WrappedKey};
@@ -174,6 +175,10 @@ pub enum Request {
     /// Since [`Format::TIMETABLES`], as the next one.
     Rider(Box<Rider>),
     Review(Box<Review>),
+    /// Since [`Format::WORKFLOWS`], as the next one.
+    Run(Box<RunRequest>),
+    /// A task of a run that is not delivered has come due.
+    Wake(TaskId),
 }
 
 /// An event in the life of a bulk change.
@@ -565,5 +570,6 @@ pub enum Reply {
     TooManyOpen {
         open_max: usize,
     },
+    Run(RunReply),
     Work(WorkReply),
 }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::codec::{Stored, read_fields, stored, write_fields};
 use super::error::StoreError;
 use super::format::Format;
+use super::run_rows::Duty;
 use super::timetable_rows::{Recorded, Timed, Timing};
 use crate::sabotage::Fault;
 use crate::sealing::WrappedKey;
@@ -189,6 +190,24 @@ pub enum Role {
     Copy(Box<CopyOf>),
     /// It is due by a timetable, and its cursor has a [`Timing`]. Since [`Format::TIMETABLES`].
     Timetable(Box<Timed>),
+    /// A workflow run has made it; since [`Format::WORKFLOWS`].
+    Run(Box<Duty>),
+}
+
+impl Role {
+    /// Whether clients neither list nor change the task.
+    pub fn is_internal(&self) -> bool {
+        matches!(self, Self::Copy(_) | Self::Run(_))
+    }
+
+    pub fn duty(&self) -> Option<Duty> {
+        if let Self::Run(duty) = self { Some(**duty) } else { None }
+    }
+
+    /// Whether the task is in its client's timeline. Of a run only its own task is, by which it ends when its client is removed.
+    pub fn is_indexed_by_client(&self) -> bool {
+        matches!(self.duty(), None | Some(Duty::Continue))
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@
 //! - [`due`](Due): when it is to be; [`delivery`]: one attempt on its way out, with its fence
 //! - [`recurrence`]: how a task goes on; [`tags`]: its name and labels; [`headers`](Headers): what goes with its payload
 //! - [`timetable`]: cron lines, zones and exclusions, and the due instants that follow from them
-//! - [`queue`](QueueName): where jobs wait for workers
+//! - [`queue`](QueueName): where jobs wait for workers; [`workflow`]: steps that wait for each other
 //! - [`owner`]: whom it belongs to; [`role`]: who may do what with it
 //! - [`limits`]: the bounds on what a client may ask for; [`quota`](Quota): on what it may have
 //! - [`locks`]: no word, but what all crates have in common besides
@@ -41,6 +41,7 @@ mod slot;
 mod tags;
 pub mod timetable;
 pub mod when;
+pub mod workflow;
 
 pub use delivery::{DeadLetterNotice, Delivery, Failure, FailureClass, Fence, Outcome};
 pub use due::Due;
@@ -50,7 +51,7 @@ pub use limits::{ClientLimits, Limits};
 pub use owner::{ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner, Reach};
 pub use pauses::Pauses;
 pub use policy::{Backoff, Callback, CallbackOptions, Endpoint, Policy, PolicyId, Protocol, Retry, Secret};
-pub use queue::{JobState, Partition, QueueName, QueueSettings, Resources, WorkerId};
+pub use queue::{JobState, Partition, QueueName, QueueSettings, Resources, WorkerId, WorkflowName};
 pub use quota::{Limited, Quota};
 pub use recurrence::{Missed, Recurrence};
 pub use role::{Extent, Grants, Place, Right, Role, RoleIn, Roles};

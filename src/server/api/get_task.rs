@@ -38,6 +38,8 @@ fn get(
 ) -> Result<GetTaskResponse, Problem> {
     let found = shard::read_task(&service.store, group, id)?;
     let found = found.filter(|(task, _)| session.caller.reach(Right::See).holds(task.owner));
+    // The payload of a step may hold a callback token.
+    let found = found.filter(|(task, _)| task.role.duty().is_none());
     let timed = found.as_ref().filter(|(task, _)| task.timed().is_some_and(|timed| timed.backfills.is_none()));
     let stands_at = timed.map(|(_, at)| at.occurrence);
     let found = found.map(|found| shard::read_payload(&service.store, group, id, found)).transpose();

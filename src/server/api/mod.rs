@@ -19,6 +19,7 @@
 //! - jobs: [`submit_jobs`], [`get_job`], [`list_jobs`], [`cancel_job`], [`retry_job`]; for workers: [`poll`], [`heartbeat`],
 //!   [`finish_job`], [`worker_beat`]; for operators: [`put_queue`], [`list_queues`], [`purge_queue`], [`list_workers`],
 //!   [`drain_worker`]; between nodes: [`partition`]; what they share: [`super::work`]
+//! - [`workflows`] and their runs, with [`list_runs`]
 //! - [`usage`]: how much somebody has; [`shard_map`]: who leads what
 
 mod administration;
@@ -51,6 +52,7 @@ mod list_keys;
 mod list_labels;
 mod list_namespaces;
 mod list_queues;
+mod list_runs;
 mod list_tasks;
 mod list_workers;
 mod list_zone_changes;
@@ -88,6 +90,7 @@ mod update_task;
 mod upgrade;
 mod usage;
 mod worker_beat;
+mod workflows;
 mod zones;
 
 use std::sync::Arc;
@@ -221,6 +224,9 @@ async fn ask_until<O: Operation>(
 ) {
     if let Err(error) = session.caller.check(O::RIGHT) {
         return respond(Err(error.into()));
+    }
+    if let Some(Err(problem)) = request.least_format().map(|format| tasks::since(service, format)) {
+        return respond(Err(problem));
     }
     let request = match request.attended(service, &session) {
         Err(request) => request,

@@ -11,6 +11,7 @@ use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::server::scan::Part;
+use crate::store::format::Format;
 use crate::task::GroupId;
 use crate::wire::operations::Request;
 
@@ -58,6 +59,12 @@ pub(in crate::server) trait Operation: Request {
     /// This node's part of an answer that is put together from those of several nodes: what lies in `groups`.
     fn part(self, _service: &Arc<Service>, _session: Arc<Session>, _groups: Vec<GroupId>) -> PartRead {
         Box::pin(async { Err(Problem::invalid("no part can be made of this")) })
+    }
+
+    /// The format that the cluster must write before the request goes to any other node: an older release would ignore fields that
+    /// it does not know, and do something else.
+    fn least_format(&self) -> Option<Format> {
+        None
     }
 
     /// How many bytes its answer may have; 0 for those that are always small.

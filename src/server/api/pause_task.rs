@@ -17,6 +17,10 @@ use crate::wire::proto::{Detail, PauseTaskRequest, PauseTaskResponse};
 const NOTE_BYTES_MAX: usize = 1_024;
 
 impl Operation for PauseTaskRequest {
+    fn least_format(&self) -> Option<Format> {
+        (!self.note.is_empty()).then_some(Format::TIMETABLES)
+    }
+
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let (Wanted { id, group, reach }, rider) = match wanted(service, &session, &self).await {
             Ok(wanted) => wanted,

@@ -41,6 +41,10 @@ const OWN_KEY_TTL_MS: u64 = 10 * 60_000;
 const OWN_KEY_BYTES: usize = 16;
 
 impl Operation for Task {
+    fn least_format(&self) -> Option<Format> {
+        self.timetable.is_some().then_some(Format::TIMETABLES)
+    }
+
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         if !service.quotas.limits(session.caller.owner) {
             return register_one(service, &session, self, Room::unlimited(), respond).await;
@@ -273,7 +277,7 @@ fn registration(
         )
     })?;
     policy.check_payload(task.payload.len())?;
-    if policy.callback.is_queue() {
+    if policy.callback.is_long() {
         task_jobs::check(service, session, &policy.callback, task.payload.clone(), headers.as_deref(), &tags)?;
     }
     let Place { mut group, mut numbered } = place;

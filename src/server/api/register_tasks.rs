@@ -13,6 +13,7 @@ use crate::server::problem::Problem;
 use crate::server::quotas::Room;
 use crate::server::routing::batches::{Batch, ask_each, is_not_leader, name_leaders};
 use crate::server::routing::leader::{in_the_background, spawn_holding};
+use crate::store::format::Format;
 use crate::task::{GroupId, Invalid};
 use crate::wire::answers::Answer;
 use crate::wire::operations::Request;
@@ -23,6 +24,10 @@ use crate::wire::routing::{BATCH_TASKS_MAX, Effect, Nowhere, group_of_task, is_k
 const ANSWER_BYTES: usize = 160;
 
 impl Operation for RegistrationBatch {
+    fn least_format(&self) -> Option<Format> {
+        self.tasks.iter().find_map(Task::least_format)
+    }
+
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let count = self.tasks.len();
         if count == 0 {

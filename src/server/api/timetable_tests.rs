@@ -30,7 +30,7 @@ async fn reached(rig: &Rig, occurrence: u64) {
     rig.until("it goes on", async || (details(rig).await.occurrence >= occurrence).then_some(())).await;
 }
 
-/// All pages, the last entry first.
+/// All pages, the oldest entry first.
 async fn ledger(rig: &Rig) -> Vec<Occurrence> {
     let (mut all, mut history_token) = (Vec::new(), String::new());
     loop {
