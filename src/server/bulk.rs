@@ -190,7 +190,7 @@ impl Step<'_> {
                 // Among these are the copies that this change has made.
                 let came_due =
                     task.expiration_ms <= now_ms || (self.change.started_ms..=now_ms).contains(&task.first_due_ms);
-                is_paused || task.repeat_interval_ms > 0 || !came_due
+                is_paused || task.repeat_interval_ms > 0 || task.timetable.is_some() || !came_due
             }
         }
     }

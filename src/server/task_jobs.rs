@@ -81,12 +81,15 @@ impl TaskJobs {
         let Delivery { task, payload, headers, policy, .. } = delivery;
         let is_recall = origin.step.is_some_and(|step| step.is_recall);
         let (queue, job) = job_of(&policy.callback, payload, headers.as_deref(), &origin.tags, origin.key)?;
-        let delay_ms = if is_recall { RECALLED_DELAY_MS } else { 0 };
-        let job_id = self.submit(session, &queue, NewJob { delay_ms, ..job }, task).boxed().await?;
-        if is_recall {
+        for dedup_key in origin.cancels.into_iter().chain(is_recall.then(|| job.dedup_key.clone())) {
+            let recalled = NewJob { delay_ms: RECALLED_DELAY_MS, dedup_key, ..job.clone() };
+            let job_id = self.submit(session, &queue, recalled, task).boxed().await?;
             self.cancel(session, job_id.parse()?, CancelJobRequest { job_id }).await;
+        }
+        if is_recall {
             return Ok(Ok(Bytes::new()));
         }
+        let job_id = self.submit(session, &queue, NewJob { delay_ms: 0, ..job }, task).boxed().await?;
         if origin.step.is_some() {
             start::link(&self.service, task, &job_id).await;
         }
@@ -119,6 +122,13 @@ impl TaskJobs {
             recalled: step.is_some_and(|step| step.is_recall),
             ..Default::default()
         };
+        for dedup_key in origin.cancels {
+            let earlier = PlaceRunRequest { dedup_key, recalled: true, ..request.clone() };
+            let run_id = until_definite(|| start::start(&self.service, session, earlier.clone()).boxed()).await?.run_id;
+            let reason = "the next occurrence of its schedule has begun".to_owned();
+            self.cancel(session, run_id.parse()?, CancelWorkflowRunRequest { run_id, reason, step: String::new() })
+                .await;
+        }
         let run_id = until_definite(|| start::start(&self.service, session, request.clone()).boxed()).await?.run_id;
         if request.recalled {
             let reason = "the step that started it has ended".to_owned();

@@ -225,6 +225,9 @@ async fn ask_until<O: Operation>(
     if let Err(error) = session.caller.check(O::RIGHT) {
         return respond(Err(error.into()));
     }
+    if let Some(Err(problem)) = request.least_format().map(|format| tasks::since(service, format)) {
+        return respond(Err(problem));
+    }
     let request = match request.attended(service, &session) {
         Err(request) => request,
         Ok(answer) => {
