@@ -493,3 +493,23 @@ async fn an_endpoint_can_ask_for_an_envelope_and_answers_with_one() {
         &["not an envelope"],
     );
 }
+
+#[tokio::test]
+async fn a_step_gets_the_whole_answer_or_fails() {
+    let callbacks = sockets(settings());
+    let ask = async |address: SocketAddr| {
+        let delivery = delivery(callback(&format!("http://{address}/")), 1);
+        let permit = callbacks.admit(&delivery.policy.callback, ticket(0)).expect("nobody waits");
+        match callbacks.attempt(permit, delivery, true).await {
+            Outcome::Answered(output) => Ok(output.len()),
+            Outcome::Failed(failure) => Err(failure.class),
+            Outcome::Acknowledged => panic!("the output is lost"),
+        }
+    };
+    for (bytes, expected) in [(65_536, Ok(65_536)), (65_537, Err(FailureClass::TooLarge))] {
+        let (address, _seen) = receiver(move |_| "x".repeat(bytes).into_response()).await;
+        assert_eq!(ask(address).await, expected, "an answer of {bytes} bytes");
+    }
+    let cut = raw(b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\n12", false).await;
+    assert_eq!(ask(cut).await, Err(FailureClass::Broken), "half an answer");
+}

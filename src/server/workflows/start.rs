@@ -120,7 +120,7 @@ async fn run_behind(
 }
 
 /// The run that has the request's idempotency key, if any has.
-pub(in crate::server) async fn find(
+async fn find(
     service: &Arc<Service>,
     session: &Arc<Session>,
     request: &PlaceRunRequest,
