@@ -70,6 +70,12 @@ pub enum Fault {
     TrustLog,
     /// A schedule that was replaced goes on beside the one that took its place (`shard::tests`).
     KeepReplaced,
+    /// A plan passes over a due instant without a record (`schedules`).
+    DropInstant,
+    /// A due instant is planned twice, under two numbers (`schedules`).
+    DoubleInstant,
+    /// A plan is stored whatever it was made for (`shard::tests`).
+    AcceptStalePlan,
     /// Room for registrations is given by what one node leads, whatever the others have (`tests/it/quotas.rs`).
     CountHereOnly,
     /// A heartbeat promises a longer lease than the one that is stored (`leases`).
@@ -82,10 +88,18 @@ pub enum Fault {
     DropExpired,
     /// The result of a job is not stored (`results`).
     ForgetResults,
+    /// A step begins when the first of those before it has ended (`shard::runs::tests`).
+    StepTooEarly,
+    /// What a command has no budget for is never done (`shard::runs::tests`).
+    LoseContinuation,
+    /// Templates get the output of another step (`shard::runs::tests`).
+    WrongOutput,
+    /// A waiting step that is cancelled is delivered anyway (`shard::runs::tests`).
+    CancelledRunGoesOn,
 }
 
 impl Fault {
-    pub const ALL: [Fault; 30] = [
+    pub const ALL: [Fault; 37] = [
         Fault::SkipFsync,
         Fault::IgnoreWatermark,
         Fault::SkipLease,
@@ -110,12 +124,19 @@ impl Fault {
         Fault::ForgetArmed,
         Fault::TrustLog,
         Fault::KeepReplaced,
+        Fault::DropInstant,
+        Fault::DoubleInstant,
+        Fault::AcceptStalePlan,
         Fault::CountHereOnly,
         Fault::PromiseUnstored,
         Fault::IgnoreTokens,
         Fault::JumpQueue,
         Fault::DropExpired,
         Fault::ForgetResults,
+        Fault::StepTooEarly,
+        Fault::LoseContinuation,
+        Fault::WrongOutput,
+        Fault::CancelledRunGoesOn,
     ];
 
     pub fn name(self) -> &'static str {
@@ -144,12 +165,19 @@ impl Fault {
             Fault::ForgetArmed => "forget-armed",
             Fault::TrustLog => "trust-log",
             Fault::KeepReplaced => "keep-replaced",
+            Fault::DropInstant => "drop-instant",
+            Fault::DoubleInstant => "double-instant",
+            Fault::AcceptStalePlan => "accept-stale-plan",
             Fault::CountHereOnly => "count-here-only",
             Fault::PromiseUnstored => "promise-unstored",
             Fault::IgnoreTokens => "ignore-tokens",
             Fault::JumpQueue => "jump-queue",
             Fault::DropExpired => "drop-expired",
             Fault::ForgetResults => "forget-results",
+            Fault::StepTooEarly => "step-too-early",
+            Fault::LoseContinuation => "lose-continuation",
+            Fault::WrongOutput => "wrong-output",
+            Fault::CancelledRunGoesOn => "cancelled-run-goes-on",
         }
     }
 

@@ -20,16 +20,19 @@ use bytes::Bytes;
 use super::ledger::{DueIds, Handed, Ledger};
 use super::lines::Timer;
 use crate::blocking;
-use crate::callback::{Callbacks, DestinationName, JobOrigin, Permit, Ticket};
+use crate::callback::{Callbacks, DestinationName, JobOrigin, Permit, StepOrigin, Ticket};
 use crate::clock::Clock;
 use crate::events::{Details, Events, Subject, What};
 use crate::metrics::Metrics;
 use crate::propose::Ask;
+use crate::propose::planner::Standing;
 use crate::shard::{self, CatchUp, Request, Settle};
 use crate::store::StoreError;
 use crate::store::keys::Key;
 use crate::store::overlay::get_row;
 use crate::store::rows::{ClientRow, CursorRow, Payload, PolicyRow, Role, TaskRow};
+use crate::store::run_rows::{Duty, StepDuty};
+use crate::store::timetable_rows::Timed;
 use crate::store::{Store, codec};
 use crate::task::{
     DeadLetterNotice, Delivery, Failure, FailureClass, Fence, GroupId, InstantMs, Outcome, Owner, Policy, PolicyId,
@@ -122,6 +125,8 @@ pub(super) enum Done {
     Fails(Settle),
     /// To be asked for; if the answer is that the task has moved by itself, it is to be put back.
     Moves(TaskId, Move),
+    /// The same for a task with a timetable, which needs a plan with it.
+    MovesByPlan(TaskId, Move, Box<Standing>),
 }
 
 /// An attempt on its way to its receiver.
@@ -130,8 +135,12 @@ pub(super) struct Departure {
     pub delivery: Delivery,
     pub permit: Permit,
     pub told: Option<EventsOfAttempt>,
-    /// Present if it goes to a queue.
+    /// Present if it goes to a queue or a workflow.
     pub job: Option<Box<JobOrigin>>,
+    /// Present if it has a timetable: the next plan rides with the outcome.
+    pub standing: Option<Box<Standing>>,
+    /// It is a step of a workflow.
+    pub wants_output: bool,
 }
 
 /// Whom the events of an attempt are about.
@@ -145,19 +154,19 @@ pub(super) struct EventsOfAttempt {
 }
 
 impl EventsOfAttempt {
-    /// `None` for the copy of a dead letter, which is no task of anybody's.
+    /// `None` for an internal task, which no client could look up.
     fn about(
         id: TaskId,
         task: &TaskRow,
-        occurrence: u64,
-        attempt: u32,
+        at: &CursorRow,
         policy: &Policy,
         now_ms: InstantMs,
         events: &Events,
     ) -> Option<Self> {
-        if matches!(task.role, Role::Copy(_)) {
+        if task.role.is_internal() {
             return None;
         }
+        let CursorRow { occurrence, attempt, .. } = *at;
         let (shown, shown_occurrence) = shard::shown_as(id, task, occurrence);
         let subject = || Subject::new(shown, task.owner, &task.client, task.tags.as_ref());
         Some(Self {
@@ -166,7 +175,7 @@ impl EventsOfAttempt {
             details: Details {
                 occurrence: shown_occurrence,
                 attempt,
-                due_ms: shard::shown_due(task, occurrence),
+                due_ms: shard::shown_due(task, at),
                 failure: String::new(),
             },
             is_last: attempt >= policy.retry.attempts_max,
@@ -176,7 +185,7 @@ impl EventsOfAttempt {
     pub fn end(self, now_ms: InstantMs, outcome: &Outcome, events: &Events) {
         let Self { owner, subject, details, is_last } = self;
         let (what, failure) = match outcome {
-            Outcome::Acknowledged => (What::Acknowledged, String::new()),
+            Outcome::Acknowledged | Outcome::Answered(_) => (What::Acknowledged, String::new()),
             Outcome::Failed(failure) if is_last => (What::Dead, failure.to_string()),
             Outcome::Failed(failure) => (What::Retried, failure.to_string()),
         };
@@ -196,6 +205,7 @@ pub(super) struct Attempt {
 /// How a task goes on in the state instead of being delivered.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Move {
+    Wake(TaskId),
     CatchUp(CatchUp),
     Detach { id: TaskId, occurrence: u64 },
 }
@@ -203,6 +213,7 @@ pub(super) enum Move {
 impl Move {
     pub fn ask(self) -> Ask {
         match self {
+            Move::Wake(id) => Ask::Plain(Request::Wake(id)),
             Move::CatchUp(catch_up) => Ask::Plain(Request::CatchUp(catch_up)),
             Move::Detach { id, occurrence } => Ask::Detach { id, occurrence },
         }
@@ -311,6 +322,9 @@ impl Dispatcher {
             }
             Work::Judge(ready) => {
                 let Ready { id, due_ms, ref task, ref at, .. } = *ready;
+                if matches!(task.role.duty(), Some(Duty::Continue | Duty::Alarm { .. })) {
+                    return Ok(Some(Done::Moves(id, Move::Wake(id))));
+                }
                 let occurrence = at.occurrence;
                 let now_ms = self.with.clock.now_ms();
                 if task
@@ -319,11 +333,16 @@ impl Dispatcher {
                 {
                     ledger.hurry(group, term, Timer::new(id, task.owner.client));
                 }
+                if let Some(way) = self.judge_timed(&ready, now_ms)
+                    && let Some(standing) = Standing::of(task, at)
+                {
+                    return Ok(Some(Done::MovesByPlan(id, way, standing)));
+                }
                 let callback = &ready.policy.callback;
                 let overlaps = task.recurrence.is_some_and(|recurrence| recurrence.overlap);
                 // An occurrence whose job may be running was not missed: the next one must not start beside it.
                 let may_have_job =
-                    callback.is_queue() && !overlaps && ledger.was_armed_before(group, term, at.armed_by_ms());
+                    callback.is_long() && !overlaps && ledger.was_armed_before(group, term, at.armed_by_ms());
                 if !may_have_job && shard::must_catch_up(task, at, now_ms) {
                     return Ok(Some(Done::Moves(id, Move::CatchUp(CatchUp { id, occurrence }))));
                 }
@@ -337,8 +356,10 @@ impl Dispatcher {
                     return Ok(Some(Done::Here));
                 }
                 let ticket = Ticket { client: task.owner.client, group, term, task: id, due_ms };
-                let permit = match callback.is_queue() {
-                    true => self.with.callbacks.admit_to_queue(task.owner.namespace, &callback.endpoint, ticket),
+                let permit = match callback.is_long() {
+                    true => {
+                        self.with.callbacks.admit_to_queue(task.owner.namespace, &line_of(task, &ready.policy), ticket)
+                    }
                     false => self.with.callbacks.admit(callback, ticket),
                 };
                 self.work.push_front(match permit {
@@ -363,7 +384,7 @@ impl Dispatcher {
                     self.with.metrics.attempt_ended(policy.callback.protocol, false);
                     let outcome = Outcome::Failed(down.failure.clone());
                     let (now_ms, events) = (self.with.clock.now_ms(), &self.with.metrics.events);
-                    if let Some(told) = EventsOfAttempt::about(id, task, occurrence, attempt, policy, now_ms, events) {
+                    if let Some(told) = EventsOfAttempt::about(id, task, &ready.at, policy, now_ms, events) {
                         told.end(now_ms, &outcome, events);
                     }
                     return Ok(Some(Done::Fails(Settle { id, occurrence, attempt, outcome, dispatched_ms: 0 })));
@@ -388,6 +409,26 @@ impl Dispatcher {
         Ok(Some(Done::Here))
     }
 
+    /// How a task with a timetable moves on, if it does not leave.
+    fn judge_timed(&self, ready: &Ready, now_ms: InstantMs) -> Option<Move> {
+        let Ready { id, due_ms, ref task, ref at, .. } = *ready;
+        let timing = shard::timing_of(task, at).filter(|_| at.attempt == 1)?;
+        let (ledger, occurrence) = (&self.with.ledger, at.occurrence);
+        // Its grace is to it what the interval is to other tasks.
+        if timing.needs_plan(due_ms + now_ms.saturating_sub(due_ms) * PACED_PART_OF_INTERVAL) {
+            ledger.hurry(self.group, self.term, Timer::new(id, task.owner.client));
+        }
+        let detaches = task.timed().is_some_and(Timed::detaches);
+        // What an earlier leader may have sent is sent again: the history must not call it skipped.
+        let may_be_out = || {
+            !detaches && timing.due_ms().is_some() && ledger.was_armed_before(self.group, self.term, at.armed_by_ms())
+        };
+        if timing.needs_plan(now_ms) && !may_be_out() {
+            return Some(Move::CatchUp(CatchUp { id, occurrence }));
+        }
+        detaches.then_some(Move::Detach { id, occurrence })
+    }
+
     /// `None` when the task has changed since it was read, or is in a slot that is on its way.
     fn payload(&self, ready: &Ready) -> Result<Option<Bytes>, StoreError> {
         let payload = match &ready.task.payload {
@@ -406,7 +447,9 @@ impl Dispatcher {
     }
 
     fn leave(&self, ready: Ready, payload: Bytes, fence: Fence, mut permit: Permit) -> Departure {
-        let Ready { id, due_ms, task, at: CursorRow { occurrence, attempt, .. }, policy } = ready;
+        let Ready { id, due_ms, task, at, policy } = ready;
+        let CursorRow { occurrence, attempt, .. } = at;
+        let standing = Standing::of(&task, &at);
         let Means { clock, metrics, .. } = &self.with;
         permit.begin();
         let now_us = clock.now_us();
@@ -415,7 +458,7 @@ impl Dispatcher {
         metrics.dispatches.inc();
         let (shown, shown_occurrence) = shard::shown_as(id, &task, occurrence);
         let now_ms = now_us / 1000;
-        let told = EventsOfAttempt::about(id, &task, occurrence, attempt, &policy, now_ms, &metrics.events);
+        let told = EventsOfAttempt::about(id, &task, &at, &policy, now_ms, &metrics.events);
         if let Some(EventsOfAttempt { owner, subject, details, .. }) = &told {
             metrics.events.tell(now_ms, What::Dispatched, *owner, subject.clone(), details.clone());
         }
@@ -423,21 +466,30 @@ impl Dispatcher {
             Role::Copy(copy) => {
                 Some(DeadLetterNotice { id: copy.letter, attempts: copy.attempts, failure: copy.failure.clone() })
             }
-            Role::Own | Role::StandIn { .. } => None,
+            Role::Own | Role::StandIn { .. } | Role::Timetable(_) | Role::Run(_) => None,
         };
-        let job = policy.callback.is_queue().then(|| {
+        let step = step_origin(&task);
+        let job = policy.callback.is_long().then(|| {
             let key = format!("{shown}/{shown_occurrence}/{attempt}");
             // Replays, backfills and copies use these numbers again, and are jobs of their own.
             let key = match &task.role {
                 Role::Own => key,
-                Role::StandIn { .. } => format!("{key}/{id}"),
+                Role::Run(duty) => match **duty {
+                    Duty::Deliver(StepDuty { recalls: Some((task, attempt)), .. }) => format!("{task}/0/{attempt}"),
+                    _ => key,
+                },
+                Role::Timetable(_) if shown == id => key,
+                Role::StandIn { .. } | Role::Timetable(_) => format!("{key}/{id}"),
                 Role::Copy(copy) => format!("{key}/{}", copy.letter),
             };
-            Box::new(JobOrigin { owner: task.owner, tags: task.tags.clone().unwrap_or_default(), key })
+            let earlier = at.timing.iter().filter(|_| attempt == 1).flat_map(|timing| &timing.supersedes);
+            let cancels =
+                earlier.map(|(id, occurrence, attempt)| format!("{shown}/{occurrence}/{attempt}/{id}")).collect();
+            Box::new(JobOrigin { owner: task.owner, tags: task.tags.clone().unwrap_or_default(), step, key, cancels })
         });
         let delivery = Delivery {
             task: shown,
-            due_ms: shard::shown_due(&task, occurrence),
+            due_ms: shard::shown_due(&task, &at),
             client: task.client,
             name: task.tags.as_ref().and_then(|tags| tags.name().map(str::to_owned)),
             payload,
@@ -449,7 +501,7 @@ impl Dispatcher {
             dead_letter,
         };
         let attempt = Attempt { id, occurrence, attempt, dispatched_ms: now_ms };
-        Departure { attempt, delivery, permit, told, job }
+        Departure { attempt, delivery, permit, told, job, standing, wants_output: step.is_some() }
     }
 
     /// What still stands at, or before, the instants that were handed over, which are armed.
@@ -468,6 +520,18 @@ impl Attempt {
         let Self { id, occurrence, attempt, dispatched_ms } = self;
         Settle { id, occurrence, attempt, outcome, dispatched_ms }
     }
+}
+
+fn step_origin(task: &TaskRow) -> Option<StepOrigin> {
+    let Duty::Deliver(StepDuty { run, depth, version, recalls, .. }) = task.role.duty()? else { return None };
+    Some(StepOrigin { run, depth, version, is_recall: recalls.is_some() })
+}
+
+/// The line in which an attempt waits to become a job or a run. None waits behind those that wait for it: a step not behind the runs
+/// above it, a recall not behind jobs.
+fn line_of(task: &TaskRow, policy: &Policy) -> String {
+    let level = step_origin(task).map(|step| (step.depth, step.is_recall));
+    format!("{}/{}/{level:?}", policy.callback.protocol, policy.callback.endpoint)
 }
 
 /// Where each of the due tasks stands. `None`: not at, or before, the instant given.

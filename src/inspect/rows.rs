@@ -15,7 +15,7 @@ use data_encoding::HEXLOWER;
 use openraft::entry::EntryPayload;
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 
-use super::work;
+use super::{calendar, runs, work};
 use crate::raft::state_machine::decode_membership;
 use crate::raft::types::{LogId, Membership, ReplicaId, StoredMembership, Vote, VoteRow, decode_entry, term_of};
 use crate::shard::Batch;
@@ -167,9 +167,11 @@ pub enum StateRow {
     PayloadUses(PayloadUsesRow),
     Usage(UsageRow),
     HistoryUse(HistoryUseRow),
+    /// Of the calendar, as it is shown.
+    Calendar(String),
     Quota(QuotaRow),
     Bulk(BulkRow),
-    /// Of a queue, a job or a worker, as it is shown.
+    /// Of a queue, a job, a worker, a workflow or a run, as it is shown.
     Work(String),
     LabelUse(LabelUseRow),
     NodeOpened,
@@ -202,9 +204,11 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::Audit(_) => StateRow::Audit(read(value)?),
         Parsed::Payload(_) => StateRow::Payload(read(value)?),
         Parsed::PayloadUses(_) => StateRow::PayloadUses(read(value)?),
+        Parsed::Calendar(key) => StateRow::Calendar(calendar::shown(key, value)?),
         Parsed::Usage(_) => StateRow::Usage(read(value)?),
         Parsed::HistoryUse(_) => StateRow::HistoryUse(read(value)?),
         Parsed::Quota(_) => StateRow::Quota(read(value)?),
+        Parsed::Run(key) => StateRow::Work(runs::shown(key, value)?),
         Parsed::Work(key) => StateRow::Work(work::shown(key, value)?),
         Parsed::Bulk(_) => StateRow::Bulk(read(value)?),
         Parsed::LabelUse(..) => StateRow::LabelUse(read(value)?),
@@ -242,9 +246,11 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::Audit(_) => "audit",
         Parsed::Payload(_) => "payload",
         Parsed::PayloadUses(_) => "payload-uses",
+        Parsed::Calendar(key) => calendar::kind(key),
         Parsed::Usage(_) => "usage",
         Parsed::HistoryUse(_) => "history-use",
         Parsed::Quota(_) => "quota",
+        Parsed::Run(key) => runs::kind(key),
         Parsed::Work(key) => work::kind(key),
         Parsed::Bulk(_) => "bulk-changes",
         Parsed::ByLabel(..) => "by-label",
@@ -270,10 +276,12 @@ fn state_name(key: &Parsed) -> String {
         Parsed::LabelUse(of, label) => format!("{kind} {} {label:?}", owner(*of)),
         Parsed::LetterOfClient(of, letter) => format!("{kind} {} {letter}", owner(*of)),
         Parsed::Client(name) | Parsed::ApiKey(name) | Parsed::Namespace(name) => format!("{kind} {name:?}"),
+        Parsed::Calendar(key) => calendar::name(key),
         Parsed::Audit(number) => format!("{kind} {number}"),
         Parsed::Payload(PayloadId { task, version }) | Parsed::PayloadUses(PayloadId { task, version }) => {
             format!("{kind} {task} version={version}")
         }
+        Parsed::Run(key) => format!("{kind} {}", runs::name(key)),
         Parsed::Work(key) => format!("{kind} {}", work::name(key)),
         Parsed::Usage(of) | Parsed::HistoryUse(of) | Parsed::Quota(of) | Parsed::Bulk(of) => {
             format!("{kind} {}", owner(*of))
@@ -320,7 +328,7 @@ impl StateRow {
                 "dead-letters={dead_letters} dead-letter-bytes={dead_letter_bytes} tasks={tasks} task-bytes={task_bytes}"
             ),
             Self::Quota(QuotaRow(quota)) => quota_shown(quota),
-            Self::Work(shown) => shown,
+            Self::Work(shown) | Self::Calendar(shown) => shown,
             Self::Bulk(BulkRow(changes)) => format!("{changes:?}"),
             Self::LabelUse(LabelUseRow { scheduled, retrying, paused }) => {
                 format!("scheduled={scheduled} retrying={retrying} paused={paused}")
@@ -438,8 +446,10 @@ fn task(row: TaskRow) -> String {
         more(format!(" schedule={}", HEXLOWER.encode(&schedule.name.0)));
     }
     match role {
+        Role::Timetable(timed) => more(format!(" {timed:?}")),
         Role::Own => {}
         Role::StandIn { task, occurrence, due_ms } => more(format!(" stands-in-for={task}.{occurrence} of={due_ms}")),
+        Role::Run(duty) => more(format!(" for-run={duty:?}")),
         Role::Copy(copy) => more(format!(" copy-of={}", copy.letter)),
     }
     out + &format!(" payload={}", payload_shown(&payload))
@@ -472,10 +482,12 @@ fn timeline(row: TimelineRow) -> String {
 }
 
 fn cursor(row: CursorRow) -> String {
-    let CursorRow { due_ms, occurrence, attempt, failure, out_due_ms } = row;
+    let CursorRow { due_ms, occurrence, attempt, failure, out_due_ms, timing, note } = row;
+    let timing = timing.map_or_else(String::new, |timing| format!(" {timing:?}"));
+    let note = note.map_or_else(String::new, |note| format!(" note={note:?}"));
     let failure = failure.map_or_else(String::new, |(failure, at)| format!(" failed={at} error={:?}", failure.text));
     let out = out_due_ms.map_or_else(String::new, |due_ms| format!(" out-since={due_ms}"));
-    format!("due={due_ms} occurrence={occurrence} attempt={attempt}{out}{failure}")
+    format!("due={due_ms} occurrence={occurrence} attempt={attempt}{out}{failure}{timing}{note}")
 }
 
 fn sender(row: SenderRow) -> String {
@@ -491,10 +503,11 @@ fn dedup(row: DedupRow) -> String {
 }
 
 fn history(row: HistoryRow) -> String {
-    let HistoryRow { owner: of, ended, count, due_ms, dispatched_ms, attempts, failure } = row;
+    let HistoryRow { owner: of, ended, count, due_ms, dispatched_ms, attempts, failure, timing } = row;
+    let timing = timing.map_or_else(String::new, |timing| format!(" {timing:?}"));
     let failure = failure.map_or_else(String::new, |failure| format!(" error={:?}", failure.text));
     format!(
-        "{ended:?} owner={} count={count} due={due_ms} dispatched={dispatched_ms} attempts={attempts}{failure}",
+        "{ended:?} owner={} count={count} due={due_ms} dispatched={dispatched_ms} attempts={attempts}{failure}{timing}",
         owner(of)
     )
 }

@@ -190,7 +190,7 @@ impl Step<'_> {
                 // Among these are the copies that this change has made.
                 let came_due =
                     task.expiration_ms <= now_ms || (self.change.started_ms..=now_ms).contains(&task.first_due_ms);
-                is_paused || task.repeat_interval_ms > 0 || !came_due
+                is_paused || task.repeat_interval_ms > 0 || task.timetable.is_some() || !came_due
             }
         }
     }
@@ -207,7 +207,9 @@ impl Step<'_> {
                 let dedup_key = format!("bulk-{}-{}", self.change.number, self.change.started_ms);
                 return Ok(!self.ask(TriggerTaskRequest { task_id, dedup_key }).await?.duplicate);
             }
-            self.ask(PauseTaskRequest { task_id, paused: action == BulkAction::Pause }).await.map(|_| true)
+            self.ask(PauseTaskRequest { task_id, paused: action == BulkAction::Pause, ..Default::default() })
+                .await
+                .map(|_| true)
         };
         Ok(stream::iter(task_ids).map(one).buffer_unordered(SIDE_BY_SIDE).collect().await)
     }

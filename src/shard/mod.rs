@@ -26,12 +26,13 @@
 //! becomes a task of its own, a stand-in, and the task goes on to the next; a dead letter that is played again is a
 //! stand-in too.
 //!
-//! Jobs have states of their own: see [`work`].
+//! Jobs have states of their own: see [`work`]. So have workflows: see [`runs`].
 //!
 //! A storage error inside `apply` is the node's end. A request that cannot be understood does not decode, which is
 //! one: skipping it would let replicas differ.
 
 mod bulk;
+mod calendar;
 mod cancel;
 mod clients;
 mod command;
@@ -41,8 +42,10 @@ mod forget;
 mod history;
 mod labels;
 mod payloads;
+mod plan;
 mod recur;
 mod register;
+pub mod runs;
 mod schedule;
 mod sender;
 mod set_back;
@@ -50,6 +53,7 @@ mod settle;
 mod slots;
 #[cfg(test)]
 mod tests;
+mod timetable;
 mod trigger;
 mod usage;
 pub mod work;
@@ -66,6 +70,7 @@ pub use command::{
     Request, Seen, SetBack, Settle, StillOut, Trigger,
 };
 pub use payloads::with_payload;
+pub use plan::{CalendarAct, LeftOut, Plan, Review, Rider};
 pub use recur::{STAND_INS_MAX, must_catch_up};
 pub use slots::{Floors, Map, MapStep, Move, MoveStep, owned};
 pub use trigger::past_occurrences;
@@ -81,6 +86,7 @@ use crate::store::overlay::{Overlay, Rows};
 use crate::store::rows::{
     self, CursorRow, HistoryRow, OwnedRow, Payload, PolicyRow, Role, SenderRow, ShardMetaRow, TaskRow, TimelineRow,
 };
+use crate::store::timetable_rows::Timing;
 use crate::store::work_keys::WorkKey;
 use crate::store::work_rows::PartitionRow;
 use crate::store::{StoreError, codec};
@@ -125,6 +131,8 @@ pub enum Effect {
     Trouble(Box<Trouble>),
     /// Something has happened to a queue, a job or a worker.
     Work(Box<WorkEffect>),
+    /// A workflow run has changed.
+    Run(Box<runs::RunNews>),
 }
 
 /// An occurrence that is dead, or due instants that were missed.
@@ -183,6 +191,7 @@ pub fn apply(
         meta,
         history_each,
         history,
+        rider: None,
         owned,
         policies,
         policy_changes,
@@ -193,6 +202,7 @@ pub fn apply(
         senders,
         entry,
         partitions: BTreeMap::new(),
+        run_units: 0,
         effects,
     };
     let mut replies = Vec::with_capacity(requests.len());
@@ -201,7 +211,11 @@ pub fn apply(
         let together = requests.len().min(READ_TOGETHER);
         shard.read_ahead(&requests.as_slice()[..together])?;
         for request in requests.by_ref().take(together) {
+            let is_rider = matches!(request, Request::Rider(_));
             replies.push(shard.carry_out(request)?);
+            if !is_rider {
+                shard.rider = None;
+            }
         }
     }
     shard.store_policy_changes()?;
@@ -225,6 +239,8 @@ struct Shard<'a, 'b> {
     history_each: u64,
     /// Those that ended in this batch; stored once, at the end.
     history: BTreeMap<Owner, Vec<(Key, HistoryRow)>>,
+    /// What came with the request that is being carried out.
+    rider: Option<Rider>,
     /// As it began, if that is not stored.
     owned: Option<OwnedRow>,
     /// What this batch brings, and what its requests need besides.
@@ -242,6 +258,8 @@ struct Shard<'a, 'b> {
     entry: rows::Applied,
     /// Those whose jobs this batch changes; stored once, at the end.
     partitions: BTreeMap<Partition, PartitionRow>,
+    /// The work that this batch has done for workflow runs.
+    run_units: usize,
     effects: Vec<Effect>,
 }
 
@@ -284,6 +302,8 @@ impl Shard<'_, '_> {
             Request::Bulk(owner, number, step) => self.bulk(owner, number, *step),
             Request::Work(request) => self.work(*request).map(Reply::Work),
             Request::Edit(edit) => self.edit(edit),
+            Request::Run(request) => self.run_request(*request).map(Reply::Run),
+            Request::Wake(id) => self.wake_run(id),
             Request::Pause(pause) => self.pause(pause),
             Request::CatchUp(catch_up) => self.catch_up(catch_up),
             Request::Detach(detach) => self.detach(detach),
@@ -305,6 +325,11 @@ impl Shard<'_, '_> {
                 self.effects.push(Effect::StillOut(out.into()));
                 Ok(Reply::Stored)
             }
+            Request::Rider(rider) => {
+                self.rider = Some(*rider);
+                Ok(Reply::Stored)
+            }
+            Request::Review(review) => self.review(*review),
             Request::Mark(mark) => {
                 self.effects.push(Effect::Marked { mark });
                 Ok(Reply::Stored)
@@ -334,8 +359,7 @@ impl Shard<'_, '_> {
 
     /// A task within reach. What is not is not found rather than forbidden: ids of others are not confirmed.
     fn reached(&self, id: TaskId, reach: Reach) -> Result<Option<TaskRow>, StoreError> {
-        // The copy of a dead letter is ours.
-        Ok(self.task(id)?.filter(|task| reach.holds(task.owner) && !matches!(task.role, Role::Copy(_))))
+        Ok(self.task(id)?.filter(|task| reach.holds(task.owner) && !task.role.is_internal()))
     }
 
     /// Puts a new task into the state, at its first occurrence.
@@ -382,7 +406,8 @@ impl Shard<'_, '_> {
     fn remove(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
         self.unschedule(id, task, at)?;
         self.take_task(id, task)?;
-        if let Role::StandIn { task, .. } = task.role {
+        self.unenrol(id, task);
+        if let Some(task) = task.stands_in_for() {
             self.forget_stand_in(task, id)?;
         }
         if let Some(schedule) = task.schedule {
@@ -398,14 +423,16 @@ impl Shard<'_, '_> {
         let row = TimelineRow {
             occurrence: at.occurrence,
             attempt: at.attempt,
-            recurring: task.recurrence.is_some(),
+            recurring: task.is_recurring(),
             namespace: task.owner.namespace,
             client: task.owner.client,
         };
         self.meta.begins.schedule(at.due_ms);
         self.rows.put_once(Key::timeline(self.group, at.due_ms, id), &row, TIMELINE_ROW_BYTES);
-        let mine = Key::by_client(self.group, task.owner, at.due_ms, id);
-        self.rows.put_once(mine, &row, TIMELINE_ROW_BYTES);
+        if task.role.is_indexed_by_client() {
+            let mine = Key::by_client(self.group, task.owner, at.due_ms, id);
+            self.rows.put_once(mine, &row, TIMELINE_ROW_BYTES);
+        }
         self.schedule_labels(id, task, at.due_ms, &row)?;
         if *at != first_cursor(task) {
             self.rows.put(Key::cursor(self.group, id), at);
@@ -416,7 +443,9 @@ impl Shard<'_, '_> {
     /// To be called while the task is stored as it was when it was scheduled.
     fn unschedule(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
         self.rows.delete_once(Key::timeline(self.group, at.due_ms, id));
-        self.rows.delete_once(Key::by_client(self.group, task.owner, at.due_ms, id));
+        if task.role.is_indexed_by_client() {
+            self.rows.delete_once(Key::by_client(self.group, task.owner, at.due_ms, id));
+        }
         self.unschedule_labels(id, task, at)?;
         if *at != first_cursor(task) {
             self.rows.delete(Key::cursor(self.group, id));
@@ -425,7 +454,8 @@ impl Shard<'_, '_> {
     }
 
     /// Moves a task from where it stands to its next attempt.
-    fn advance(&mut self, id: TaskId, task: &TaskRow, from: &CursorRow, to: CursorRow) -> Result<(), StoreError> {
+    fn advance(&mut self, id: TaskId, task: &TaskRow, from: &CursorRow, mut to: CursorRow) -> Result<(), StoreError> {
+        to.note = from.note.clone().filter(|_| to.is_paused());
         self.unschedule(id, task, from)?;
         self.schedule(id, task, &to)?;
         self.tell_due(id, task, to.due_ms);
@@ -475,25 +505,32 @@ pub fn first_cursor(task: &TaskRow) -> CursorRow {
 
 /// Where every occurrence begins.
 fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
-    CursorRow { due_ms, occurrence, attempt: 1, failure: None, out_due_ms: None }
+    CursorRow { due_ms, occurrence, attempt: 1, failure: None, out_due_ms: None, timing: None, note: None }
 }
 
 /// The task and occurrence in whose name this one goes out.
 pub fn shown_as(id: TaskId, task: &TaskRow, occurrence: u64) -> (TaskId, u64) {
     match &task.role {
-        Role::Own => (id, occurrence),
+        Role::Own | Role::Run(_) => (id, occurrence),
         Role::StandIn { task, occurrence, .. } => (*task, *occurrence),
         Role::Copy(copy) => (copy.letter.task, copy.occurrence),
+        Role::Timetable(timed) => (timed.backfills.unwrap_or(id), occurrence),
     }
 }
 
-/// When the occurrence that goes out was due.
-pub fn shown_due(task: &TaskRow, occurrence: u64) -> InstantMs {
+/// When the occurrence that goes out was due; 0 if it is not planned yet.
+pub fn shown_due(task: &TaskRow, at: &CursorRow) -> InstantMs {
     match &task.role {
-        Role::Own => occurrence_due(task, occurrence),
+        Role::Own | Role::Run(_) => occurrence_due(task, at.occurrence),
         Role::StandIn { due_ms, .. } => *due_ms,
         Role::Copy(copy) => copy.due_ms,
+        Role::Timetable(_) => at.timing.as_ref().and_then(|timing| timing.due_ms()).unwrap_or(0),
     }
+}
+
+/// Where a task stands in its own timetable; `None` if it has none.
+pub fn timing_of<'a>(task: &TaskRow, at: &'a CursorRow) -> Option<&'a Timing> {
+    task.timed().and(at.timing.as_deref())
 }
 
 /// A task and where it stands, as the firing room and `get` read it.

@@ -1,5 +1,7 @@
 //! From messages to the vocabulary, with checks, and back.
 
+mod timetable;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -10,6 +12,8 @@ use boomerang_task::{
     Backoff, Callback, CallbackOptions, Delivery, Failure, FailureClass, Headers, InstantMs, Invalid, Missed, Policy,
     Protocol, Recurrence, Retry, Secret,
 };
+
+pub use timetable::{preview_count, preview_to, timetable_from, timetable_of, timetable_to};
 
 /// Content type of a task whose payload is an encoded [`proto::NewJob`].
 pub const JOB_CONTENT_TYPE: &str = "application/vnd.boomerang.job+protobuf";
@@ -26,6 +30,7 @@ pub fn callback_from(message: &proto::CallbackConfig) -> Result<Callback, Invali
         Ok(callback_config::Protocol::Http) => Protocol::Http,
         Ok(callback_config::Protocol::Udp) => Protocol::Udp,
         Ok(callback_config::Protocol::Queue) => Protocol::Queue,
+        Ok(callback_config::Protocol::Workflow) => Protocol::Workflow,
         Err(_) => return Err(Invalid::new(format!("callback.protocol: {} is unknown", message.protocol))),
     };
     let options = CallbackOptions {
@@ -52,6 +57,7 @@ pub fn callback_shown(callback: &Callback) -> proto::CallbackConfig {
         Protocol::Http => callback_config::Protocol::Http,
         Protocol::Udp => callback_config::Protocol::Udp,
         Protocol::Queue => callback_config::Protocol::Queue,
+        Protocol::Workflow => callback_config::Protocol::Workflow,
     };
     let CallbackOptions { secret: _, timeout_ms, acknowledge, http2, follow_redirects } = callback.options;
     proto::CallbackConfig {
@@ -76,7 +82,7 @@ pub fn url_shown(callback: &Callback) -> String {
 
 /// The endpoint without secrets. An `@` in the name of a queue marks none.
 fn endpoint_shown(callback: &Callback) -> String {
-    if callback.is_queue() { callback.endpoint.to_string() } else { without_password(callback.endpoint.as_str()) }
+    if callback.is_long() { callback.endpoint.to_string() } else { without_password(callback.endpoint.as_str()) }
 }
 
 /// An address without the name and the password that may stand in it.
@@ -134,7 +140,7 @@ pub fn dead_letter_to(destination: &str) -> proto::DlqPolicy {
 
 /// Without a password, for whoever looks.
 pub fn dead_letter_shown(destination: &str) -> proto::DlqPolicy {
-    if destination.starts_with("queue://") {
+    if destination.starts_with("queue://") || destination.starts_with("workflow://") {
         return dead_letter_to(destination);
     }
     proto::DlqPolicy { destination: without_password(destination) }

@@ -33,6 +33,7 @@ pub mod fuzz;
 pub mod operations;
 pub mod problems;
 pub mod routing;
+pub mod workflows;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -43,7 +44,7 @@ use proto::BoomerangEnvelope;
 use proto::LogChunk;
 
 /// The messages of `proto/client.proto` and `proto/callback.proto`.
-#[allow(clippy::pedantic, missing_docs)]
+#[allow(clippy::pedantic, clippy::large_enum_variant, missing_docs)]
 pub mod proto {
     include!("generated/boomerang.rs");
 

@@ -6,6 +6,8 @@
 //! - [`operation`]: what an operation is
 //! - tasks: [`register_task`], [`register_tasks`], [`cancel_task`], [`cancel_tasks`], [`update_task`], [`pause_task`],
 //!   [`trigger_task`], [`backfill_task`], [`get_task`], [`list_tasks`]; what they share: [`tasks`], [`gathered`]
+//! - timetables: [`preview_schedule`], [`zones`], [`list_zone_changes`], [`date_lists`]; what they share: [`timetables`]; the ledger:
+//!   [`history`]
 //! - all tasks that a filter names: [`start_bulk`], [`list_bulk`], [`stop_bulk`]; what they share: [`bulk_changes`]
 //! - the logs of jobs: [`append_log`], [`read_log`]
 //! - [`list_labels`]: how many tasks have which
@@ -17,6 +19,7 @@
 //! - jobs: [`submit_jobs`], [`get_job`], [`list_jobs`], [`cancel_job`], [`retry_job`]; for workers: [`poll`], [`heartbeat`],
 //!   [`finish_job`], [`worker_beat`]; for operators: [`put_queue`], [`list_queues`], [`purge_queue`], [`list_workers`],
 //!   [`drain_worker`]; between nodes: [`partition`]; what they share: [`super::work`]
+//! - [`workflows`] and their runs, with [`list_runs`]
 //! - [`usage`]: how much somebody has; [`shard_map`]: who leads what
 
 mod administration;
@@ -28,6 +31,7 @@ mod cancel_task;
 mod cancel_tasks;
 pub(super) mod cluster;
 mod create_key;
+mod date_lists;
 mod dead_letters;
 mod drain_worker;
 mod finish_job;
@@ -36,6 +40,7 @@ mod get_dead_letter;
 mod get_job;
 mod get_task;
 mod heartbeat;
+mod history;
 mod labels;
 mod list_audit;
 mod list_bulk;
@@ -47,12 +52,15 @@ mod list_keys;
 mod list_labels;
 mod list_namespaces;
 mod list_queues;
+mod list_runs;
 mod list_tasks;
 mod list_workers;
+mod list_zone_changes;
 pub(super) mod operation;
 mod partition;
 mod pause_task;
 mod poll;
+mod preview_schedule;
 mod purge_dead_letters;
 mod purge_queue;
 mod put_namespace;
@@ -74,11 +82,16 @@ mod start_bulk;
 mod stop_bulk;
 mod submit_jobs;
 pub(super) mod tasks;
+#[cfg(test)]
+mod timetable_tests;
+mod timetables;
 mod trigger_task;
 mod update_task;
 mod upgrade;
 mod usage;
 mod worker_beat;
+mod workflows;
+mod zones;
 
 use std::sync::Arc;
 
@@ -211,6 +224,9 @@ async fn ask_until<O: Operation>(
 ) {
     if let Err(error) = session.caller.check(O::RIGHT) {
         return respond(Err(error.into()));
+    }
+    if let Some(Err(problem)) = request.least_format().map(|format| tasks::since(service, format)) {
+        return respond(Err(problem));
     }
     let request = match request.attended(service, &session) {
         Err(request) => request,

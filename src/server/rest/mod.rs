@@ -11,7 +11,9 @@
 //! - [`json`]: bodies and queries; [`times`]: spans and instants as people write them; [`cursors`]: from page to page
 //! - [`tasks`], [`new_task`], [`task`], [`labels`], [`bulk`], [`occurrences`], [`schedules`], [`publish`], [`policy`], [`dead_letters`],
 //!   [`events`] with [`watchers`], [`administration`], [`roles`], [`quotas`], [`cluster`]: what there is
+//! - [`timetable`], [`preview`], [`zones`], [`date_lists`]: cron lines and what they refer to
 //! - [`jobs`], [`new_job`], [`job`], [`logs`], [`queues`], [`leases`], [`workers`]: the same for work; [`waiting`]: long polls
+//! - [`workflows`], [`workflow_runs`], [`workflow_run`], [`workflow_verbs`]: workflows and their runs
 //!
 //! Each handler carries its description, from which `docs/openapi.json` is made; a node shows it at `/v1/openapi.json`.
 
@@ -21,6 +23,7 @@ mod bulk;
 mod cluster;
 mod compat_jobs;
 mod cursors;
+mod date_lists;
 mod dead_letters;
 mod events;
 mod failure;
@@ -37,6 +40,7 @@ mod new_task;
 mod occurrences;
 mod original_web;
 mod policy;
+mod preview;
 mod publish;
 mod queues;
 mod quotas;
@@ -48,9 +52,15 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod times;
+mod timetable;
 mod waiting;
 mod watchers;
 mod workers;
+mod workflow_run;
+mod workflow_runs;
+mod workflow_verbs;
+mod workflows;
+mod zones;
 
 use std::sync::Arc;
 
@@ -112,6 +122,8 @@ pub(super) struct Rest {
         (name = "queues", description = "Where jobs wait, and by which rules"),
         (name = "leases", description = "What a worker does with a job, from the claim to the end of the run"),
         (name = "workers", description = "Who takes jobs, and whether they are alive"),
+        (name = "workflows", description = "Steps that wait for each other, stored under a name with versions"),
+        (name = "runs", description = "Workflows that were started"),
         (name = "events", description = "What has happened lately, for those who watch"),
         (name = "access", description = "Who may do what; for administrators"),
         (name = "cluster", description = "Nodes, and what they hold; for administrators of all namespaces"),
@@ -146,6 +158,15 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(schedules::pause))
         .routes(routes!(schedules::resume))
         .routes(routes!(schedules::trigger))
+        .routes(routes!(schedules::history))
+        .routes(routes!(schedules::next_times))
+        .routes(routes!(schedules::backfill))
+        .routes(routes!(preview::preview))
+        .routes(routes!(zones::status))
+        .routes(routes!(zones::update))
+        .routes(routes!(zones::list_changes))
+        .routes(routes!(date_lists::list))
+        .routes(routes!(date_lists::put, date_lists::show, date_lists::remove))
         .routes(routes!(dead_letters::list))
         .routes(routes!(dead_letters::show, dead_letters::remove))
         .routes(routes!(dead_letters::replay))
@@ -175,6 +196,22 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(workers::drain))
         .routes(routes!(workers::resume))
         .routes(routes!(workers::leave))
+        .routes(routes!(workflows::list))
+        .routes(routes!(workflows::put, workflows::show, workflows::remove))
+        .routes(routes!(workflows::start))
+        .routes(routes!(workflows::publish))
+        .routes(routes!(workflow_runs::list))
+        .routes(routes!(workflow_runs::show))
+        .routes(routes!(workflow_runs::steps))
+        .routes(routes!(workflow_runs::history))
+        .routes(routes!(workflow_verbs::cancel))
+        .routes(routes!(workflow_verbs::pause))
+        .routes(routes!(workflow_verbs::resume))
+        .routes(routes!(workflow_verbs::retry))
+        .routes(routes!(workflow_verbs::signal))
+        .routes(routes!(workflow_verbs::approve))
+        .routes(routes!(workflow_verbs::reject))
+        .routes(routes!(workflow_verbs::complete))
         .routes(routes!(events::list))
         .routes(routes!(administration::clients))
         .routes(routes!(administration::put_client, administration::remove_client))

@@ -10,7 +10,9 @@ mod jobs;
 mod operators;
 mod original;
 mod tasks;
+mod timetables;
 mod web;
+mod workflows;
 
 use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
@@ -74,6 +76,9 @@ async fn failed_on(all: &[NodeProcess]) -> Vec<&'static str> {
         tasks::a_recurring_task_has_a_past_and_a_future,
         tasks::filters_find_tasks,
         tasks::dead_letters_are_replayed_and_purged,
+        timetables::a_cron_schedule_fires_and_keeps_a_ledger,
+        timetables::a_preview_shows_gaps_and_holidays,
+        timetables::wrong_timetables_are_refused,
         operators::clients_and_keys_come_and_go,
         operators::nodes_and_groups_are_shown,
         operators::each_trouble_is_told_once,
@@ -101,8 +106,17 @@ async fn failed_on(all: &[NodeProcess]) -> Vec<&'static str> {
         jobs::a_schedule_submits_its_job_again,
         jobs::wrong_work_is_refused_by_its_field,
         compat_jobs::a_simple_worker_runs_a_job,
+        compat_jobs::a_job_with_a_schedule_recurs,
         compat_jobs::the_job_of_a_lost_worker_reaches_another,
         compat_jobs::simple_clients_get_simple_errors,
+        workflows::a_run_keeps_its_version,
+        workflows::outputs_pass_through_callbacks_children_and_workflows,
+        workflows::workers_do_steps_and_a_failed_run_is_retried,
+        workflows::steps_wait_for_tokens_approvals_and_signals,
+        workflows::a_run_is_paused_and_cancelled_and_the_next_takes_its_turn,
+        workflows::events_and_tasks_start_runs,
+        workflows::wrong_workflows_and_verbs_are_refused,
+        grpc::a_workflow_runs,
         // These keep the nodes busy.
         grpc::each_task_of_a_stream_is_answered_in_its_turn,
         events::a_flood_is_counted,

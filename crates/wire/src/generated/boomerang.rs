@@ -492,7 +492,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 116, 117, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -620,6 +620,34 @@ pub mod boomerang_envelope {
         BackfillTaskRequest(super::BackfillTaskRequest),
         #[prost(message, tag = "61")]
         BackfillTaskResponse(super::BackfillTaskResponse),
+        #[prost(message, tag = "110")]
+        PreviewScheduleRequest(super::PreviewScheduleRequest),
+        #[prost(message, tag = "111")]
+        PreviewScheduleResponse(super::PreviewScheduleResponse),
+        #[prost(message, tag = "112")]
+        ZoneStatusRequest(super::ZoneStatusRequest),
+        #[prost(message, tag = "113")]
+        ZoneStatusResponse(super::ZoneStatusResponse),
+        #[prost(message, tag = "114")]
+        UpdateZonesRequest(super::UpdateZonesRequest),
+        #[prost(message, tag = "115")]
+        UpdateZonesResponse(super::UpdateZonesResponse),
+        #[prost(message, tag = "116")]
+        ListZoneChangesRequest(super::ListZoneChangesRequest),
+        #[prost(message, tag = "117")]
+        ListZoneChangesResponse(super::ListZoneChangesResponse),
+        #[prost(message, tag = "118")]
+        PutDateListRequest(super::PutDateListRequest),
+        #[prost(message, tag = "119")]
+        PutDateListResponse(super::PutDateListResponse),
+        #[prost(message, tag = "120")]
+        ListDateListsRequest(super::ListDateListsRequest),
+        #[prost(message, tag = "121")]
+        ListDateListsResponse(super::ListDateListsResponse),
+        #[prost(message, tag = "122")]
+        DeleteDateListRequest(super::DeleteDateListRequest),
+        #[prost(message, tag = "123")]
+        DeleteDateListResponse(super::DeleteDateListResponse),
         #[prost(message, tag = "62")]
         ListEventsRequest(super::ListEventsRequest),
         #[prost(message, tag = "63")]
@@ -716,6 +744,74 @@ pub mod boomerang_envelope {
         PartitionRequest(super::PartitionRequest),
         #[prost(message, tag = "109")]
         PartitionResponse(super::PartitionResponse),
+        #[prost(message, tag = "130")]
+        PutWorkflowRequest(super::PutWorkflowRequest),
+        #[prost(message, tag = "131")]
+        PutWorkflowResponse(super::PutWorkflowResponse),
+        #[prost(message, tag = "132")]
+        GetWorkflowRequest(super::GetWorkflowRequest),
+        #[prost(message, tag = "133")]
+        GetWorkflowResponse(super::GetWorkflowResponse),
+        #[prost(message, tag = "134")]
+        ListWorkflowsRequest(super::ListWorkflowsRequest),
+        #[prost(message, tag = "135")]
+        ListWorkflowsResponse(super::ListWorkflowsResponse),
+        #[prost(message, tag = "136")]
+        DeleteWorkflowRequest(super::DeleteWorkflowRequest),
+        #[prost(message, tag = "137")]
+        DeleteWorkflowResponse(super::DeleteWorkflowResponse),
+        #[prost(message, tag = "138")]
+        StartWorkflowRequest(super::StartWorkflowRequest),
+        #[prost(message, tag = "139")]
+        StartWorkflowResponse(super::StartWorkflowResponse),
+        #[prost(message, tag = "140")]
+        PublishEventRequest(super::PublishEventRequest),
+        #[prost(message, tag = "141")]
+        PublishEventResponse(super::PublishEventResponse),
+        #[prost(message, tag = "142")]
+        GetWorkflowRunRequest(super::GetWorkflowRunRequest),
+        #[prost(message, tag = "143")]
+        GetWorkflowRunResponse(super::GetWorkflowRunResponse),
+        #[prost(message, tag = "144")]
+        ListWorkflowRunsRequest(super::ListWorkflowRunsRequest),
+        #[prost(message, tag = "145")]
+        ListWorkflowRunsResponse(super::ListWorkflowRunsResponse),
+        #[prost(message, tag = "146")]
+        ListWorkflowStepsRequest(super::ListWorkflowStepsRequest),
+        #[prost(message, tag = "147")]
+        ListWorkflowStepsResponse(super::ListWorkflowStepsResponse),
+        #[prost(message, tag = "148")]
+        WorkflowHistoryRequest(super::WorkflowHistoryRequest),
+        #[prost(message, tag = "149")]
+        WorkflowHistoryResponse(super::WorkflowHistoryResponse),
+        #[prost(message, tag = "150")]
+        CancelWorkflowRunRequest(super::CancelWorkflowRunRequest),
+        #[prost(message, tag = "151")]
+        CancelWorkflowRunResponse(super::CancelWorkflowRunResponse),
+        #[prost(message, tag = "152")]
+        PauseWorkflowRunRequest(super::PauseWorkflowRunRequest),
+        #[prost(message, tag = "153")]
+        PauseWorkflowRunResponse(super::PauseWorkflowRunResponse),
+        #[prost(message, tag = "154")]
+        RetryWorkflowRunRequest(super::RetryWorkflowRunRequest),
+        #[prost(message, tag = "155")]
+        RetryWorkflowRunResponse(super::RetryWorkflowRunResponse),
+        #[prost(message, tag = "156")]
+        SignalWorkflowRunRequest(super::SignalWorkflowRunRequest),
+        #[prost(message, tag = "157")]
+        SignalWorkflowRunResponse(super::SignalWorkflowRunResponse),
+        #[prost(message, tag = "158")]
+        ApproveStepRequest(super::ApproveStepRequest),
+        #[prost(message, tag = "159")]
+        ApproveStepResponse(super::ApproveStepResponse),
+        #[prost(message, tag = "160")]
+        CompleteStepRequest(super::CompleteStepRequest),
+        #[prost(message, tag = "161")]
+        CompleteStepResponse(super::CompleteStepResponse),
+        #[prost(message, tag = "162")]
+        PlaceRunRequest(super::PlaceRunRequest),
+        #[prost(message, tag = "163")]
+        PlaceRunResponse(super::PlaceRunResponse),
     }
 }
 /// What goes beyond a status and a text, where it is known. Part of every answer.
@@ -923,6 +1019,9 @@ pub struct Task {
     /// before, and is due when that one would have been unless it says when. Wherever a task_id is asked for, "@name" means it. Since the cluster writes format 13. Not with a dedup_key or an origin.
     #[prost(bool, tag = "31")]
     pub schedule: bool,
+    /// When it is due, instead of delay_ms, due_ms, repeat_interval_ms and recurrence. Since the cluster writes format 16.
+    #[prost(message, optional, tag = "32")]
+    pub timetable: ::core::option::Option<Timetable>,
 }
 /// Which of a sender's registrations this is. One that comes again gets the answer to the first, and nothing is stored
 /// twice; the node remembers only those that the sender has had no answer to.
@@ -1006,6 +1105,508 @@ pub mod recurrence {
             }
         }
     }
+}
+/// When a task is due: at every instant that `every`, `cron` or `at_ms` names and no exclusion does.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Timetable {
+    /// At most 16 intervals and cron lines together.
+    #[prost(message, repeated, tag = "1")]
+    pub every: ::prost::alloc::vec::Vec<timetable::Every>,
+    /// Five fields, or six with seconds first; see docs/PROTOCOL.md.
+    #[prost(string, repeated, tag = "2")]
+    pub cron: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// At most 1,000 instants.
+    #[prost(uint64, repeated, tag = "3")]
+    pub at_ms: ::prost::alloc::vec::Vec<u64>,
+    /// Local times at which nothing is due; a line of five fields covers whole minutes. At most 16.
+    #[prost(string, repeated, tag = "4")]
+    pub except_cron: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of schedules of the same client at whose instants nothing is due; their own exclusions and counts are ignored. At most 4.
+    #[prost(string, repeated, tag = "5")]
+    pub except_schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of date lists of the namespace on whose local dates nothing is due. At most 4.
+    #[prost(string, repeated, tag = "6")]
+    pub except_dates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Like "Europe/Berlin". Empty: what CRON_TZ= in a line says, or else UTC.
+    #[prost(string, tag = "7")]
+    pub zone: ::prost::alloc::string::String,
+    #[prost(enumeration = "timetable::DstGap", tag = "8")]
+    pub dst_gap: i32,
+    #[prost(enumeration = "timetable::DstOverlap", tag = "9")]
+    pub dst_overlap: i32,
+    /// Each occurrence starts later than it is due by a fixed span below this one; at most a day.
+    #[prost(uint64, tag = "10")]
+    pub spread_ms: u64,
+    /// Nothing is due before start_ms or after end_ms; 0 is no bound.
+    #[prost(uint64, tag = "11")]
+    pub start_ms: u64,
+    #[prost(uint64, tag = "12")]
+    pub end_ms: u64,
+    /// The task ends after so many due instants; 0 is never.
+    #[prost(uint64, tag = "13")]
+    pub count: u64,
+    #[prost(enumeration = "recurrence::Missed", tag = "14")]
+    pub missed: i32,
+    /// 0 is 100.
+    #[prost(uint32, tag = "15")]
+    pub missed_max: u32,
+    /// An occurrence that can start no more than this late is not missed. 0 leaves it to the node.
+    #[prost(uint64, tag = "16")]
+    pub grace_ms: u64,
+    #[prost(enumeration = "timetable::Overlap", tag = "17")]
+    pub overlap: i32,
+    /// 0 is 100.
+    #[prost(uint32, tag = "18")]
+    pub buffer_max: u32,
+}
+/// Nested message and enum types in `Timetable`.
+pub mod timetable {
+    #[allow(clippy::all)]
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Every {
+        #[prost(uint64, tag = "1")]
+        pub interval_ms: u64,
+        /// Due when the milliseconds since 1970, divided by the interval, leave this remainder. Absent: counted from start_ms, or
+        /// else from the registration.
+        #[prost(uint64, optional, tag = "2")]
+        pub phase_ms: ::core::option::Option<u64>,
+    }
+    /// What becomes of a fixed time of day that the clocks jump over.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum DstGap {
+        /// It is due at the end of the gap, unless that is longer than three hours.
+        GapShift = 0,
+        GapSkip = 1,
+    }
+    impl DstGap {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::GapShift => "GAP_SHIFT",
+                Self::GapSkip => "GAP_SKIP",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "GAP_SHIFT" => Some(Self::GapShift),
+                "GAP_SKIP" => Some(Self::GapSkip),
+                _ => None,
+            }
+        }
+    }
+    /// What becomes of a fixed time of day that the clocks show twice.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum DstOverlap {
+        First = 0,
+        Both = 1,
+    }
+    impl DstOverlap {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::First => "FIRST",
+                Self::Both => "BOTH",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "FIRST" => Some(Self::First),
+                "BOTH" => Some(Self::Both),
+                _ => None,
+            }
+        }
+    }
+    /// What becomes of a due instant while the occurrence before is out or being retried.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Overlap {
+        /// One waits; further ones are merged into it.
+        BufferOne = 0,
+        Skip = 1,
+        /// Up to buffer_max wait, and are run one after the other.
+        BufferAll = 2,
+        Allow = 3,
+        CancelPrevious = 4,
+    }
+    impl Overlap {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::BufferOne => "BUFFER_ONE",
+                Self::Skip => "SKIP",
+                Self::BufferAll => "BUFFER_ALL",
+                Self::Allow => "ALLOW",
+                Self::CancelPrevious => "CANCEL_PREVIOUS",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "BUFFER_ONE" => Some(Self::BufferOne),
+                "SKIP" => Some(Self::Skip),
+                "BUFFER_ALL" => Some(Self::BufferAll),
+                "ALLOW" => Some(Self::Allow),
+                "CANCEL_PREVIOUS" => Some(Self::CancelPrevious),
+                _ => None,
+            }
+        }
+    }
+}
+/// The next due instants of a timetable or of a task; nothing is stored.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PreviewScheduleRequest {
+    /// One of these two.
+    #[prost(message, optional, tag = "1")]
+    pub timetable: ::core::option::Option<Timetable>,
+    #[prost(string, tag = "2")]
+    pub task_id: ::prost::alloc::string::String,
+    /// With a timetable: the name that the schedule will have, which decides H, ~ and the spread.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// Instants strictly after this one; 0 is now.
+    #[prost(uint64, tag = "4")]
+    pub from_ms: u64,
+    /// 0 is 10; at most 1,000. Up to as many excluded instants come on top.
+    #[prost(uint32, tag = "5")]
+    pub count: u32,
+    /// A second zone to show the instants in.
+    #[prost(string, tag = "6")]
+    pub viewer_zone: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PreviewScheduleResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub instants: ::prost::alloc::vec::Vec<PreviewedInstant>,
+    /// The timetable in words.
+    #[prost(string, tag = "4")]
+    pub explanation: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub zone: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub zones_version: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PreviewedInstant {
+    #[prost(uint64, tag = "1")]
+    pub due_ms: u64,
+    /// RFC 3339 with the offset of the timetable's zone, and with that of viewer_zone if there is one.
+    #[prost(string, tag = "2")]
+    pub local: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub viewer_local: ::prost::alloc::string::String,
+    /// Like "CEST".
+    #[prost(string, tag = "4")]
+    pub abbreviation: ::prost::alloc::string::String,
+    #[prost(enumeration = "previewed_instant::Dst", tag = "5")]
+    pub dst: i32,
+    /// Empty when it is due. Otherwise "cron:", "schedule:" or "dates:", and the line or name that excludes it.
+    #[prost(string, tag = "6")]
+    pub excluded_by: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "7")]
+    pub spread_ms: u64,
+}
+/// Nested message and enum types in `PreviewedInstant`.
+pub mod previewed_instant {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Dst {
+        None = 0,
+        /// Moved to the end of a gap.
+        Shifted = 1,
+        /// The first and the second time that the clocks show this time.
+        First = 2,
+        Second = 3,
+        /// The offset from UTC is not that of the instant before.
+        OffsetChanged = 4,
+    }
+    impl Dst {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::None => "NONE",
+                Self::Shifted => "SHIFTED",
+                Self::First => "FIRST",
+                Self::Second => "SECOND",
+                Self::OffsetChanged => "OFFSET_CHANGED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "NONE" => Some(Self::None),
+                "SHIFTED" => Some(Self::Shifted),
+                "FIRST" => Some(Self::First),
+                "SECOND" => Some(Self::Second),
+                "OFFSET_CHANGED" => Some(Self::OffsetChanged),
+                _ => None,
+            }
+        }
+    }
+}
+/// Which zone data the cluster computes with.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZoneStatusRequest {}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZoneStatusResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    /// Like "2026f"; empty while the cluster has stored none.
+    #[prost(string, tag = "3")]
+    pub version: ::prost::alloc::string::String,
+    /// Grows with each update that changes something.
+    #[prost(uint64, tag = "4")]
+    pub revision: u64,
+    #[prost(uint64, tag = "5")]
+    pub updated_ms: u64,
+    /// Of the data in the release of the node that answers.
+    #[prost(string, tag = "6")]
+    pub bundled_version: ::prost::alloc::string::String,
+    /// The names of all zones, sorted.
+    #[prost(string, repeated, tag = "7")]
+    pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Those whose data the latest update changed.
+    #[prost(string, repeated, tag = "8")]
+    pub changed_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// Stores zone data; next due instants are then computed anew. For administrators of all namespaces.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateZonesRequest {
+    /// Each takes the place of the zone of its name; others stay. None: all that the release of the answering node has.
+    #[prost(message, repeated, tag = "1")]
+    pub zones: ::prost::alloc::vec::Vec<ZoneData>,
+    /// Of the zones given, at most 32 bytes.
+    #[prost(string, tag = "2")]
+    pub version: ::prost::alloc::string::String,
+    /// Only says what would change.
+    #[prost(bool, tag = "3")]
+    pub dry_run: bool,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZoneData {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in RFC 9636, at most 16 KiB.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub tzif: ::prost::bytes::Bytes,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateZonesResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub version: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub revision: u64,
+    #[prost(string, repeated, tag = "5")]
+    pub changed_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// The tasks whose next due instant was moved by new zone data.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListZoneChangesRequest {
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "1")]
+    pub limit: u32,
+    #[prost(string, tag = "2")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListZoneChangesResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub changes: ::prost::alloc::vec::Vec<ZoneChange>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZoneChange {
+    #[prost(string, tag = "1")]
+    pub task_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub zone: ::prost::alloc::string::String,
+    /// Of the zone data that moved it.
+    #[prost(uint64, tag = "5")]
+    pub revision: u64,
+    #[prost(uint64, tag = "6")]
+    pub old_due_ms: u64,
+    /// 0: it is never due again.
+    #[prost(uint64, tag = "7")]
+    pub new_due_ms: u64,
+}
+/// Dates of a namespace, such as its holidays, that timetables exclude by name.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DateList {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Like "2030-12-25", sorted.
+    #[prost(string, repeated, tag = "2")]
+    pub dates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, tag = "3")]
+    pub note: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub updated_ms: u64,
+}
+/// Makes a date list or replaces it.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutDateListRequest {
+    /// 1 to 64 letters, digits, '-', '\_' and '.'.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// At most 4,000.
+    #[prost(string, repeated, tag = "2")]
+    pub dates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// At most 1,024 bytes.
+    #[prost(string, tag = "3")]
+    pub note: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutDateListResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub list: ::core::option::Option<DateList>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListDateListsRequest {
+    /// Only this one; NOT_FOUND if there is none.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListDateListsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    /// By name.
+    #[prost(message, repeated, tag = "3")]
+    pub lists: ::prost::alloc::vec::Vec<DateList>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// Timetables that still name the list exclude nothing by it.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteDateListRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteDateListResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
 }
 /// Many registrations in one message. They are stored one by one: some may be refused.
 #[allow(clippy::all)]
@@ -1103,6 +1704,9 @@ pub struct PauseTaskRequest {
     /// False resumes it.
     #[prost(bool, tag = "2")]
     pub paused: bool,
+    /// Why it is paused, at most 1,024 bytes; shown until it is resumed. Since the cluster writes format 16.
+    #[prost(string, tag = "3")]
+    pub note: ::prost::alloc::string::String,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1982,6 +2586,9 @@ pub mod callback_config {
         Udp = 3,
         /// The endpoint is the name of a queue, in which each attempt becomes a job. Since the cluster writes format 15.
         Queue = 20,
+        /// The endpoint is the name of a workflow. Each attempt starts a run, with the payload as its input, and ends as that run ends.
+        /// Since the cluster writes format 16.
+        Workflow = 21,
     }
     impl Protocol {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1995,6 +2602,7 @@ pub mod callback_config {
                 Self::Http => "HTTP",
                 Self::Udp => "UDP",
                 Self::Queue => "QUEUE",
+                Self::Workflow => "WORKFLOW",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2005,6 +2613,7 @@ pub mod callback_config {
                 "HTTP" => Some(Self::Http),
                 "UDP" => Some(Self::Udp),
                 "QUEUE" => Some(Self::Queue),
+                "WORKFLOW" => Some(Self::Workflow),
                 _ => None,
             }
         }
@@ -2313,6 +2922,12 @@ pub mod event {
         WorkerUp = 15,
         /// A worker has missed three beats.
         WorkerDead = 16,
+        /// Of a workflow run, whose id is `task_id` and whose workflow is `name`.
+        RunStarted = 17,
+        /// It was paused, resumed, retried or cancelled, or some of its steps have changed their state.
+        RunChanged = 18,
+        /// `failure` is empty if it has succeeded.
+        RunEnded = 19,
     }
     impl What {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -2338,6 +2953,9 @@ pub mod event {
                 Self::NodeDown => "NODE_DOWN",
                 Self::WorkerUp => "WORKER_UP",
                 Self::WorkerDead => "WORKER_DEAD",
+                Self::RunStarted => "RUN_STARTED",
+                Self::RunChanged => "RUN_CHANGED",
+                Self::RunEnded => "RUN_ENDED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2360,6 +2978,9 @@ pub mod event {
                 "NODE_DOWN" => Some(Self::NodeDown),
                 "WORKER_UP" => Some(Self::WorkerUp),
                 "WORKER_DEAD" => Some(Self::WorkerDead),
+                "RUN_STARTED" => Some(Self::RunStarted),
+                "RUN_CHANGED" => Some(Self::RunChanged),
+                "RUN_ENDED" => Some(Self::RunEnded),
                 _ => None,
             }
         }
@@ -2373,6 +2994,12 @@ pub struct GetTaskRequest {
     /// Also what became of earlier occurrences. Then a task that has ended is answered with OK, without task.
     #[prost(bool, tag = "20")]
     pub history: bool,
+    /// Most entries of the history; 0 is 100, at most 1,000.
+    #[prost(uint32, tag = "21")]
+    pub history_limit: u32,
+    /// The next_history_token of the page before.
+    #[prost(string, tag = "22")]
+    pub history_token: ::prost::alloc::string::String,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2388,6 +3015,9 @@ pub struct GetTaskResponse {
     pub history: ::prost::alloc::vec::Vec<Occurrence>,
     #[prost(message, optional, tag = "21")]
     pub detail: ::core::option::Option<Detail>,
+    /// Where older history goes on; empty at its end.
+    #[prost(string, tag = "22")]
+    pub next_history_token: ::prost::alloc::string::String,
 }
 /// What became of a due instant, or of several in a row.
 #[allow(clippy::all)]
@@ -2411,6 +3041,17 @@ pub struct Occurrence {
     /// So many due instants from this one on.
     #[prost(uint64, tag = "8")]
     pub count: u64,
+    #[prost(enumeration = "occurrence::Reason", tag = "9")]
+    pub reason: i32,
+    /// With a timetable, due_ms is the nominal instant, and the occurrence was to start so much later.
+    #[prost(uint64, tag = "10")]
+    pub spread_ms: u64,
+    /// When the first attempt left; 0 when none did, or it is not known.
+    #[prost(uint64, tag = "11")]
+    pub fired_ms: u64,
+    /// The last of several due instants; 0 when there is one, or it is not known.
+    #[prost(uint64, tag = "12")]
+    pub last_due_ms: u64,
 }
 /// Nested message and enum types in `Occurrence`.
 pub mod occurrence {
@@ -2428,6 +3069,7 @@ pub mod occurrence {
     )]
     #[repr(i32)]
     pub enum Outcome {
+        /// A gap: the history had no room for these occurrences, or keeps them no longer.
         Unknown = 0,
         Acknowledged = 1,
         /// Every attempt failed.
@@ -2462,6 +3104,60 @@ pub mod occurrence {
                 "CANCELLED" => Some(Self::Cancelled),
                 "SKIPPED" => Some(Self::Skipped),
                 "MERGED" => Some(Self::Merged),
+                _ => None,
+            }
+        }
+    }
+    /// Why due instants were skipped, merged or cancelled.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Reason {
+        NoReason = 0,
+        /// They could not start within the grace.
+        Missed = 1,
+        /// The occurrence before was still out.
+        Overlap = 2,
+        Paused = 3,
+        /// More were waiting than missed_max or buffer_max allows.
+        OverCap = 4,
+        /// A later occurrence took its place, by CANCEL_PREVIOUS.
+        Superseded = 5,
+    }
+    impl Reason {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::NoReason => "NO_REASON",
+                Self::Missed => "MISSED",
+                Self::Overlap => "OVERLAP",
+                Self::Paused => "PAUSED",
+                Self::OverCap => "OVER_CAP",
+                Self::Superseded => "SUPERSEDED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "NO_REASON" => Some(Self::NoReason),
+                "MISSED" => Some(Self::Missed),
+                "OVERLAP" => Some(Self::Overlap),
+                "PAUSED" => Some(Self::Paused),
+                "OVER_CAP" => Some(Self::OverCap),
+                "SUPERSEDED" => Some(Self::Superseded),
                 _ => None,
             }
         }
@@ -2519,6 +3215,15 @@ pub struct TaskDetails {
     /// It is its client's schedule of its name.
     #[prost(bool, tag = "34")]
     pub schedule: bool,
+    /// As it was registered; repeat_interval_ms is then 0, and there is no recurrence.
+    #[prost(message, optional, tag = "35")]
+    pub timetable: ::core::option::Option<Timetable>,
+    /// Why it is paused.
+    #[prost(string, tag = "36")]
+    pub pause_note: ::prost::alloc::string::String,
+    /// With a timetable: the instant from which its intervals count that have neither phase nor start.
+    #[prost(uint64, tag = "110")]
+    pub anchor_ms: u64,
 }
 /// An occurrence whose every attempt failed.
 #[allow(clippy::all)]
@@ -4289,6 +4994,819 @@ pub struct PartitionResponse {
     /// The latest version of any queue's settings in the namespace.
     #[prost(uint64, tag = "9")]
     pub version: u64,
+}
+/// One version of a definition.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Workflow {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Counted from 1.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    #[prost(uint64, tag = "3")]
+    pub latest_version: u64,
+    #[prost(string, tag = "4")]
+    pub description: ::prost::alloc::string::String,
+    /// Who has stored this version.
+    #[prost(string, tag = "5")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub created_ms: u64,
+    /// With `finally`, without children.
+    #[prost(uint32, tag = "7")]
+    pub step_count: u32,
+    /// The events that start it.
+    #[prost(string, repeated, tag = "8")]
+    pub events: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A step as the definition has it.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkflowNode {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// callback, queue, command, container, workflow, sleep, signal, token, approval or children.
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    /// The steps that it waits for, by their positions in the graph.
+    #[prost(uint32, repeated, tag = "3")]
+    pub after: ::prost::alloc::vec::Vec<u32>,
+    /// As in the definition.
+    #[prost(string, tag = "4")]
+    pub when: ::prost::alloc::string::String,
+    #[prost(bool, tag = "5")]
+    pub fans_out: bool,
+    #[prost(bool, tag = "6")]
+    pub is_finally: bool,
+}
+/// Stores a new version, unless definition and secret are those of the latest one.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutWorkflowRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// JSON or YAML.
+    #[prost(string, tag = "2")]
+    pub text: ::prost::alloc::string::String,
+    /// Nothing is stored, and the version in the answer is 0.
+    #[prost(bool, tag = "3")]
+    pub validate_only: bool,
+    /// Signs the callbacks that say `signed`. Never shown.
+    #[prost(string, tag = "4")]
+    pub secret: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PutWorkflowResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub workflow: ::core::option::Option<Workflow>,
+    /// Whether the version is new.
+    #[prost(bool, tag = "4")]
+    pub created: bool,
+    /// Only with validate_only.
+    #[prost(message, repeated, tag = "5")]
+    pub graph: ::prost::alloc::vec::Vec<WorkflowNode>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetWorkflowRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// 0 is the latest.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetWorkflowResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub workflow: ::core::option::Option<Workflow>,
+    /// Canonical JSON: without blanks, with sorted keys.
+    #[prost(string, tag = "4")]
+    pub definition: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "5")]
+    pub graph: ::prost::alloc::vec::Vec<WorkflowNode>,
+}
+/// The latest version of each workflow, by name.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListWorkflowsRequest {
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "1")]
+    pub limit: u32,
+    #[prost(string, tag = "2")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListWorkflowsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub workflows: ::prost::alloc::vec::Vec<Workflow>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+/// Removes all versions. Runs that have started go on.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteWorkflowRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteWorkflowResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartWorkflowRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// 0 is the latest.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// Empty is `{}`.
+    #[prost(string, tag = "3")]
+    pub input: ::prost::alloc::string::String,
+    /// At most 256 bytes. The same key gives the same run of this workflow while that run is kept.
+    #[prost(string, tag = "4")]
+    pub dedup_key: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartWorkflowResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(string, tag = "3")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub version: u64,
+    /// The key was known, and nothing new was started.
+    #[prost(bool, tag = "5")]
+    pub duplicate: bool,
+}
+/// Between nodes: one leader's part of starting a run.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlaceRunRequest {
+    #[prost(enumeration = "place_run_request::Ask", tag = "1")]
+    pub ask: i32,
+    #[prost(uint32, tag = "2")]
+    pub slot: u32,
+    /// With FIND in the key's own slot: the slot that is noted for its run, unless one is.
+    #[prost(uint32, optional, tag = "3")]
+    pub reserve: ::core::option::Option<u32>,
+    /// Number of the last change to the namespace's workflows that the sender knows.
+    #[prost(uint64, tag = "4")]
+    pub serial: u64,
+    /// These four as in StartWorkflowRequest.
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "6")]
+    pub version: u64,
+    #[prost(bytes = "bytes", tag = "7")]
+    pub input: ::prost::bytes::Bytes,
+    #[prost(string, tag = "8")]
+    pub dedup_key: ::prost::alloc::string::String,
+    #[prost(string, tag = "9")]
+    pub started_by: ::prost::alloc::string::String,
+    /// Number of runs above it.
+    #[prost(uint32, tag = "10")]
+    pub depth: u32,
+    /// If it is new, it is cancelled from the outset.
+    #[prost(bool, tag = "11")]
+    pub recalled: bool,
+}
+/// Nested message and enum types in `PlaceRunRequest`.
+pub mod place_run_request {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Ask {
+        /// Of the leader of group 0: the serial of the namespace's workflows.
+        Catalog = 0,
+        /// What the slot knows of the idempotency key.
+        Find = 1,
+        Start = 2,
+    }
+    impl Ask {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Catalog => "CATALOG",
+                Self::Find => "FIND",
+                Self::Start => "START",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "CATALOG" => Some(Self::Catalog),
+                "FIND" => Some(Self::Find),
+                "START" => Some(Self::Start),
+                _ => None,
+            }
+        }
+    }
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlaceRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    /// These three as in StartWorkflowResponse, if there is a run.
+    #[prost(string, tag = "3")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub version: u64,
+    #[prost(bool, tag = "5")]
+    pub duplicate: bool,
+    /// The slot in which the run with this key belongs.
+    #[prost(uint32, optional, tag = "6")]
+    pub reserved: ::core::option::Option<u32>,
+    #[prost(uint64, tag = "7")]
+    pub serial: u64,
+}
+/// Starts each workflow whose latest version names the event.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PublishEventRequest {
+    #[prost(string, tag = "1")]
+    pub event: ::prost::alloc::string::String,
+    /// As in StartWorkflowRequest.
+    #[prost(string, tag = "2")]
+    pub input: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub dedup_key: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PublishEventResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub runs: ::prost::alloc::vec::Vec<publish_event_response::Started>,
+}
+/// Nested message and enum types in `PublishEventResponse`.
+pub mod publish_event_response {
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Started {
+        #[prost(string, tag = "1")]
+        pub workflow: ::prost::alloc::string::String,
+        /// Empty if the workflow has refused the input; `error` says why.
+        #[prost(string, tag = "2")]
+        pub run_id: ::prost::alloc::string::String,
+        #[prost(bool, tag = "3")]
+        pub duplicate: bool,
+        #[prost(string, tag = "4")]
+        pub error: ::prost::alloc::string::String,
+    }
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkflowRun {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub workflow: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    #[prost(enumeration = "workflow_run::State", tag = "4")]
+    pub state: i32,
+    /// Why it has failed or was cancelled; already there while `finally` runs.
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "7")]
+    pub created_ms: u64,
+    #[prost(uint64, tag = "8")]
+    pub started_ms: u64,
+    #[prost(uint64, tag = "9")]
+    pub ended_ms: u64,
+    /// Both are empty in lists.
+    #[prost(string, tag = "10")]
+    pub input: ::prost::alloc::string::String,
+    #[prost(string, tag = "11")]
+    pub output: ::prost::alloc::string::String,
+    #[prost(string, tag = "12")]
+    pub concurrency_key: ::prost::alloc::string::String,
+    /// `request`, `event:NAME`, `task:ID` (a task or a schedule) or `run:ID` (its parent).
+    #[prost(string, tag = "13")]
+    pub started_by: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "14")]
+    pub steps: ::core::option::Option<StepCounts>,
+}
+/// Nested message and enum types in `WorkflowRun`.
+pub mod workflow_run {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        Any = 0,
+        /// Behind other runs with its concurrency key.
+        Queued = 1,
+        Running = 2,
+        Paused = 3,
+        Succeeded = 4,
+        Failed = 5,
+        Cancelled = 6,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Any => "ANY",
+                Self::Queued => "QUEUED",
+                Self::Running => "RUNNING",
+                Self::Paused => "PAUSED",
+                Self::Succeeded => "SUCCEEDED",
+                Self::Failed => "FAILED",
+                Self::Cancelled => "CANCELLED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ANY" => Some(Self::Any),
+                "QUEUED" => Some(Self::Queued),
+                "RUNNING" => Some(Self::Running),
+                "PAUSED" => Some(Self::Paused),
+                "SUCCEEDED" => Some(Self::Succeeded),
+                "FAILED" => Some(Self::Failed),
+                "CANCELLED" => Some(Self::Cancelled),
+                _ => None,
+            }
+        }
+    }
+}
+/// The steps of a run by state, children included.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepCounts {
+    /// Waiting or ready.
+    #[prost(uint32, tag = "1")]
+    pub waiting: u32,
+    #[prost(uint32, tag = "2")]
+    pub running: u32,
+    #[prost(uint32, tag = "3")]
+    pub succeeded: u32,
+    #[prost(uint32, tag = "4")]
+    pub failed: u32,
+    #[prost(uint32, tag = "5")]
+    pub skipped: u32,
+    #[prost(uint32, tag = "6")]
+    pub omitted: u32,
+    #[prost(uint32, tag = "7")]
+    pub cancelled: u32,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkflowStep {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// As in WorkflowNode.
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub after: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Of a child: the step that has fanned out.
+    #[prost(string, tag = "4")]
+    pub parent: ::prost::alloc::string::String,
+    #[prost(enumeration = "workflow_step::State", tag = "5")]
+    pub state: i32,
+    /// Why it has ended as it has, or what it waits for; of an open approval, its prompt.
+    #[prost(string, tag = "6")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "7")]
+    pub started_ms: u64,
+    #[prost(uint64, tag = "8")]
+    pub ended_ms: u64,
+    #[prost(uint32, tag = "9")]
+    pub attempts: u32,
+    /// Only with `with_outputs`.
+    #[prost(string, tag = "10")]
+    pub output: ::prost::alloc::string::String,
+    /// The task that carries it out; its jobs are listed by this id.
+    #[prost(string, tag = "11")]
+    pub task_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "12")]
+    pub job_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "13")]
+    pub child_run_id: ::prost::alloc::string::String,
+    /// Number of its children.
+    #[prost(uint32, tag = "14")]
+    pub children: u32,
+    #[prost(bool, tag = "15")]
+    pub is_finally: bool,
+}
+/// Nested message and enum types in `WorkflowStep`.
+pub mod workflow_step {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        Any = 0,
+        /// For the steps before it.
+        Waiting = 1,
+        /// Held back by a pause or a limit.
+        Ready = 2,
+        /// Also while it sleeps or waits for a signal, a token or an approval.
+        Running = 3,
+        Succeeded = 4,
+        Failed = 5,
+        /// By its own `if`.
+        Skipped = 6,
+        /// Its `when` was not met.
+        Omitted = 7,
+        Cancelled = 8,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Any => "ANY",
+                Self::Waiting => "WAITING",
+                Self::Ready => "READY",
+                Self::Running => "RUNNING",
+                Self::Succeeded => "SUCCEEDED",
+                Self::Failed => "FAILED",
+                Self::Skipped => "SKIPPED",
+                Self::Omitted => "OMITTED",
+                Self::Cancelled => "CANCELLED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ANY" => Some(Self::Any),
+                "WAITING" => Some(Self::Waiting),
+                "READY" => Some(Self::Ready),
+                "RUNNING" => Some(Self::Running),
+                "SUCCEEDED" => Some(Self::Succeeded),
+                "FAILED" => Some(Self::Failed),
+                "SKIPPED" => Some(Self::Skipped),
+                "OMITTED" => Some(Self::Omitted),
+                "CANCELLED" => Some(Self::Cancelled),
+                _ => None,
+            }
+        }
+    }
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetWorkflowRunRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    /// Longest wait for the run's end; at most 50,000.
+    #[prost(uint64, tag = "2")]
+    pub wait_ms: u64,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetWorkflowRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub run: ::core::option::Option<WorkflowRun>,
+}
+/// Newest first.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListWorkflowRunsRequest {
+    #[prost(string, tag = "1")]
+    pub workflow: ::prost::alloc::string::String,
+    #[prost(enumeration = "workflow_run::State", tag = "2")]
+    pub state: i32,
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListWorkflowRunsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub runs: ::prost::alloc::vec::Vec<WorkflowRun>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+/// The steps of the definition in their order, and their children.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListWorkflowStepsRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    /// Only this one.
+    #[prost(string, tag = "2")]
+    pub step: ::prost::alloc::string::String,
+    #[prost(enumeration = "workflow_step::State", tag = "3")]
+    pub state: i32,
+    #[prost(bool, tag = "4")]
+    pub with_outputs: bool,
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "5")]
+    pub limit: u32,
+    #[prost(string, tag = "6")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListWorkflowStepsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub steps: ::prost::alloc::vec::Vec<WorkflowStep>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+/// Oldest first.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkflowHistoryRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    /// 0 is 100; at most 1,000.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+    #[prost(string, tag = "3")]
+    pub next_token: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WorkflowHistoryResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub entries: ::prost::alloc::vec::Vec<workflow_history_response::Entry>,
+    #[prost(string, tag = "4")]
+    pub next_token: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `WorkflowHistoryResponse`.
+pub mod workflow_history_response {
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Entry {
+        #[prost(uint64, tag = "1")]
+        pub at_ms: u64,
+        /// Empty: the run itself.
+        #[prost(string, tag = "2")]
+        pub step: ::prost::alloc::string::String,
+        /// The new state in lower case, or what was done, such as `resumed`, `retried` or `signalled`.
+        #[prost(string, tag = "3")]
+        pub what: ::prost::alloc::string::String,
+        #[prost(string, tag = "4")]
+        pub reason: ::prost::alloc::string::String,
+        /// Who did it, if a client did.
+        #[prost(string, tag = "5")]
+        pub client_id: ::prost::alloc::string::String,
+    }
+}
+/// After the answer nothing of what was cancelled begins. `finally` still runs. TOO_LATE: it has ended otherwise.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelWorkflowRunRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    /// Only this step with its children; empty is the whole run.
+    #[prost(string, tag = "2")]
+    pub step: ::prost::alloc::string::String,
+    /// At most 1,024 bytes.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelWorkflowRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    /// Steps that have not left and never will.
+    #[prost(string, repeated, tag = "3")]
+    pub not_begun: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Steps of which an attempt may have reached its receiver or worker.
+    #[prost(string, repeated, tag = "4")]
+    pub may_be_out: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The lists may be cut short; these count all.
+    #[prost(uint32, tag = "5")]
+    pub not_begun_count: u32,
+    #[prost(uint32, tag = "6")]
+    pub may_be_out_count: u32,
+}
+/// No step of a paused run begins; those that have begun go on. TOO_LATE: it has ended.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PauseWorkflowRunRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    /// False resumes it.
+    #[prost(bool, tag = "2")]
+    pub paused: bool,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PauseWorkflowRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub run: ::core::option::Option<WorkflowRun>,
+}
+/// Takes up a run that has ended: failed and cancelled steps run again, with all that follows them and `finally`. CONFLICT: it has
+/// not ended.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryWorkflowRunRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    /// This step and all that follows it run again as well, even if they have succeeded.
+    #[prost(string, tag = "2")]
+    pub step: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryWorkflowRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub run: ::core::option::Option<WorkflowRun>,
+}
+/// A signal that comes before its step waits is kept. The first one counts. NOT_FOUND: no step waits for this name.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignalWorkflowRunRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub signal: ::prost::alloc::string::String,
+    /// The output of the step; empty is `null`.
+    #[prost(string, tag = "3")]
+    pub payload: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignalWorkflowRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// CONFLICT: the step does not wait for an approval yet. TOO_LATE: it has ended.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ApproveStepRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub step: ::prost::alloc::string::String,
+    /// False rejects, and the step fails.
+    #[prost(bool, tag = "3")]
+    pub approved: bool,
+    /// At most 1,024 bytes.
+    #[prost(string, tag = "4")]
+    pub comment: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ApproveStepResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// Ends a step of the kind `token`, for any client of the namespace that has the token. What comes before the step waits is kept.
+/// NOT_FOUND: there is no such token. TOO_LATE: the step has ended.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompleteStepRequest {
+    /// The id of the run, a dot, and more.
+    #[prost(string, tag = "1")]
+    pub token: ::prost::alloc::string::String,
+    /// Empty is `null`.
+    #[prost(string, tag = "2")]
+    pub output: ::prost::alloc::string::String,
+    /// Unless it is empty, the step fails for this reason; at most 1,024 bytes.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompleteStepResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
 }
 #[allow(clippy::all)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
