@@ -147,7 +147,9 @@ impl Registering {
         }
     }
 
+    /// Adds a later phase. Whoever adds phases that ran side by side sets `took` afterwards.
     pub fn absorb(&mut self, other: Self) {
+        self.took += other.took;
         self.sent += other.sent;
         self.acknowledged.extend(other.acknowledged);
         self.answered_us.extend(other.answered_us);
@@ -357,6 +359,14 @@ pub(super) fn micros(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_times_of_phases_add_up() {
+        let phase = |seconds| Registering { took: Duration::from_secs(seconds), ..Registering::new() };
+        let mut all = phase(1);
+        all.absorb(phase(9));
+        assert_eq!(all.took.as_secs(), 10);
+    }
 
     #[test]
     fn payloads_have_their_size_and_differ() {
