@@ -122,3 +122,24 @@ fn a_soak_restarts_nodes_and_goes_on_where_it_was_left() {
     let page = std::fs::read_to_string(folder.path().join("index.html")).unwrap();
     assert!(page.contains("<h2>disk</h2>"), "{page}");
 }
+
+#[test]
+fn every_step_of_short_long_and_wide_runs_arrives() {
+    let _alone = alone();
+    let report = bench("workflow --nodes 1 --shards 2 --runs 20 --chain 10 --fan-out 300");
+    assert_eq!((number(&report, "/acknowledged"), number(&report, "/fired")), (22.0, 372.0), "{report}");
+}
+
+#[test]
+fn every_schedule_fires_and_none_before_its_spread() {
+    let _alone = alone();
+    common::one_of_three(|| {
+        let (output, said) = run("cron --nodes 1 --shards 2 --schedules 100 --minutes 1 --spread 500ms", &[]);
+        if said.contains("a longer --lead") {
+            return Err(said);
+        }
+        assert!(output.status.success(), "{said}");
+        assert_eq!(number(&serde_json::from_slice(&output.stdout).unwrap(), "/fired"), 100.0);
+        Ok(())
+    });
+}

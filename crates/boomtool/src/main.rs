@@ -5,8 +5,8 @@
 //! standard error, and every error says what to do next where that is known.
 //!
 //! - [`args`]: flags, commands and their help
-//! - `task`, `batch`, `dlq`, `job`, `queue`, `worker`, `events`, `client`, `cluster`, `listen`, `shell`, `bench`: one file per family of commands
-//! - `output`: lines, tables and JSON; `show`: tasks and dead letters in them; `watch`: the same again and again
+//! - `task`, `batch`, `schedule`, `tz`, `workflow`, `dlq`, `job`, `queue`, `worker`, `events`, `client`, `cluster`, `listen`, `shell`, `bench`: one file per family of commands
+//! - `output`: lines, tables and JSON; `show`, `timetable`: tasks and dead letters in them; `watch`: the same again and again
 
 mod args;
 mod batch;
@@ -23,23 +23,28 @@ mod pages;
 mod profile;
 mod queue;
 mod quota;
+mod schedule;
 mod shell;
 mod show;
 mod task;
+mod timetable;
+mod tz;
 mod watch;
 mod worker;
+mod workflow;
 
 use std::error::Error;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::CommandFactory;
 
 use args::{Cli, Command, Global};
 use boomerang_client::{Client, ClientError};
-use boomerang_task::Invalid;
+use boomerang_task::{InstantMs, Invalid};
 use boomerang_wire::FRAME_BYTES_MAX;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Status;
@@ -262,7 +267,9 @@ fn report(error: &ToolError) {
 async fn execute(command: Command, context: Context) -> Result<(), ToolError> {
     match command {
         Command::Task(command) => task::run(command, &context).await,
-        Command::Schedule(command) => task::run(command.into(), &context).await,
+        Command::Schedule(command) => Box::pin(schedule::run(command, &context)).await,
+        Command::Tz(command) => Box::pin(tz::run(command, &context)).await,
+        Command::Workflow(command) => Box::pin(workflow::run(command, &context)).await,
         Command::Dlq(command) => dlq::run(command, &context).await,
         Command::Job(command) => Box::pin(job::run(command, &context)).await,
         Command::Queue(command) => Box::pin(queue::run(command, &context)).await,
@@ -302,6 +309,11 @@ async fn interrupted() {
     if waiting.await.is_err() {
         std::future::pending().await
     }
+}
+
+pub(crate) fn now_ms() -> InstantMs {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// An error and its causes on one line.

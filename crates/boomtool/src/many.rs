@@ -67,7 +67,7 @@ impl Act {
         }
     }
 
-    async fn on(self, client: &Client, task: TaskRef) -> Result<TaskResult, ToolError> {
+    async fn on(self, client: &Client, task: TaskRef, pause_note: &str) -> Result<TaskResult, ToolError> {
         let id = task.to_string();
         Ok(match self {
             Act::Trigger => match client.trigger(task).await? {
@@ -80,7 +80,7 @@ impl Act {
                 Triggered::TooLate { occurrence, attempt } => TaskResult::too_late(&id, occurrence, attempt),
                 Triggered::NotFound => TaskResult::not_found(&id),
             },
-            Act::Pause => match client.pause(task).await?.map(|paused| paused.maybe_out) {
+            Act::Pause => match client.pause_with_note(task, pause_note).await?.map(|paused| paused.maybe_out) {
                 Some(None) => TaskResult::done(format!("{id}  paused"), json!({ "task_id": id, "result": "paused" })),
                 Some(Some((occurrence, attempt))) => TaskResult::done(
                     format!("{id}  paused; attempt {attempt} of occurrence {occurrence} may be out"),
@@ -127,7 +127,8 @@ async fn listed(client: &Client, filter: TaskFilter, shown: Option<&Context>) ->
 }
 
 pub(super) async fn run(choice: TaskChoice, act: Act, context: &Context) -> Result<(), ToolError> {
-    let TaskChoice { task_ids, all, dry_run, yes, filter } = choice;
+    let TaskChoice { task_ids, all, dry_run, yes, pause_note, filter } = choice;
+    let pause_note = pause_note.unwrap_or_default();
     let (filter, (doing, done)) = (filter.filter(), act.words());
     let is_everything = filter == TaskFilter::default();
     if !all && !is_everything {
@@ -153,7 +154,7 @@ pub(super) async fn run(choice: TaskChoice, act: Act, context: &Context) -> Resu
     let begun = stream::iter(tasks).take_while(|_| ready(goes_on.load(Ordering::Relaxed)));
     let one = |task: TaskRef| async {
         let id = task.to_string();
-        act.on(&client, task).await.map_err(|error| (id, error))
+        act.on(&client, task, &pause_note).await.map_err(|error| (id, error))
     };
     {
         let mut results = pin!(begun.map(one).buffered(AT_ONCE));

@@ -5,9 +5,11 @@
 use serde_json::{Map, Value, json};
 
 use super::output::{payload_into, payload_text, table};
+use super::timetable::{self, missed_text};
 use boomerang_client::{DeadLetter, FailureView, Outcome, PastOccurrence, TaskState, TaskView};
 use boomerang_task::when::{format_duration, format_instant};
-use boomerang_task::{Backoff, Callback, Headers, InstantMs, Missed, Protocol, Recurrence, Retry, Tags};
+use boomerang_task::{Backoff, Callback, Headers, InstantMs, Protocol, Recurrence, Retry, Tags};
+use boomerang_wire::proto::occurrence::Reason;
 
 /// How much of a payload a table shows.
 const PAYLOAD_WIDTH: usize = 40;
@@ -30,11 +32,15 @@ pub fn task_row(task: &TaskView) -> Vec<String> {
         task.tags.name().unwrap_or("-").to_owned(),
         state_text(task.state).to_owned(),
         due_text(task.due_ms),
-        task.recurrence.map_or("once".into(), |recurrence| format_duration(recurrence.interval_ms)),
+        task.recurrence.map_or_else(|| timetable_text(task), |recurrence| format_duration(recurrence.interval_ms)),
         task.attempt.to_string(),
         callback_text(task.callback.as_ref()),
         payload_text(&task.payload, PAYLOAD_WIDTH),
     ]
+}
+
+fn timetable_text(task: &TaskView) -> String {
+    task.timetable.as_deref().map_or("once".into(), timetable::summary)
 }
 
 pub fn task_text(task: &TaskView) -> String {
@@ -43,6 +49,7 @@ pub fn task_text(task: &TaskView) -> String {
         ("client", task.client_id.clone()),
         ("state", format!("{}, version {}", state_text(task.state), task.version)),
     ];
+    rows.extend(unless_empty(&task.pause_note).map(|note| ("pause note", note.to_owned())));
     rows.extend(tags_rows(&task.tags));
     if task.schedule {
         rows.push(("schedule", "the only one of its name".to_owned()));
@@ -51,7 +58,10 @@ pub fn task_text(task: &TaskView) -> String {
     rows.extend([
         ("due", if task.due_ms == 0 { due_text(0) } else { instant_text(task.due_ms) }),
         ("first due", instant_text(task.first_due_ms)),
-        ("repeats", task.recurrence.map_or("once".into(), |recurrence| recurrence_text(&recurrence))),
+        ("repeats", task.recurrence.map_or_else(|| timetable_text(task), |recurrence| recurrence_text(&recurrence))),
+    ]);
+    rows.extend(task.timetable.as_deref().map(timetable::rows).unwrap_or_default());
+    rows.extend([
         ("occurrence", task.occurrence.to_string()),
         ("attempt", task.attempt.to_string()),
         ("callback", callback_long(task.callback.as_ref())),
@@ -75,6 +85,8 @@ pub fn task_object(task: &TaskView) -> Map<String, Value> {
         ("first_due_ms", json!(task.first_due_ms)),
         ("repeat_interval_ms", json!(recurrence.map(|recurrence| recurrence.interval_ms))),
         ("recurrence", recurrence.map_or(Value::Null, recurrence_object)),
+        ("timetable", task.timetable.as_deref().map_or(Value::Null, timetable::object)),
+        ("pause_note", json!(unless_empty(&task.pause_note))),
         ("occurrence", json!(task.occurrence)),
         ("attempt", json!(task.attempt)),
         ("callback", callback_object(task.callback.as_ref())),
@@ -95,10 +107,7 @@ pub fn history_table(past: &[PastOccurrence]) -> Vec<String> {
     let mut rows = vec![titles.map(str::to_owned).to_vec()];
     rows.extend(past.iter().map(|past| {
         vec![
-            match past.count {
-                1 => past.occurrence.to_string(),
-                count => format!("{}-{}", past.occurrence, past.occurrence.saturating_add(count - 1)),
-            },
+            numbers_text(past.occurrence, past.count),
             outcome_name(past.outcome).to_owned(),
             format_instant(past.due_ms),
             past.dispatched_ms.map_or("-".into(), format_instant),
@@ -111,12 +120,25 @@ pub fn history_table(past: &[PastOccurrence]) -> Vec<String> {
     table(&rows)
 }
 
+/// `7`, or `7-9` for several in a row.
+pub fn numbers_text(first: u64, count: u64) -> String {
+    if count > 1 { format!("{first}-{}", first.saturating_add(count - 1)) } else { first.to_string() }
+}
+
+pub fn reason_name(past: &PastOccurrence) -> Option<String> {
+    (past.reason != Reason::NoReason).then(|| past.reason.as_str_name().to_lowercase())
+}
+
 pub fn past_object(past: &PastOccurrence) -> Value {
     json!({
         "occurrence": past.occurrence,
         "count": past.count,
         "outcome": outcome_name(past.outcome),
         "due_ms": past.due_ms,
+        "last_due_ms": past.last_due_ms,
+        "spread_ms": past.spread_ms,
+        "fired_ms": past.fired_ms,
+        "reason": reason_name(past),
         "dispatched_ms": past.dispatched_ms,
         "ended_ms": past.ended_ms,
         "lateness_ms": lateness_ms(past),
@@ -125,9 +147,9 @@ pub fn past_object(past: &PastOccurrence) -> Value {
     })
 }
 
-/// From the due instant to the last attempt.
+/// From the due instant, with its spread, to the last attempt.
 fn lateness_ms(past: &PastOccurrence) -> Option<u64> {
-    past.dispatched_ms.map(|dispatched_ms| dispatched_ms.saturating_sub(past.due_ms))
+    past.dispatched_ms.map(|dispatched_ms| dispatched_ms.saturating_sub(past.due_ms).saturating_sub(past.spread_ms))
 }
 
 pub const LETTER_TITLES: [&str; 9] =
@@ -300,7 +322,8 @@ pub fn retry_object(retry: &Retry) -> Value {
 }
 
 fn recurrence_text(recurrence: &Recurrence) -> String {
-    let mut text = format!("every {}, missed: {}", format_duration(recurrence.interval_ms), missed_text(recurrence));
+    let mut text =
+        format!("every {}, missed: {}", format_duration(recurrence.interval_ms), missed_text(recurrence.missed));
     if recurrence.overlap {
         text.push_str(", may overlap");
     }
@@ -313,17 +336,9 @@ fn recurrence_text(recurrence: &Recurrence) -> String {
     text
 }
 
-fn missed_text(recurrence: &Recurrence) -> String {
-    match recurrence.missed {
-        Missed::Skip => "skip".to_owned(),
-        Missed::Once => "once".to_owned(),
-        Missed::All { max } => format!("all:{max}"),
-    }
-}
-
 fn recurrence_object(recurrence: &Recurrence) -> Value {
     json!({
-        "missed": missed_text(recurrence),
+        "missed": missed_text(recurrence.missed),
         "overlap": recurrence.overlap,
         "count": recurrence.count,
         "until_ms": recurrence.until_ms,
@@ -386,6 +401,18 @@ pub fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
+pub fn unless_empty(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
+}
+
+pub fn unless_zero(number: u64) -> Option<u64> {
+    (number > 0).then_some(number)
+}
+
+pub fn or_dash(text: &str) -> String {
+    unless_empty(text).unwrap_or("-").to_owned()
+}
+
 pub fn cut(text: &str, width: usize) -> String {
     match text.char_indices().nth(width) {
         Some((end, _)) => format!("{}...", &text[..end]),
@@ -409,6 +436,10 @@ mod tests {
     #[test]
     fn history_has_a_row_for_each_run() {
         let past = |occurrence, count, outcome, dispatched_ms| PastOccurrence {
+            reason: Reason::NoReason,
+            spread_ms: 0,
+            fired_ms: None,
+            last_due_ms: None,
             occurrence,
             count,
             outcome,
@@ -434,7 +465,7 @@ mod tests {
         assert_eq!(retry_text(&retry), "5 attempts, 1s apart, doubling up to 1m, jitter 20%");
         assert_eq!(retry_text(&Retry { attempts_max: 1, ..retry }), "one attempt");
         let recurrence = Recurrence {
-            missed: Missed::All { max: 3 },
+            missed: boomerang_task::Missed::All { max: 3 },
             overlap: true,
             count: Some(9),
             until_ms: Some(1_896_076_800_000),

@@ -4,8 +4,8 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::args::worker::WorkerCommand;
-use super::job::show::{cores, or_dash, resources_object, unless_zero};
-use super::show::{cut, due_text};
+use super::job::show::{cores, resources_object};
+use super::show::{cut, due_text, or_dash, unless_zero};
 use super::{Context, ToolError};
 use boomerang_wire::proto::{self, Worker};
 

@@ -13,7 +13,7 @@ use boomerang_task::{Backoff, Callback, CallbackOptions, Invalid, Protocol, Retr
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Delivery")]
 pub struct PolicyArgs {
-    /// Receiver: tcp://host:port, udp://host:port, http(s)://..., grpc(s)://host:port, queue://name
+    /// Receiver: tcp://host:port, udp://host:port, http(s)://..., grpc(s)://host:port, queue://name, workflow://name
     #[arg(long, value_name = "URL", value_parser = parse_callback)]
     pub callback: Option<Callback>,
     /// HTTP: sign deliveries with it, as Standard Webhooks say: 'whsec_' and base64, or any other text
@@ -133,7 +133,7 @@ impl RetryArgs {
 /// Reads a receiver's URL; its scheme names the protocol.
 pub fn parse_callback(url: &str) -> Result<Callback, String> {
     const HOW: &str = "write it like tcp://host:port, udp://host:port, http://host/path, https://host/path, \
-        grpc://host:port or queue://name";
+        grpc://host:port, queue://name or workflow://name";
     let Some((scheme, rest)) = url.split_once("://") else {
         return Err(format!("'{url}' has no scheme; {HOW}"));
     };

@@ -4,8 +4,8 @@
 //! what can only be judged together, or needs a file, is the business of the command. Defaults are those of
 //! [`Options`].
 //!
-//! - [`task`], [`schedule`], [`dlq`], [`job`], [`queue`], [`worker`], [`client`], [`cluster`], [`listen`]: one file per family of commands; those of `bench` are with the benches
-//! - [`delivery`]: where a task goes, for all commands that can say so
+//! - [`task`], [`schedule`], [`tz`], [`workflow`], [`dlq`], [`job`], [`queue`], [`worker`], [`client`], [`cluster`], [`listen`]: one file per family of commands; those of `bench` are with the benches
+//! - [`delivery`]: where a task goes, for all commands that can say so; [`timetable`]: when a schedule is due
 
 pub mod client;
 pub mod cluster;
@@ -18,7 +18,10 @@ pub mod profile;
 pub mod queue;
 pub mod schedule;
 pub mod task;
+pub mod timetable;
+pub mod tz;
 pub mod worker;
+pub mod workflow;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -44,7 +47,9 @@ use profile::ProfileCommand;
 use queue::QueueCommand;
 use schedule::ScheduleCommand;
 use task::TaskCommand;
+use tz::TzCommand;
 use worker::WorkerCommand;
+use workflow::WorkflowCommand;
 
 const HEAD: &str = "Connection";
 
@@ -65,6 +70,7 @@ Examples:
   boomtool task register hello --in 5s --callback tcp://127.0.0.1:9980
   boomtool task list --watch
   boomtool job submit --follow --shell 'echo hello'    # runs on a worker
+  boomtool schedule next --cron '0 9 * * MON-FRI' --zone Europe/Berlin
   boomtool dlq list
   boomtool shell
   BOOMERANG_ADDR=10.0.0.7:9973 BOOMERANG_TOKEN=... boomtool task get 0190b2c4-...
@@ -189,9 +195,15 @@ pub enum Command {
     /// Register, look at, change, pause and cancel tasks
     #[command(subcommand)]
     Task(TaskCommand),
-    /// Schedules: tasks that you know by a name, of which there is one
+    /// Schedules: named tasks that are due by cron lines, intervals or a calendar
     #[command(subcommand)]
     Schedule(ScheduleCommand),
+    /// The time zone data that schedules are computed with
+    #[command(subcommand)]
+    Tz(TzCommand),
+    /// Workflows: steps that wait for each other, and their runs
+    #[command(subcommand)]
+    Workflow(WorkflowCommand),
     /// Dead letters: tasks of which every attempt has failed
     #[command(subcommand)]
     Dlq(DlqCommand),
@@ -501,6 +513,9 @@ mod tests {
             ("task get nonsense", "is not a UUID"),
             ("task cancel", "required"),
             ("schedule delete", "required"),
+            ("schedule next nightly --cron @daily", "cannot be used with"),
+            ("schedule create n --every 1h+5", "has no unit"),
+            ("schedule create n --every 1h --if-running buffer-all:0", "from 1 to"),
             ("schedule put nightly x --every 1d --name other", "cannot be used with"),
             ("task list --recurring --once", "cannot be used with"),
             ("task list --all --limit 3", "cannot be used with"),

@@ -227,6 +227,7 @@ impl TaskSpec {
             payload,
             due,
             recurrence: self.recurrence()?,
+            timetable: None,
             dedup,
             tags: Tags::new(self.name.as_deref().unwrap_or_default(), self.labels.iter().cloned())?,
             schedule: self.schedule,
@@ -336,6 +337,9 @@ pub struct TaskChoice {
     /// Do not ask whether --all is meant
     #[arg(long, requires = "all")]
     pub yes: bool,
+    /// The `--note` of `schedule pause`.
+    #[arg(skip)]
+    pub pause_note: Option<String>,
     /// Which ones.
     #[command(flatten)]
     pub filter: FilterArgs,

@@ -98,7 +98,7 @@ impl Arrivals {
     }
 }
 
-/// What became of the acknowledged tasks of a bench. Each has one occurrence.
+/// What became of the occurrences that a bench expects.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Judgement {
     /// Came at least once.
@@ -132,15 +132,23 @@ struct Seen {
 
 impl Judgement {
     fn of(acknowledged: &[(TaskId, InstantMs)], arrivals: &[Arrival]) -> Self {
-        let mut tasks: HashMap<TaskId, Seen> =
-            acknowledged.iter().map(|(id, due_ms)| (*id, Seen { due_ms: *due_ms, fence: None })).collect();
+        Self::of_occurrences(acknowledged.iter().map(|(id, due_ms)| ((*id, 0), *due_ms)), arrivals)
+    }
+
+    /// `expected`: task and number of each occurrence, and the instant before which it must not come.
+    pub fn of_occurrences(
+        expected: impl Iterator<Item = ((TaskId, u64), InstantMs)> + Clone,
+        arrivals: &[Arrival],
+    ) -> Self {
+        let mut tasks: HashMap<_, _> =
+            expected.clone().map(|(key, due_ms)| (key, Seen { due_ms, fence: None })).collect();
         let mut lateness = histogram();
         let (mut early, mut early_us_max, mut duplicates, mut strays) = (0, 0, 0, 0);
         let mut strangers = HashSet::new();
         let (mut duplicates_not_larger, mut duplicates_same_fence) = (0, 0);
         let (mut fired, mut first_us, mut last_us) = (0, u64::MAX, 0);
         for arrival in arrivals {
-            let Some(seen) = tasks.get_mut(&arrival.task_id).filter(|_| arrival.occurrence == 0) else {
+            let Some(seen) = tasks.get_mut(&(arrival.task_id, arrival.occurrence)) else {
                 strays += 1;
                 duplicates += u64::from(!strangers.insert((arrival.task_id, arrival.occurrence)));
                 continue;
@@ -165,10 +173,9 @@ impl Judgement {
             }
             seen.fence = seen.fence.max(Some(arrival.fence));
         }
-        let came = |id: &TaskId| tasks.get(id).is_some_and(|seen| seen.fence.is_some());
         Self {
             fired,
-            lost: acknowledged.iter().map(|(id, _)| *id).filter(|id| !came(id)).collect(),
+            lost: expected.filter(|(key, _)| tasks[key].fence.is_none()).map(|((id, _), _)| id).collect(),
             early,
             early_us_max,
             duplicates,

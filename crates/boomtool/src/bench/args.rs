@@ -35,6 +35,32 @@ Examples:
   boomtool bench work --nodes 1 --rate 1000 --pending 1000000 --paused 1000000"
     )]
     Work(WorkBench),
+    /// How late many cron schedules are that all fire each minute, and how much memory they take
+    ///
+    /// All are due at the same second of each minute. 'lateness_us' is counted from the due instant plus the occurrence's
+    /// spread, both computed here, to the arrival in this process. 'all_out_ms' is the time from the due instant to the
+    /// last arrival, in the worst minute. With --nodes, 'memory_mib' is the resident memory of the largest node.
+    ///
+    /// Exit code 1: an occurrence was lost, came early, or came twice.
+    #[command(after_help = "\
+Examples:
+  boomtool bench cron --nodes 1 --spread 50s --json    # see lateness_us
+  boomtool bench cron --nodes 1 --json                 # all at once: see all_out_ms")]
+    Cron(CronBench),
+    /// How many runs of a workflow go through in a second, and how long a long and a wide one take
+    ///
+    /// Three parts, one after the other: --runs runs of three steps in a row, one run of --chain steps in a row, and one
+    /// that fans out into --fan-out steps and in again. 0 leaves a part out. Each step is an HTTP callback to this process.
+    /// A part is timed from its first request to the arrival of its last step. 'per_second' counts the runs of the first
+    /// part, 'latency_us' is that of the starts. 'sent' counts runs and 'fired' steps; a step is 'early' if it arrives
+    /// before one that it waits for.
+    ///
+    /// Exit code 1: a step was lost, came early or twice, or a run did not end as succeeded.
+    #[command(after_help = "\
+Examples:
+  boomtool bench workflow --nodes 1 --json
+  boomtool bench workflow --nodes 3 --runs 0 --chain 0 --fan-out 10000")]
+    Workflow(WorkflowBench),
     /// How much later a client's tasks come while all those of another are due at once; starts nodes of its own
     Fair(FairBench),
     /// Whether pages of lists take longer beside a million tasks than beside a thousand; starts nodes of its own
@@ -58,6 +84,8 @@ impl BenchCommand {
             BenchCommand::Register(RegisterBench { own, .. })
             | BenchCommand::Fire(FireBench { own, .. })
             | BenchCommand::Work(WorkBench { own, .. })
+            | BenchCommand::Cron(CronBench { own, .. })
+            | BenchCommand::Workflow(WorkflowBench { own, .. })
             | BenchCommand::Drain(DrainBench { own, .. }) => own.nodes.is_some(),
             BenchCommand::Fair(_)
             | BenchCommand::List(_)
@@ -312,6 +340,57 @@ pub struct DrainBench {
     #[command(flatten)]
     pub own: OwnArgs,
     /// The load.
+    #[command(flatten)]
+    pub load: LoadArgs,
+}
+
+/// `bench cron`.
+#[derive(Debug, Args)]
+pub struct CronBench {
+    /// How many schedules
+    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = value_parser!(u64).range(1..=1_000_000))]
+    pub schedules: u64,
+    /// How many times each fires
+    #[arg(long, value_name = "N", default_value_t = 2, value_parser = value_parser!(u64).range(1..=60))]
+    pub minutes: u64,
+    /// Their spread, less than a minute
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration)]
+    pub spread: Duration,
+    /// Their time zone
+    #[arg(long, value_name = "ZONE", default_value = "Europe/Berlin")]
+    pub zone: String,
+    /// How they are delivered
+    #[arg(long, value_name = "PROTOCOL", default_value = "tcp")]
+    pub protocol: ProtocolArg,
+    /// Time for registering them [default: 2s, and 1s more for every 5,000]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub lead: Option<Duration>,
+    /// How long after the last due instant deliveries are waited for
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    pub wait: Duration,
+    #[command(flatten)]
+    pub own: OwnArgs,
+    #[command(flatten)]
+    pub load: LoadArgs,
+}
+
+/// `bench workflow`.
+#[derive(Debug, Args)]
+pub struct WorkflowBench {
+    /// Runs of three steps
+    #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = value_parser!(u32).range(..=10_000_000))]
+    pub runs: u32,
+    /// Steps of the chain
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = value_parser!(u32).range(..=10_000))]
+    pub chain: u32,
+    /// Width of the fan-out
+    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = value_parser!(u32).range(..=10_000))]
+    pub fan_out: u32,
+    /// How long no step may arrive before the rest count as lost
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    pub wait: Duration,
+    #[command(flatten)]
+    pub own: OwnArgs,
     #[command(flatten)]
     pub load: LoadArgs,
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::Either;
@@ -18,10 +18,11 @@ use tokio::task::JoinSet;
 
 use super::account::{Schedule, histogram};
 use super::progress::Progress;
+pub(super) use crate::now_ms;
 use boomerang_client::{
     BatchResult, Cancelled, Client, ClientError, Dedup, PendingBatch, PendingRegistration, Registered, Registration,
 };
-use boomerang_task::{InstantMs, Tags, TaskId};
+use boomerang_task::{InstantMs, Tags, TaskId, Timetable};
 
 /// Payloads are cut from this many random bytes: far more than the window of a compressor that meets several of them.
 const POOL_BYTES: usize = 1 << 20;
@@ -70,6 +71,8 @@ pub(super) struct Shape {
     pub keys: bool,
     /// Each has a name, one of ten teams, and with 999 others a part.
     pub tags: bool,
+    /// Each is a schedule with this timetable.
+    pub timetable: Option<Box<Timetable>>,
     pub payloads: Arc<Payloads>,
 }
 
@@ -78,6 +81,16 @@ impl Shape {
         // Random, for keys that follow one another would be neighbours in the store.
         let dedup = self.keys.then(|| Dedup { key: format!("bench-{:032x}", rand::random::<u128>()), ttl_ms: None });
         let payload = self.payloads.get(number);
+        if self.timetable.is_some() {
+            let tags = Tags::new(&schedule_name(number), []).expect("it is short");
+            return Registration {
+                payload,
+                tags,
+                schedule: true,
+                timetable: self.timetable.clone(),
+                ..Default::default()
+            };
+        }
         let tags = match self.tags {
             true => {
                 let labels =
@@ -104,6 +117,8 @@ pub(super) struct Registering {
     pub sent: u64,
     /// With the due instant that the node answered.
     pub acknowledged: Vec<(TaskId, InstantMs)>,
+    /// The number of each of them, if they are schedules.
+    pub numbers: Vec<u64>,
     /// When each of them was, in microseconds since the first request.
     pub answered_us: Vec<u64>,
     /// Of those acknowledged when they were due already.
@@ -120,7 +135,17 @@ impl Registering {
     pub fn new() -> Self {
         let latency_us = histogram();
         let (acknowledged, answered_us, failures) = (Vec::new(), Vec::new(), BTreeMap::new());
-        Self { sent: 0, acknowledged, answered_us, late: 0, latency_us, took: Duration::ZERO, refused: 0, failures }
+        Self {
+            sent: 0,
+            acknowledged,
+            numbers: Vec::new(),
+            answered_us,
+            late: 0,
+            latency_us,
+            took: Duration::ZERO,
+            refused: 0,
+            failures,
+        }
     }
 
     fn acknowledge(&mut self, registered: Registered, latency: Duration, answered_us: u64) {
@@ -152,6 +177,7 @@ impl Registering {
         self.took += other.took;
         self.sent += other.sent;
         self.acknowledged.extend(other.acknowledged);
+        self.numbers.extend(other.numbers);
         self.answered_us.extend(other.answered_us);
         self.late += other.late;
         self.latency_us.add(&other.latency_us).expect("histograms of one shape");
@@ -241,6 +267,7 @@ pub(super) async fn register(
                         }
                         answer => {
                             heard_at = if answer.is_ok() { Instant::now() } else { heard_at };
+                            result.numbers.extend((answer.is_ok() && shape.timetable.is_some()).then_some(number));
                             result.take(answer, latency, answered_us, &progress);
                         }
                     }
@@ -347,9 +374,9 @@ pub(super) fn merge(into: &mut BTreeMap<String, u64>, from: BTreeMap<String, u64
     }
 }
 
-pub(super) fn now_ms() -> InstantMs {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+/// The name of a schedule of this process, which takes the place of no earlier one.
+pub(super) fn schedule_name(number: u64) -> String {
+    format!("boomtool-bench-{}-{number}", std::process::id())
 }
 
 pub(super) fn micros(duration: Duration) -> u64 {

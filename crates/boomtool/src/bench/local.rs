@@ -80,6 +80,18 @@ impl Nodes {
         matches!(self, Self::Own(_))
     }
 
+    /// The resident memory of the largest node, MiB; unknown for somebody else's.
+    pub fn memory_mib(&self) -> Option<u64> {
+        let Self::Own(cluster) = self else { return None };
+        Some(cluster.memory_bytes() >> 20)
+    }
+
+    /// The most that it ever was.
+    pub fn peak_mib(&self) -> Option<u64> {
+        let Self::Own(cluster) = self else { return None };
+        cluster.memory_peaks().into_iter().map(|(_, bytes)| bytes >> 20).max()
+    }
+
     /// Their part of the configuration, as far as it is known.
     pub fn configuration(&self) -> Map<String, Value> {
         match self {

@@ -4,18 +4,19 @@
 //! own, which on the same machine is the same. Every bench prints one [`report::Report`]. Exit code 1: something was
 //! not acknowledged, was lost, came early, or came twice without a fault.
 //!
-//! - `args`: flags and their help; `register`, `fire`, `drain`, `work`: one file per bench
+//! - `args`: flags and their help; `register`, `fire`, `drain`, `work`, `cron`, `workflow`: one file per bench
 //! - `fair`: whether one client's load keeps another waiting; `list`: whether pages take longer beside many tasks
 //! - `idle`: looks at nodes of its own that have nothing to do; `failover`: kills nodes of a cluster of its own; `overload`: offers one more than it carries; `logins`: guesses at
 //!   passwords beside a load; `soak`: all of it for hours
 //! - `local`: nodes of its own, for any bench that is to have them; `cost`: what they counted, and used of the processors
 //! - `load`: registers and cancels with many requests under way
-//! - `account`: what was acknowledged against what came
+//! - `account`: what was acknowledged against what came; `steps`: the same for workflows
 //! - `report`, `progress`: what is printed at the end, and meanwhile
 
 mod account;
 pub mod args;
 mod cost;
+mod cron;
 mod drain;
 mod failover;
 mod fair;
@@ -30,7 +31,9 @@ mod progress;
 mod register;
 mod report;
 mod soak;
+mod steps;
 mod work;
+mod workflow;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -41,7 +44,7 @@ use super::{Context, ToolError, interrupted};
 use account::{Arrivals, Judgement, Schedule};
 use args::{BenchCommand, LoadArgs};
 use boomerang_client::{Client, Options};
-use boomerang_receiver::{Received, Receiver, Reply};
+use boomerang_receiver::{Answer, Received, Receiver, Reply};
 use boomerang_task::{Callback, CallbackOptions, InstantMs, Invalid, Protocol, TaskId};
 use load::{Cancelling, Payloads, Registering, Shape, now_ms};
 use local::Nodes;
@@ -61,6 +64,8 @@ pub(super) async fn run(command: BenchCommand, context: &Context) -> Result<(), 
             BenchCommand::Fire(args) => fire::run(args, &context.global).await,
             BenchCommand::Drain(args) => drain::run(args, &context.global).await,
             BenchCommand::Work(args) => Box::pin(work::run(args, &context.global)).await,
+            BenchCommand::Cron(args) => Box::pin(cron::run(args, &context.global)).await,
+            BenchCommand::Workflow(args) => Box::pin(workflow::run(args, &context.global)).await,
             BenchCommand::Fair(args) => fair::run(args, &context.global).await,
             BenchCommand::List(args) => list::run(args, &context.global).await,
             BenchCommand::Idle(args) => idle::run(args, &context.global).await,
@@ -106,15 +111,7 @@ impl Bench {
                 Reply::Accept.into()
             }
         };
-        let receiver = Receiver::listen(protocol, &args.listen, None, take)
-            .await
-            .map_err(|source| ToolError::Listen { address: args.listen.clone(), source })?;
-        let address = receiver.local_addr();
-        let endpoint = match &args.advertise {
-            Some(host) => format!("{host}:{}", address.port()),
-            None => address.to_string(),
-        };
-        let callback = callback(protocol, &endpoint)?;
+        let (receiver, callback) = listen(args, protocol, take).await?;
         let progress = Arc::new(Progress::start(args.quiet, arrivals.clone()));
         let inflight = usize::try_from(args.inflight).expect("bounded by its flag");
         // Refusals are counted here.
@@ -123,8 +120,14 @@ impl Bench {
         for _ in 0..args.connections {
             clients.push(Client::connect(options.clone()).await?);
         }
-        let shape =
-            Shape { inflight, batch: 1, keys: false, tags: false, payloads: Arc::new(Payloads::new(args.payload)) };
+        let shape = Shape {
+            inflight,
+            batch: 1,
+            keys: false,
+            tags: false,
+            timetable: None,
+            payloads: Arc::new(Payloads::new(args.payload)),
+        };
         Ok(Self { clients, shape, receiver, arrivals, progress, keep: args.keep })
     }
 
@@ -192,6 +195,23 @@ impl Bench {
     }
 }
 
+/// A receiver, and the callback that leads to it.
+async fn listen(
+    args: &LoadArgs,
+    protocol: Protocol,
+    take: impl Fn(&Received) -> Answer + Send + Sync + 'static,
+) -> Result<(Receiver, Callback), ToolError> {
+    let receiver = Receiver::listen(protocol, &args.listen, None, take)
+        .await
+        .map_err(|source| ToolError::Listen { address: args.listen.clone(), source })?;
+    let address = receiver.local_addr();
+    let endpoint = match &args.advertise {
+        Some(host) => format!("{host}:{}", address.port()),
+        None => address.to_string(),
+    };
+    Ok((receiver, callback(protocol, &endpoint)?))
+}
+
 /// The receiver as the node is to reach it.
 fn callback(protocol: Protocol, endpoint: &str) -> Result<Callback, Invalid> {
     match protocol {
@@ -200,7 +220,7 @@ fn callback(protocol: Protocol, endpoint: &str) -> Result<Callback, Invalid> {
         Protocol::Udp => {
             Callback::new(protocol, endpoint)?.with(CallbackOptions { acknowledge: true, ..CallbackOptions::default() })
         }
-        Protocol::Tcp | Protocol::Grpc | Protocol::Queue => Callback::new(protocol, endpoint),
+        Protocol::Tcp | Protocol::Grpc | Protocol::Queue | Protocol::Workflow => Callback::new(protocol, endpoint),
     }
 }
 

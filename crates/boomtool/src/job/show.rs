@@ -6,7 +6,7 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use crate::output::{payload_text, with_bytes};
-use crate::show::{cut, due_text, format_span, pairs, printable};
+use crate::show::{cut, due_text, format_span, or_dash, pairs, printable, unless_empty, unless_zero};
 use boomerang_task::when::{format_duration, format_instant};
 use boomerang_wire::proto::{Job, Resources, Run, Work, run::State};
 
@@ -210,16 +210,4 @@ fn labels_text(labels: &HashMap<String, String>) -> String {
 
 pub fn cores(cpu_millis: u32) -> f64 {
     f64::from(cpu_millis) / 1000.0
-}
-
-pub fn or_dash(text: &str) -> String {
-    unless_empty(text).unwrap_or("-").to_owned()
-}
-
-fn unless_empty(text: &str) -> Option<&str> {
-    (!text.is_empty()).then_some(text)
-}
-
-pub fn unless_zero(number: u64) -> Option<u64> {
-    (number > 0).then_some(number)
 }

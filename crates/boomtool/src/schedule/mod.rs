@@ -1,0 +1,44 @@
+//! `boomtool schedule`. What schedules share with other tasks is done by `boomtool task`.
+//!
+//! - `next`: the coming instants, and a cron line in words; `ledger`: the past ones; `dates`: lists of excluded dates
+
+mod dates;
+mod ledger;
+mod next;
+
+use super::args::millis;
+use super::args::schedule::{Create, ScheduleCommand};
+use super::task::{self, payload, registered_object, registered_text};
+use super::{Context, ToolError};
+use boomerang_client::Registration;
+use boomerang_task::timetable::Timetable;
+use boomerang_task::{Headers, Tags};
+
+pub(super) async fn run(command: ScheduleCommand, context: &Context) -> Result<(), ToolError> {
+    match command {
+        ScheduleCommand::Create(args) => create(*args, context).await,
+        ScheduleCommand::Next(args) => next::run(*args, context).await,
+        ScheduleCommand::Explain { line, name } => next::explain(&line, &name.unwrap_or_default(), context),
+        ScheduleCommand::Ledger { name, limit } => ledger::run(name, limit as usize, context).await,
+        ScheduleCommand::Dates(command) => dates::run(command, context).await,
+        ScheduleCommand::AsTask(command) => task::run(command.into(), context).await,
+    }
+}
+
+async fn create(args: Create, context: &Context) -> Result<(), ToolError> {
+    let Create { count, missed, grace, if_running: overlap, .. } = args;
+    let timetable = Timetable { count, missed, grace_ms: grace.map(millis), overlap, ..args.when.timetable()? };
+    let registration = Registration {
+        timetable: Some(Box::new(timetable)),
+        schedule: true,
+        tags: Tags::new(&args.name, args.labels)?,
+        headers: Headers::new(&args.content_type.unwrap_or_default(), &args.correlation_id.unwrap_or_default(), "")?,
+        settings: args.policy.settings()?,
+        payload: payload(args.payload.as_deref(), args.file.as_deref(), context)?.unwrap_or_default(),
+        ..Default::default()
+    };
+    let client = context.connect().await?;
+    let registered = client.register(registration).await?;
+    context.hang_up(client).await;
+    context.output.line(|| registered_text(&registered), || registered_object(&registered))
+}

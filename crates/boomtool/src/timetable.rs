@@ -1,0 +1,88 @@
+//! A timetable as text and as an object.
+
+use serde_json::{Value, json};
+
+use boomerang_task::Missed;
+use boomerang_task::timetable::{DstGap, DstOverlap, Every, Overlap, Timetable};
+use boomerang_task::when::{format_duration, format_instant};
+
+/// When it is due, on one line.
+pub fn summary(timetable: &Timetable) -> String {
+    let every = |every: &Every| {
+        let phase = every.phase_ms.map(|phase_ms| format!("+{}", format_duration(phase_ms)));
+        format!("{}{}", format_duration(every.interval_ms), phase.unwrap_or_default())
+    };
+    let mut parts = timetable.cron.clone();
+    parts.extend(timetable.every.iter().map(every));
+    parts.extend((!timetable.at_ms.is_empty()).then(|| format!("{} instants", timetable.at_ms.len())));
+    format!("{} ({})", parts.join("; "), timetable.zone_name())
+}
+
+/// What the summary leaves out.
+pub fn rows(timetable: &Timetable) -> Vec<(&'static str, String)> {
+    let Timetable { except_cron, except_schedules, except_dates, spread_ms, .. } = timetable;
+    let mut rows = Vec::new();
+    for (name, all) in
+        [("except cron", except_cron), ("except schedule", except_schedules), ("except dates", except_dates)]
+    {
+        rows.extend(all.iter().map(|one| (name, one.clone())));
+    }
+    let (gap, overlap) = dst_rules(timetable);
+    let more = [
+        ("clock changes", Some(format!("gap: {gap}, overlap: {overlap}"))),
+        ("spread", (*spread_ms > 0).then(|| format_duration(*spread_ms))),
+        ("start", timetable.start_ms.map(format_instant)),
+        ("end", timetable.end_ms.map(format_instant)),
+        ("count", timetable.count.map(|count| count.to_string())),
+        ("missed", Some(missed_text(timetable.missed))),
+        ("grace", timetable.grace_ms.map(format_duration)),
+        ("if running", Some(if_running(timetable.overlap))),
+    ];
+    rows.extend(more.into_iter().filter_map(|(name, text)| Some((name, text?))));
+    rows
+}
+
+pub fn object(timetable: &Timetable) -> Value {
+    let (gap, overlap) = dst_rules(timetable);
+    json!({
+        "cron": timetable.cron,
+        "every": timetable.every,
+        "at_ms": timetable.at_ms,
+        "except_cron": timetable.except_cron,
+        "except_schedules": timetable.except_schedules,
+        "except_dates": timetable.except_dates,
+        "zone": timetable.zone_name(),
+        "dst_gap": gap,
+        "dst_overlap": overlap,
+        "spread_ms": timetable.spread_ms,
+        "start_ms": timetable.start_ms,
+        "end_ms": timetable.end_ms,
+        "count": timetable.count,
+        "missed": missed_text(timetable.missed),
+        "grace_ms": timetable.grace_ms,
+        "if_running": if_running(timetable.overlap),
+    })
+}
+
+pub fn missed_text(missed: Missed) -> String {
+    match missed {
+        Missed::Skip => "skip".to_owned(),
+        Missed::Once => "once".to_owned(),
+        Missed::All { max } => format!("all:{max}"),
+    }
+}
+
+fn dst_rules(timetable: &Timetable) -> (&'static str, &'static str) {
+    let gap = if timetable.dst_gap == DstGap::Skip { "skip" } else { "shift" };
+    (gap, if timetable.dst_overlap == DstOverlap::Both { "both" } else { "first" })
+}
+
+fn if_running(overlap: Overlap) -> String {
+    match overlap {
+        Overlap::Skip => "skip".to_owned(),
+        Overlap::BufferOne => "buffer-one".to_owned(),
+        Overlap::BufferAll { max } => format!("buffer-all:{max}"),
+        Overlap::Allow => "allow".to_owned(),
+        Overlap::CancelPrevious => "cancel-previous".to_owned(),
+    }
+}

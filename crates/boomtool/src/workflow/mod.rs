@@ -1,0 +1,151 @@
+//! `boomtool workflow`: definitions, and the start of runs.
+//!
+//! - `runs`: looking at runs; `steer`: changing them; `graph`: drawing them; `show`: all of it as rows and objects
+
+mod graph;
+mod runs;
+mod show;
+mod steer;
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::args::workflow::{Apply, Start, Versioned, WorkflowCommand};
+use super::show::{or_dash, unless_empty};
+use super::task::payload;
+use super::{Context, ToolError};
+use boomerang_client::Client;
+use boomerang_task::Invalid;
+use boomerang_wire::proto::{self, publish_event_response::Started};
+use show::{WORKFLOW_TITLES, parsed, workflow_object, workflow_row};
+
+pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(), ToolError> {
+    if let WorkflowCommand::Delete { name, yes: false } = &command {
+        context.confirm("delete", &format!("all versions of the workflow '{name}' will be removed, for good"))?;
+    }
+    let (client, output) = (context.connect().await?, &context.output);
+    match command {
+        WorkflowCommand::Apply(args) => apply(&client, args, context).await?,
+        WorkflowCommand::List => {
+            let mut request = proto::ListWorkflowsRequest::default();
+            loop {
+                let page = client.call(request.clone()).await?;
+                let is_first = request.next_token.is_empty();
+                output.page(&WORKFLOW_TITLES, is_first, &page.workflows, workflow_row, workflow_object)?;
+                if page.next_token.is_empty() {
+                    break;
+                }
+                request.next_token = page.next_token;
+            }
+        }
+        WorkflowCommand::Get { workflow: Versioned { name, version } } => {
+            let definition = parsed(&client.call(proto::GetWorkflowRequest { name, version }).await?.definition);
+            output.line(|| format!("{definition:#}"), || definition.clone())?;
+        }
+        WorkflowCommand::Delete { name, .. } => {
+            client.call(proto::DeleteWorkflowRequest { name: name.clone() }).await?;
+            output.line(|| format!("{name}  deleted"), || json!({ "name": name, "result": "deleted" }))?;
+        }
+        WorkflowCommand::Run { workflow: Versioned { name, version }, start, watch } => {
+            let (input, dedup_key) = input_and_key(start, context)?;
+            let proto::StartWorkflowResponse { run_id, version, duplicate, .. } =
+                client.call(proto::StartWorkflowRequest { name, version, input, dedup_key }).await?;
+            output.line(
+                || format!("{run_id}  version {version}  {}", started_text(duplicate)),
+                || json!({ "run_id": run_id, "version": version, "duplicate": duplicate }),
+            )?;
+            if watch {
+                Box::pin(runs::watch(&client, &run_id, Duration::from_secs(1), output)).await?;
+            }
+        }
+        WorkflowCommand::Event { event, start } => publish(&client, event, start, context).await?,
+        WorkflowCommand::Runs { name, state, limit } => runs::list(&client, name, state, limit, output).await?,
+        WorkflowCommand::Status { run, watch: Some(every), .. } => {
+            Box::pin(runs::watch(&client, &run, every, output)).await?
+        }
+        WorkflowCommand::Status { run, watch: None, outputs } => runs::status(&client, &run, outputs, output).await?,
+        WorkflowCommand::History { run } => runs::history(&client, run, output).await?,
+        WorkflowCommand::Graph { of, format } => graph::run(&client, of, format, output).await?,
+        WorkflowCommand::Steer(command) => steer::run(&client, command, output).await?,
+    }
+    context.hang_up(client).await;
+    Ok(())
+}
+
+async fn apply(client: &Client, args: Apply, context: &Context) -> Result<(), ToolError> {
+    let text = utf8("the definition", context.read_input(&args.file)?)?;
+    let name = args.name.or_else(|| name_of(&text, &args.file));
+    let name = name.ok_or_else(|| Invalid::new("--name: is needed, since the definition has none"))?;
+    let request =
+        proto::PutWorkflowRequest { name, text, validate_only: args.dry_run, secret: args.secret.unwrap_or_default() };
+    let answer = client.call(request).await?;
+    let workflow = answer.workflow.unwrap_or_default();
+    let result = match (args.dry_run, answer.created) {
+        (true, _) => "valid".to_owned(),
+        (_, true) => format!("version {}  stored", workflow.version),
+        (_, false) => format!("version {}  unchanged", workflow.version),
+    };
+    let mut object = workflow_object(&workflow);
+    object["created"] = json!(answer.created);
+    context.output.line(|| format!("{}  {result}", workflow.name), || object)
+}
+
+/// The name in a definition, or else that of its file. A glance at YAML is enough: the node refuses a name that differs.
+fn name_of(text: &str, file: &Path) -> Option<String> {
+    let json = serde_json::from_str::<Value>(text).unwrap_or_default();
+    let yaml = text.lines().find_map(|line| line.strip_prefix("name:")?.split_whitespace().next());
+    let stem = file.file_stem().and_then(|stem| stem.to_str()).filter(|stem| *stem != "-");
+    json["name"].as_str().or(yaml).or(stem).map(|name| name.trim_matches(['"', '\'']).to_owned())
+}
+
+async fn publish(client: &Client, event: String, start: Start, context: &Context) -> Result<(), ToolError> {
+    let (input, dedup_key) = input_and_key(start, context)?;
+    let runs = client.call(proto::PublishEventRequest { event, input, dedup_key }).await?.runs;
+    let row = |run: &Started| {
+        let result = unless_empty(&run.error).unwrap_or(started_text(run.duplicate));
+        vec![or_dash(&run.run_id), run.workflow.clone(), result.to_owned()]
+    };
+    let object = |run: &Started| {
+        let (run_id, error) = (unless_empty(&run.run_id), unless_empty(&run.error));
+        json!({ "workflow": run.workflow, "run_id": run_id, "duplicate": run.duplicate, "error": error })
+    };
+    context.output.rows(&["RUN", "WORKFLOW", "RESULT"], &runs, row, object)?;
+    match runs.iter().filter(|run| run.run_id.is_empty()).count() {
+        0 => Ok(()),
+        refused => Err(ToolError::Undone(format!("{refused} of {} workflows were not started", runs.len()))),
+    }
+}
+
+/// Without a key of the user's, a random one: it lets the client ask again when an answer is lost.
+fn input_and_key(start: Start, context: &Context) -> Result<(String, String), ToolError> {
+    let input = payload(start.input.as_deref(), start.file.as_deref(), context)?.unwrap_or_default();
+    let key = start.dedup_key.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
+    Ok((utf8("the input", input.to_vec())?, key))
+}
+
+fn utf8(what: &str, bytes: Vec<u8>) -> Result<String, Invalid> {
+    String::from_utf8(bytes).map_err(|_| Invalid::new(format!("{what} is not text in UTF-8")))
+}
+
+fn started_text(duplicate: bool) -> &'static str {
+    if duplicate { "was there" } else { "started" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_comes_from_the_definition_or_its_file() {
+        for (text, file, name) in [
+            (r#"{"name": "ship"}"#, "other.json", Some("ship")),
+            ("steps: []\nname: 'ship'  # why", "-", Some("ship")),
+            ("steps:\n- workflow:\n    name: inner", "flows/ship.yaml", Some("ship")),
+            ("{}", "-", None),
+        ] {
+            assert_eq!(name_of(text, Path::new(file)).as_deref(), name, "{text}");
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! `boomtool workflow cancel`, `pause`, `resume`, `retry`, `signal`, `approve` and `complete`.
+
+use serde_json::json;
+
+use crate::ToolError;
+use crate::args::workflow::Steer;
+use crate::output::Output;
+use crate::show::{or_dash, pairs};
+use boomerang_client::Client;
+use boomerang_wire::proto;
+
+pub(super) async fn run(client: &Client, command: Steer, output: &Output) -> Result<(), ToolError> {
+    let (run, result) = match command {
+        Steer::Cancel { run, step, reason } => {
+            let (step, reason) = (step.unwrap_or_default(), reason.unwrap_or_default());
+            let answer = client.call(proto::CancelWorkflowRunRequest { run_id: run.clone(), step, reason }).await?;
+            let text = pairs(vec![
+                ("not begun", names(&answer.not_begun, answer.not_begun_count)),
+                ("may be out", names(&answer.may_be_out, answer.may_be_out_count)),
+            ]);
+            let object = json!({
+                "run_id": run, "result": "cancelled",
+                "not_begun": answer.not_begun, "not_begun_count": answer.not_begun_count,
+                "may_be_out": answer.may_be_out, "may_be_out_count": answer.may_be_out_count,
+            });
+            return output.line(|| text, || object);
+        }
+        Steer::Pause { run } => {
+            client.call(proto::PauseWorkflowRunRequest { run_id: run.clone(), paused: true }).await?;
+            (run, "paused")
+        }
+        Steer::Resume { run } => {
+            client.call(proto::PauseWorkflowRunRequest { run_id: run.clone(), paused: false }).await?;
+            (run, "resumed")
+        }
+        Steer::Retry { run, from } => {
+            client.call(proto::RetryWorkflowRunRequest { run_id: run.clone(), step: from.unwrap_or_default() }).await?;
+            (run, "retried")
+        }
+        Steer::Signal { run, signal, payload } => {
+            client.call(proto::SignalWorkflowRunRequest { run_id: run.clone(), signal, payload }).await?;
+            (run, "signalled")
+        }
+        Steer::Approve { run, step, reject, comment } => {
+            let comment = comment.unwrap_or_default();
+            client.call(proto::ApproveStepRequest { run_id: run.clone(), step, approved: !reject, comment }).await?;
+            (run, if reject { "rejected" } else { "approved" })
+        }
+        Steer::Complete { step_token: token, result, error } => {
+            let run = token.split('.').next().unwrap_or_default().to_owned();
+            client.call(proto::CompleteStepRequest { token, output: result, error: error.unwrap_or_default() }).await?;
+            (run, "reported")
+        }
+    };
+    output.line(|| format!("{run}  {result}"), || json!({ "run_id": run, "result": result }))
+}
+
+/// A list that the node may have cut short.
+fn names(listed: &[String], count: u32) -> String {
+    match (count as usize).saturating_sub(listed.len()) {
+        0 => or_dash(&listed.join(", ")),
+        more => format!("{} and {more} more", listed.join(", ")),
+    }
+}
