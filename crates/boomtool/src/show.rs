@@ -109,9 +109,9 @@ pub fn history_table(past: &[PastOccurrence]) -> Vec<String> {
         vec![
             numbers_text(past.occurrence, past.count),
             outcome_name(past.outcome).to_owned(),
-            format_instant(past.due_ms),
+            due_text(past.due_ms),
             past.dispatched_ms.map_or("-".into(), format_instant),
-            format_instant(past.ended_ms),
+            due_text(past.ended_ms),
             lateness_ms(past).map_or("-".into(), format_span),
             past.attempts.to_string(),
             past.failure.as_ref().map_or("-".into(), |failure| cut(&failure_text(failure), FAILURE_WIDTH)),

@@ -63,7 +63,7 @@ Examples:
     },
     /// Show what became of each due instant: fired, skipped or merged, and why
     ///
-    /// Occurrences are numbered without gaps. Numbers between two records that have none are shown as NO RECORD.
+    /// Occurrences are numbered without gaps. Numbers of which the node knows nothing are shown as NO RECORD.
     #[command(
         alias = "history",
         after_help = "\
@@ -86,7 +86,7 @@ Examples:
     Dates(DatesCommand),
 }
 
-// Other words for commands of `boomtool task`. Clap would show a doc comment as the help of `schedule`.
+/// Other words for commands of `boomtool task`.
 #[derive(Debug, Subcommand)]
 pub enum AsTask {
     /// Make or change a schedule with the flags of 'task register'; for cron, see 'create'
@@ -131,7 +131,7 @@ Examples:
 Examples:
   boomtool schedule trigger nightly")]
     Trigger(Names),
-    /// Have the occurrences of a past span of time delivered, at most 100 at a time
+    /// Have the occurrences of a past span of time delivered
     #[command(after_help = "\
 Examples:
   boomtool schedule backfill nightly --from 2030-01-29T00:00:00Z --to 2030-01-31T00:00:00Z")]

@@ -26,7 +26,7 @@ pub struct When {
     /// Not at the local times of this cron line
     #[arg(long, value_name = "EXPR")]
     except_cron: Vec<String>,
-    /// Not when this other schedule of yours is due
+    /// Not when this other schedule of yours, as it stands now, is due
     #[arg(long, value_name = "NAME")]
     except_schedule: Vec<String>,
     /// Not on the dates of this list; see 'schedule dates'

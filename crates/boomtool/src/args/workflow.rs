@@ -131,7 +131,7 @@ Examples:
     Steer(Steer),
 }
 
-// Commands that change a run. Clap would show a doc comment as the help of `workflow`.
+/// Commands that change a run.
 #[derive(Debug, Subcommand)]
 pub enum Steer {
     /// Cancel a run, or one of its steps

@@ -1,22 +1,17 @@
-//! `boomtool schedule ledger`: what became of each due instant. Numbers without a record get a row of their own.
-
-use serde_json::{Value, json};
+//! `boomtool schedule ledger`: what became of each due instant.
 
 use crate::output::note;
 use crate::show::{due_text, failure_text, numbers_text, or_dash, outcome_name, past_object, reason_name};
 use crate::{Context, ToolError};
-use boomerang_client::PastOccurrence;
+use boomerang_client::{Outcome, PastOccurrence};
 use boomerang_task::TaskRef;
 use boomerang_task::when::format_duration;
 
 const TITLES: [&str; 7] = ["OCCURRENCE", "DUE", "SPREAD", "FIRED", "ATTEMPTS", "OUTCOME", "WHY"];
 /// Most records in one answer.
 const PAGE: usize = 1_000;
-
-enum Entry {
-    Record(PastOccurrence),
-    Gap { first: u64, count: u64 },
-}
+/// Backfilled occurrences of a timetable are numbered from here on, by their instants.
+const BACKFILLS_FROM: u64 = 1 << 52;
 
 pub(super) async fn run(name: String, limit: usize, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
@@ -31,70 +26,52 @@ pub(super) async fn run(name: String, limit: usize, context: &Context) -> Result
         next = page.next_token;
     }
     context.hang_up(client).await;
-    context.output.rows(&TITLES, &with_gaps(past), row, object)
+    past.sort_by_key(|record| record.occurrence);
+    context.output.rows(&TITLES, &past, row, past_object)
 }
 
-/// The oldest first. After a backfill, several records cover one number.
-fn with_gaps(mut past: Vec<PastOccurrence>) -> Vec<Entry> {
-    past.sort_by_key(|record| (record.occurrence, record.ended_ms));
-    let mut expected = past.first().map_or(0, |record| record.occurrence);
-    let mut entries = Vec::new();
-    for record in past {
-        if record.occurrence > expected {
-            entries.push(Entry::Gap { first: expected, count: record.occurrence - expected });
-        }
-        expected = expected.max(record.occurrence.saturating_add(record.count));
-        entries.push(Entry::Record(record));
+fn row(past: &PastOccurrence) -> Vec<String> {
+    let numbers =
+        if past.occurrence < BACKFILLS_FROM { numbers_text(past.occurrence, past.count) } else { "backfill".into() };
+    if past.outcome == Outcome::Unknown {
+        return [numbers.as_str(), "-", "-", "-", "-", "NO RECORD", "not recorded, or no longer kept"]
+            .map(str::to_owned)
+            .to_vec();
     }
-    entries
-}
-
-fn row(entry: &Entry) -> Vec<String> {
-    match entry {
-        Entry::Gap { first, count } => {
-            let (numbers, why) = (numbers_text(*first, *count), "not ended yet, or no longer kept");
-            [numbers.as_str(), "-", "-", "-", "-", "NO RECORD", why].map(str::to_owned).to_vec()
-        }
-        Entry::Record(past) => {
-            let until = past.last_due_ms.map(|last_ms| format!("until {}", due_text(last_ms)));
-            let why = [reason_name(past), until, past.failure.as_ref().map(failure_text)];
-            vec![
-                numbers_text(past.occurrence, past.count),
-                due_text(past.due_ms),
-                format_duration(past.spread_ms),
-                due_text(past.fired_ms.or(past.dispatched_ms).unwrap_or(0)),
-                past.attempts.to_string(),
-                outcome_name(past.outcome).to_owned(),
-                or_dash(&why.into_iter().flatten().collect::<Vec<_>>().join(", ")),
-            ]
-        }
-    }
-}
-
-fn object(entry: &Entry) -> Value {
-    match entry {
-        Entry::Gap { first, count } => json!({ "occurrence": first, "count": count, "outcome": "no_record" }),
-        Entry::Record(past) => past_object(past),
-    }
+    let until = past.last_due_ms.map(|last_ms| format!("until {}", due_text(last_ms)));
+    let why = [reason_name(past), until, past.failure.as_ref().map(failure_text)];
+    vec![
+        numbers,
+        due_text(past.due_ms),
+        format_duration(past.spread_ms),
+        due_text(past.fired_ms.or(past.dispatched_ms).unwrap_or(0)),
+        past.attempts.to_string(),
+        outcome_name(past.outcome).to_owned(),
+        or_dash(&why.into_iter().flatten().collect::<Vec<_>>().join(", ")),
+    ]
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Outcome;
     use crate::tests::boomtool;
     use boomerang_client::fake::Fake;
     use boomerang_wire::proto::{self, boomerang_envelope::Payload};
 
     #[tokio::test]
-    async fn a_gap_is_shown_even_between_pages() {
+    async fn a_gap_on_a_later_page_is_shown() {
         let fake = Fake::start().await;
         let address = fake.address();
         fake.serve(|request| {
             let Payload::GetTaskRequest(request) = request else { panic!("{request:?}") };
-            let (records, next) =
-                if request.history_token.is_empty() { ([(10, 1), (9, 1)], "older") } else { ([(4, 1), (3, 4)], "") };
+            let (occurrence, outcome, next) = if request.history_token.is_empty() {
+                (9, Outcome::Skipped, "older")
+            } else {
+                (7, Outcome::Unknown, "")
+            };
             let history =
-                records.map(|(occurrence, count)| proto::Occurrence { occurrence, count, ..Default::default() });
-            let (history, next_history_token) = (history.to_vec(), next.to_owned());
+                vec![proto::Occurrence { occurrence, count: 2, outcome: outcome.into(), ..Default::default() }];
+            let next_history_token = next.to_owned();
             Payload::GetTaskResponse(proto::GetTaskResponse { history, next_history_token, ..Default::default() })
         });
         let (printed, result) = boomtool(&format!("schedule ledger nightly --addr {address}")).await;
