@@ -21,7 +21,8 @@ DESCRIPTION = HERE.parent.parent / "docs" / "openapi.json"
 # What the client sends and is answered; the types inside these come with them.
 WANTED = (
     "NewTasks TaskChange Choice Registered BatchResult Tasks Changed Paused History DeadLetters ReplayedLetters Purged Problem "
-    "Put Triggered Past Backfilled NextTimes Page Submitted JobChanged Log Queue Leases Extended WorkerOrders"
+    "Put Triggered Past Backfilled NextTimes Page Submitted JobChanged Log Queue Leases Extended WorkerOrders "
+    "Workflow WorkflowStarted WorkflowEventRun WorkflowRun WorkflowStep WorkflowHistoryEntry WorkflowCancelled"
 ).split()
 
 PLAIN = {"string": "str", "integer": "int", "number": "float", "boolean": "bool", "null": "None"}
@@ -71,7 +72,8 @@ def type_of(schema: dict[str, Any]) -> str:
         return f"list[{type_of(schema['items'])}]"
     if kinds == "object":
         # One without a name of its own is a map.
-        return f"dict[str, {type_of(schema.get('additionalProperties', {}))}]"
+        values = schema.get("additionalProperties")
+        return f"dict[str, {type_of(values) if isinstance(values, dict) else 'Any'}]"
     return PLAIN[kinds] if kinds else "Any"
 
 

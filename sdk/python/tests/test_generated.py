@@ -27,6 +27,7 @@ def test_nothing_has_changed_since_it_was_generated() -> None:
         (types.TaskChange, "TaskChange"),
         (types.Callback, "Callback"),
         (types.Retry, "Retry"),
+        (types.Timetable, "Timetable"),
         (jobs.QueueSettings, "QueueSettings"),
         (jobs.JobSchedule, "JobSchedule"),
         (jobs.Resources, "Resources"),

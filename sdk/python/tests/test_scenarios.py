@@ -21,7 +21,7 @@ import pytest
 from crew import Crew
 from node import PASSWORD, listening
 
-from boomerang_sdk import AsyncBoomerang, AsyncEvents, Boomerang, BoomerangError, Delivery, Event, Fence, Receiver, Refused
+from boomerang_sdk import AsyncBoomerang, AsyncEvents, Boomerang, BoomerangError, Delivery, Event, Fence, Receiver, Refused, Workflow
 from boomerang_sdk._times import seconds_of
 
 SCENARIOS = sorted((Path(__file__).parents[2] / "scenarios").rglob("*.json"))
@@ -160,7 +160,7 @@ def play(step: dict[str, Any], clients: dict[str, Any], inbox: Inbox, kept: dict
 
 def call(client: Any, method: str, arguments: dict[str, Any]) -> dict[str, Any]:
     try:
-        answer = getattr(client, method)(**given(arguments))
+        answer = getattr(client, method)(**(built(**arguments) if method == "put_workflow" else given(arguments)))
         return {"answer": plain(list(answer) if inspect.isgenerator(answer) else answer)}
     except BoomerangError as error:
         return plain(error)  # type: ignore[no-any-return]
@@ -174,6 +174,15 @@ def first_events(events: Any, count: int, within: float) -> list[Event]:
         return list(islice(events, count))
     finally:
         end.cancel()
+
+
+def built(name: str, steps: list[Any], output: Any = None, secret: Any = None, **options: Any) -> dict[str, Any]:
+    workflow = Workflow(name, **options)
+    for step in steps:
+        workflow.step(**step)
+    if output:
+        workflow.output(output)
+    return {"workflow": workflow, "secret": secret}
 
 
 def given(arguments: Any) -> Any:
@@ -210,7 +219,7 @@ def plain(value: Any) -> Any:
 
 def filled(value: Any, kept: dict[str, Any]) -> Any:
     if isinstance(value, str):
-        return re.sub(r"\{(\w+)\}", lambda name: str(kept[name[1]]), value)
+        return re.sub(r"(?<!\{)\{(\w+)\}", lambda name: str(kept[name[1]]), value)
     if isinstance(value, list):
         return [filled(one, kept) for one in value]
     return {name: filled(one, kept) for name, one in value.items()} if isinstance(value, dict) else value

@@ -1,3 +1,4 @@
+import type { Workflow } from "./builder.js";
 import { fromBase64, uniqueText } from "./bytes.js";
 import { BoomerangError, InvalidRequest, errorOf, isWorthAgain } from "./errors.js";
 import { EventReader, PAUSE, SILENT_MAX } from "./events.js";
@@ -15,6 +16,7 @@ import {
   submitted,
 } from "./jobs.js";
 import type { components } from "./openapi.js";
+import { type Preview, preview } from "./preview.js";
 import {
   type Credentials,
   authorization,
@@ -29,6 +31,24 @@ import {
   toWire,
 } from "./requests.js";
 import { Attempts, Nodes } from "./retries.js";
+import {
+  type CancelledRun,
+  type EventRun,
+  type RunEntry,
+  type RunFilter,
+  type RunStep,
+  type StartedRun,
+  type StepFilter,
+  type StoredWorkflow,
+  type WorkflowRun,
+  cancelledRun,
+  eventRun,
+  runEntry,
+  runStep,
+  startedRun,
+  storedWorkflow,
+  workflowRun,
+} from "./runs.js";
 import { type Duration, type Instant, millisecondsOf } from "./times.js";
 import {
   type Changed,
@@ -48,6 +68,7 @@ import {
   type TaskChange,
   type TaskFilter,
   type TaskOptions,
+  type Timetable,
   type Triggered,
   changed,
   deadLetter,
@@ -110,6 +131,18 @@ export interface EventOptions extends CallOptions {
   after?: string;
   /** Begins with what has happened before, as far as the node remembers it: its last 10,000 events. */
   remembered?: boolean;
+}
+
+export interface PreviewOptions extends CallOptions {
+  /** Instants strictly after this one; now unless given. */
+  from?: Instant;
+  /** A second zone to show them in. */
+  viewerZone?: string;
+}
+
+export interface StartOptions extends CallOptions {
+  /** The same key gives the same run; the client makes one up for each call that has none. */
+  idempotencyKey?: string;
 }
 
 /** Which dead letters: these, or all that a filter fits. `{ filter: {} }` is all there are. */
@@ -276,9 +309,31 @@ export class Boomerang {
     await this.#ask("DELETE", pathTo("schedules", name), call);
   }
 
-  /** Due instants that pass until it is resumed are left out. */
-  async pauseSchedule(name: string, call: CallOptions = {}): Promise<Paused> {
-    return paused(await this.#ask("POST", `${pathTo("schedules", name)}/pause`, { ...call, repeatable: true }));
+  /** The instants that a timetable would have; nothing is stored. The `name` of the schedule decides `H`, `~` and the spread. */
+  async previewSchedule(timetable: Timetable, options: PreviewOptions & { name?: string; count?: number } = {}): Promise<Preview> {
+    const { signal, ...asked } = options;
+    return preview(await this.#ask("POST", "/v1/schedules/preview", { signal, body: toWire({ ...asked, timetable }), repeatable: true }));
+  }
+
+  /** The preview of a stored schedule. */
+  async getScheduleNextTimes(name: string, { signal, limit = 10, ...asked }: PreviewOptions & { limit?: number } = {}): Promise<Preview> {
+    return preview(await this.#ask("GET", `${pathTo("schedules", name)}/next-times`, { signal, query: { ...asked, limit } }));
+  }
+
+  /** The ledger: what became of each due instant and why, the latest first. */
+  async *getScheduleHistory(name: string, options: ListOptions = {}): AsyncGenerator<Occurrence, void, undefined> {
+    const pages = this.#pages<Wire["History"]>(`${pathTo("schedules", name)}/history`, {}, options);
+    for await (const page of pages) yield* page.occurrences.map(occurrence);
+  }
+
+  /** `backfillTask` by name. With cron or a timetable, up to 100,000 go out, one after the other. */
+  async backfillSchedule(name: string, from: Instant, until: Instant, call: CallOptions = {}): Promise<number> {
+    return this.backfillTask(`@${name}`, from, until, call);
+  }
+
+  /** Due instants that pass until it is resumed are left out. Until then it shows the note. */
+  async pauseSchedule(name: string, { note, ...call }: CallOptions & { note?: string } = {}): Promise<Paused> {
+    return paused(await this.#ask("POST", `${pathTo("schedules", name)}/pause`, { ...call, query: { note }, repeatable: true }));
   }
 
   async resumeSchedule(name: string, call: CallOptions = {}): Promise<Paused> {
@@ -400,12 +455,7 @@ export class Boomerang {
 
   /** The job with its `result` once it has ended, or as it stands after `timeout`. Its `state` says which, and how it ended. */
   async waitForJob(id: string, { timeout = Infinity, ...call }: CallOptions & { timeout?: Duration } = {}): Promise<Job> {
-    const end = performance.now() + millisecondsOf(timeout);
-    for (;;) {
-      const wait = Math.ceil(Math.max(0, Math.min(WAIT, end - performance.now())));
-      const found = job(await this.#ask("GET", pathTo("jobs", id), { ...call, query: { wait: `${wait}ms` }, wait }));
-      if (found.ended || performance.now() >= end) return found;
-    }
+    return job(await this.#waitFor<Wire["Job"]>(pathTo("jobs", id), timeout, call));
   }
 
   /** Jobs without their results, the newest first. */
@@ -464,8 +514,116 @@ export class Boomerang {
     await this.#ask("POST", `${pathTo("workers", id)}/resume`, { ...call, repeatable: true });
   }
 
+  /** Checks a definition, and stores it as a new version if it differs from the latest. `secret` signs the `signed` callbacks. */
+  async putWorkflow(workflow: Workflow, options: CallOptions & { secret?: string; validateOnly?: boolean } = {}): Promise<StoredWorkflow> {
+    const { secret, validateOnly, ...call } = options;
+    const headers: Record<string, string> = secret ? { "Boomerang-Secret": secret } : {};
+    const asked = { ...call, body: workflow.definition, headers, query: { validateOnly }, repeatable: true };
+    return storedWorkflow(await this.#ask("PUT", pathTo("workflows", workflow.name), asked));
+  }
+
+  async getWorkflow(name: string, { version, ...call }: CallOptions & { version?: number } = {}): Promise<StoredWorkflow> {
+    return storedWorkflow(await this.#ask("GET", pathTo("workflows", name), { ...call, query: { version } }));
+  }
+
+  /** The latest version of each, by name. */
+  async *listWorkflows(options: ListOptions = {}): AsyncGenerator<StoredWorkflow, void, undefined> {
+    for await (const page of this.#pages<Wire["Workflows"]>("/v1/workflows", {}, options)) yield* page.workflows.map(storedWorkflow);
+  }
+
+  /** Removes all versions. Runs that have started go on. */
+  async deleteWorkflow(name: string, call: CallOptions = {}): Promise<void> {
+    await this.#ask("DELETE", pathTo("workflows", name), call);
+  }
+
+  /** Starts a run of a workflow, of its latest version unless one is given. */
+  async startWorkflow(name: string, input?: unknown, options: StartOptions & { version?: number } = {}): Promise<StartedRun> {
+    const { version, idempotencyKey, ...call } = options;
+    const body = { input, version, idempotency_key: idempotencyKey ?? (await uniqueText()) };
+    return startedRun(await this.#ask("POST", `${pathTo("workflows", name)}/runs`, { ...call, body, repeatable: true }));
+  }
+
+  /** Starts each workflow that lists the event. */
+  async publishWorkflowEvent(event: string, input?: unknown, { idempotencyKey, ...call }: StartOptions = {}): Promise<EventRun[]> {
+    const asked = { ...call, body: { input, idempotency_key: idempotencyKey ?? (await uniqueText()) }, repeatable: true };
+    return (await this.#ask<Wire["WorkflowEventRuns"]>("POST", pathTo("workflow-events", event), asked)).runs.map(eventRun);
+  }
+
+  async getWorkflowRun(id: string, call: CallOptions = {}): Promise<WorkflowRun> {
+    return workflowRun(await this.#ask("GET", pathTo("runs", id), call));
+  }
+
+  /** The run with its `output` once it has ended, or as it stands after `timeout`. */
+  async waitForWorkflowRun(id: string, { timeout = Infinity, ...call }: CallOptions & { timeout?: Duration } = {}): Promise<WorkflowRun> {
+    return workflowRun(await this.#waitFor<Wire["WorkflowRun"]>(pathTo("runs", id), timeout, call));
+  }
+
+  /** The newest first. */
+  async *listWorkflowRuns(filter: RunFilter = {}, options: ListOptions = {}): AsyncGenerator<WorkflowRun, void, undefined> {
+    for await (const page of this.#pages<Wire["WorkflowRuns"]>("/v1/runs", filter, options)) yield* page.runs.map(workflowRun);
+  }
+
+  async *listWorkflowSteps(id: string, filter: StepFilter = {}, options: ListOptions = {}): AsyncGenerator<RunStep, void, undefined> {
+    const pages = this.#pages<Wire["WorkflowSteps"]>(`${pathTo("runs", id)}/steps`, filter, options);
+    for await (const page of pages) yield* page.steps.map(runStep);
+  }
+
+  /** The oldest first. */
+  async *getWorkflowHistory(id: string, options: ListOptions = {}): AsyncGenerator<RunEntry, void, undefined> {
+    const pages = this.#pages<Wire["WorkflowHistory"]>(`${pathTo("runs", id)}/history`, {}, options);
+    for await (const page of pages) yield* page.entries.map(runEntry);
+  }
+
+  /** Cancels a run, or one step. `finally` still runs. `TooLate`: it has ended otherwise. */
+  async cancelWorkflowRun(id: string, { signal, ...body }: CallOptions & { step?: string; reason?: string } = {}): Promise<CancelledRun> {
+    return cancelledRun(await this.#ask("POST", `${pathTo("runs", id)}/cancel`, { signal, body, repeatable: true }));
+  }
+
+  /** No further step begins; those that have begun go on. */
+  async pauseWorkflowRun(id: string, call: CallOptions = {}): Promise<WorkflowRun> {
+    return workflowRun(await this.#ask("POST", `${pathTo("runs", id)}/pause`, { ...call, repeatable: true }));
+  }
+
+  async resumeWorkflowRun(id: string, call: CallOptions = {}): Promise<WorkflowRun> {
+    return workflowRun(await this.#ask("POST", `${pathTo("runs", id)}/resume`, { ...call, repeatable: true }));
+  }
+
+  /** Takes up a run that has ended: failed and cancelled steps run again, and so do `step` and all that follows them. */
+  async retryWorkflowRun(id: string, { signal, ...body }: CallOptions & { step?: string } = {}): Promise<WorkflowRun> {
+    return workflowRun(await this.#ask("POST", `${pathTo("runs", id)}/retry`, { signal, body }));
+  }
+
+  /** The payload becomes the output of the step that waits for this signal, now or later. The first one counts. */
+  async signalWorkflowRun(id: string, name: string, payload?: unknown, call: CallOptions = {}): Promise<void> {
+    await this.#ask("POST", `${pathTo("runs", id)}/signals/${encodeURIComponent(name)}`, { ...call, body: { payload }, repeatable: true });
+  }
+
+  /** `Conflict`: the step does not wait for an approval yet. */
+  async approveStep(id: string, step: string, { signal, ...body }: CallOptions & { comment?: string } = {}): Promise<void> {
+    await this.#ask("POST", `${pathTo("runs", id)}/steps/${encodeURIComponent(step)}/approve`, { signal, body });
+  }
+
+  /** Makes a step fail that waits for an approval. */
+  async rejectStep(id: string, step: string, { signal, ...body }: CallOptions & { comment?: string } = {}): Promise<void> {
+    await this.#ask("POST", `${pathTo("runs", id)}/steps/${encodeURIComponent(step)}/reject`, { signal, body });
+  }
+
+  /** Ends the step that waits for this token; with `error` it fails. */
+  async completeStep(token: string, { signal, ...result }: CallOptions & { output?: unknown; error?: string } = {}): Promise<void> {
+    await this.#ask("POST", "/v1/runs/complete", { signal, body: { token, ...result } });
+  }
+
   [ASK]<Answer>(method: string, path: string, asked: Asked): Promise<Answer> {
     return this.#ask(method, path, asked);
+  }
+
+  async #waitFor<Found extends { state: string }>(path: string, timeout: Duration, call: CallOptions): Promise<Found> {
+    const end = performance.now() + millisecondsOf(timeout);
+    for (;;) {
+      const wait = Math.ceil(Math.max(0, Math.min(WAIT, end - performance.now())));
+      const found = await this.#ask<Found>("GET", path, { ...call, query: { wait: `${wait}ms` }, wait });
+      if (["succeeded", "failed", "cancelled"].includes(found.state) || performance.now() >= end) return found;
+    }
   }
 
   async #scheduleBatch(batch: string[], call: CallOptions): Promise<(Scheduled | BoomerangError)[]> {

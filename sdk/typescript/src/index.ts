@@ -1,4 +1,6 @@
-export { Boomerang, type BoomerangOptions, type CallOptions, type Choice, type EventOptions, type ListOptions } from "./client.js";
+export { type FinallyOptions, type Step, type StepOptions, type Work, Workflow, type WorkflowOptions } from "./builder.js";
+export { Boomerang } from "./client.js";
+export type { BoomerangOptions, CallOptions, Choice, EventOptions, ListOptions, PreviewOptions, StartOptions } from "./client.js";
 export { type DeadLetterCopy, Delivery, type Fence, Refused } from "./delivery.js";
 export {
   BoomerangError,
@@ -32,7 +34,21 @@ export type {
 } from "./jobs.js";
 export type { Handler, Lease } from "./lease.js";
 export { JobFailure, type StopReason, Stopped } from "./output.js";
+export type { Preview, PreviewedInstant } from "./preview.js";
 export { type Answer, type NodeRequest, type NodeResponse, Receiver, type ReceiverOptions } from "./receiver.js";
+export type {
+  CancelledRun,
+  EventRun,
+  RunEntry,
+  RunFilter,
+  RunState,
+  RunStep,
+  StartedRun,
+  StepFilter,
+  StepState,
+  StoredWorkflow,
+  WorkflowRun,
+} from "./runs.js";
 export { type Claim, MemoryStore, type Store } from "./store.js";
 export type { Duration, Instant } from "./times.js";
 export type {
@@ -60,6 +76,7 @@ export type {
   TaskChange,
   TaskFilter,
   TaskOptions,
+  Timetable,
   Triggered,
 } from "./types.js";
 export { Worker, type WorkerOptions } from "./worker.js";

@@ -18,9 +18,10 @@ export interface Resources {
 }
 
 /** The recurrence of a job. */
-export interface JobSchedule extends Pick<ScheduleOptions, "count" | "until" | "missed" | "missedMax" | "overlap"> {
-  every: Duration;
-}
+export type JobSchedule = Pick<
+  ScheduleOptions,
+  "every" | "cron" | "zone" | "timetable" | "count" | "until" | "missed" | "missedMax" | "overlap"
+>;
 
 /** What a job does, when, and where. */
 export interface JobOptions {

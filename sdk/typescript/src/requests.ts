@@ -6,6 +6,10 @@ import type { NewTask } from "./types.js";
 const BATCH_TASKS = 1_000;
 const BATCH_BYTES = 1_000_000;
 
+const NESTED = ["callback", "retry", "schedule", "resources", "timetable"];
+
+type Kind = "tasks" | "schedules" | "dead-letters" | "jobs" | "queues" | "workers" | "workflows" | "workflow-events" | "runs";
+
 export interface Credentials {
   client?: string;
   password?: string;
@@ -21,7 +25,7 @@ export function authorization({ client, password, key }: Credentials): Record<st
 }
 
 /** Where something of this kind is that has a name or an id. */
-export function pathTo(kind: "tasks" | "schedules" | "dead-letters" | "jobs" | "queues" | "workers", name: string): string {
+export function pathTo(kind: Kind, name: string): string {
   // On the way, such a part of an address is taken for a folder, however it is written.
   if (["", ".", ".."].includes(name)) throw new TypeError(`there is nothing by the name of "${name}"`);
   return `/v1/${kind}/${encodeURIComponent(name)}`;
@@ -34,9 +38,9 @@ export function toWire(options: object): Record<string, unknown> {
     if (value === undefined) continue;
     const bytes = name === "payload" ? bytesOf(value) : undefined;
     if (bytes) wire["payload_base64"] = toBase64(bytes);
-    else if (["callback", "retry", "schedule", "resources"].includes(name)) wire[name] = toWire(value as object);
+    else if (NESTED.includes(name) && typeof value === "object") wire[name] = toWire(value as object);
     // Rounded up: nothing is due early.
-    else if (typeof value === "number" && name !== "payload") wire[snake(name)] = Math.ceil(value);
+    else if (typeof value === "number" && !["payload", "input"].includes(name)) wire[snake(name)] = Math.ceil(value);
     else wire[snake(name)] = value;
   }
   return wire;

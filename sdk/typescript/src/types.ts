@@ -39,6 +39,38 @@ export interface Retry {
   jitterPercent?: number;
 }
 
+/** Due at every instant that `cron`, `every` or `at` names and no exclusion does. */
+export interface Timetable {
+  /** Five fields, or six with seconds first. */
+  cron?: string | readonly string[];
+  /** Intervals from the start; with a `phase`, from 1970. */
+  every?: readonly { interval: Duration; phase?: Duration }[];
+  at?: readonly Instant[];
+  exceptCron?: readonly string[];
+  /** Names of other schedules of yours. */
+  exceptSchedules?: readonly string[];
+  /** Names of date lists, which an administrator keeps. */
+  exceptDates?: readonly string[];
+  /** Like `Europe/Berlin`; UTC unless given. */
+  zone?: string;
+  /** For a fixed time that the clocks jump over; `shift`, to the end of the gap, unless given. */
+  dstGap?: "shift" | "skip";
+  /** For a fixed time that the clocks show twice; `first` unless given. */
+  dstOverlap?: "first" | "both";
+  /** Each occurrence starts up to so much later. */
+  spread?: Duration;
+  start?: Instant;
+  end?: Instant;
+  count?: number;
+  missed?: Missed;
+  missedMax?: number;
+  /** Lateness up to which an occurrence is not missed. */
+  grace?: Duration;
+  /** For an instant at which the occurrence before has not ended; `buffer_one` unless given. */
+  overlap?: "buffer_one" | "skip" | "buffer_all" | "allow" | "cancel_previous";
+  bufferMax?: number;
+}
+
 /** When something is due, where it goes, and what else there is to say about it. */
 export interface ScheduleOptions {
   /** Due so long from now. Without this, `due` and `every`, it is due at once. */
@@ -47,6 +79,12 @@ export interface ScheduleOptions {
   due?: Instant;
   /** Comes back again and again, so far apart. The first time is one interval from now, unless `delay` or `due` says when. */
   every?: Duration;
+  /** A cron line, instead of `every`, and with the same options. */
+  cron?: string;
+  /** With `cron`: its time zone; UTC unless given. */
+  zone?: string;
+  /** Several lines, exclusions, a spread and more, instead of all other options about time. */
+  timetable?: Timetable;
   /** With `every`: ends after so many due instants. */
   count?: number;
   /** With `every`: no occurrence is due later. */
@@ -116,6 +154,8 @@ export interface TaskFilter {
   recurring?: boolean;
   dueAfter?: Instant;
   dueBefore?: Instant;
+  /** The list begins with what is due then; not in the order of names. */
+  at?: Instant;
   /** How their names begin; then they come in the order of their names. */
   name?: string;
   /** What their names have in them; then they come in the order of their names. */
@@ -134,6 +174,8 @@ export interface DeadLetterFilter {
   diedBefore?: Instant;
   /** How the last attempt failed, such as `refused` or `timeout`. */
   class?: string;
+  /** The exact URL of their callback. */
+  callback?: string;
   /** How their names begin. */
   name?: string;
 }
@@ -212,6 +254,9 @@ export interface Task extends Given {
   firstDue: Date;
   /** Milliseconds. */
   every: number | undefined;
+  /** As it can be given again. */
+  timetable: Timetable | undefined;
+  pauseNote: string | undefined;
   missed: Missed | undefined;
   overlap: boolean;
   count: number | undefined;
@@ -247,7 +292,13 @@ export interface Occurrence {
   /** So many due instants, from that one on. */
   count: number;
   outcome: Outcome;
+  /** Why it was skipped, merged or cancelled, such as `missed`, `overlap` or `paused`. */
+  reason: string | undefined;
   due: Date;
+  lastDue: Date | undefined;
+  /** Milliseconds. */
+  spread: number | undefined;
+  fired: Date | undefined;
   ended: Date;
   attempts: number;
   failure: Failure | undefined;
@@ -337,6 +388,11 @@ export function retry({ interval_max, jitter_percent, ...wire }: Wire["Retry"]):
   return { ...wire, ...(interval_max && { intervalMax: interval_max }), jitterPercent: jitter_percent ?? 0 };
 }
 
+function timetable(wire: object): Timetable {
+  const camel = (name: string) => name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
+  return Object.fromEntries(Object.entries(wire).map(([name, value]) => [camel(name), value]));
+}
+
 function given(wire: Wire["Task"] | Wire["DeadLetter"]): Given {
   return {
     payload: maybe(wire.payload_base64, fromBase64) ?? wire.payload,
@@ -372,6 +428,8 @@ export function task(wire: Wire["Task"]): Task {
     due: maybe(wire.due, instant),
     firstDue: instant(wire.first_due),
     every: maybe(wire.every, millisecondsOf),
+    timetable: maybe(wire.timetable, timetable),
+    pauseNote: wire.pause_note ?? undefined,
     missed: wire.missed ?? undefined,
     overlap: wire.overlap ?? false,
     count: wire.count ?? undefined,
@@ -398,6 +456,10 @@ export function occurrence(wire: Wire["Occurrence"]): Occurrence {
     count: wire.count,
     outcome: wire.outcome,
     due: instant(wire.due),
+    reason: wire.reason ?? undefined,
+    lastDue: maybe(wire.last_due, instant),
+    spread: maybe(wire.spread, millisecondsOf),
+    fired: maybe(wire.fired, instant),
     ended: instant(wire.ended),
     attempts: wire.attempts,
     failure: maybe(wire.failure, failure),

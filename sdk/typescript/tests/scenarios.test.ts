@@ -7,7 +7,7 @@ import { join } from "node:path";
 import { after, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Boomerang, BoomerangError, Delivery, type Event, type Fence, Receiver, Refused } from "../src/index.js";
+import { Boomerang, BoomerangError, Delivery, type Event, type Fence, Receiver, Refused, Workflow } from "../src/index.js";
 import { millisecondsOf } from "../src/times.js";
 import { Crew } from "./crew.js";
 import { PASSWORD, type Running, listen, startNode } from "./node.js";
@@ -76,7 +76,7 @@ const CALLS: Record<string, (client: Boomerang, given: Json) => unknown> = {
   get_schedule: (client, { name }) => client.getSchedule(name),
   list_schedules: (client, { filter, ...options }) => all(client.listSchedules(filter, options)),
   delete_schedule: (client, { name }) => client.deleteSchedule(name),
-  pause_schedule: (client, { name }) => client.pauseSchedule(name),
+  pause_schedule: (client, { name, ...options }) => client.pauseSchedule(name, options),
   resume_schedule: (client, { name }) => client.resumeSchedule(name),
   trigger_schedule: (client, { name }) => client.triggerSchedule(name),
   list_events: (client, { filter, ...options }) => client.listEvents(filter, options),
@@ -96,6 +96,32 @@ const CALLS: Record<string, (client: Boomerang, given: Json) => unknown> = {
   get_queue: (client, { name }) => client.getQueue(name),
   drain_worker: (client, { id, ...options }) => client.drainWorker(id, options),
   resume_worker: (client, { id }) => client.resumeWorker(id),
+  preview_schedule: (client, { timetable, ...options }) => client.previewSchedule(timetable, options),
+  get_schedule_next_times: (client, { name, ...options }) => client.getScheduleNextTimes(name, options),
+  get_schedule_history: (client, { name, ...options }) => all(client.getScheduleHistory(name, options)),
+  get_workflow: (client, { name, ...options }) => client.getWorkflow(name, options),
+  delete_workflow: (client, { name }) => client.deleteWorkflow(name),
+  start_workflow: (client, { name, input, ...options }) => client.startWorkflow(name, input, options),
+  publish_workflow_event: (client, { event, input, ...options }) => client.publishWorkflowEvent(event, input, options),
+  get_workflow_run: (client, { id }) => client.getWorkflowRun(id),
+  wait_for_workflow_run: (client, { id, ...options }) => client.waitForWorkflowRun(id, options),
+  list_workflow_runs: (client, { filter, ...options }) => all(client.listWorkflowRuns(filter, options)),
+  list_workflow_steps: (client, { id, filter, ...options }) => all(client.listWorkflowSteps(id, filter, options)),
+  get_workflow_history: (client, { id, ...options }) => all(client.getWorkflowHistory(id, options)),
+  cancel_workflow_run: (client, { id, ...options }) => client.cancelWorkflowRun(id, options),
+  pause_workflow_run: (client, { id }) => client.pauseWorkflowRun(id),
+  resume_workflow_run: (client, { id }) => client.resumeWorkflowRun(id),
+  retry_workflow_run: (client, { id, ...options }) => client.retryWorkflowRun(id, options),
+  signal_workflow_run: (client, { id, name, payload }) => client.signalWorkflowRun(id, name, payload),
+  approve_step: (client, { id, step, ...options }) => client.approveStep(id, step, options),
+  reject_step: (client, { id, step, ...options }) => client.rejectStep(id, step, options),
+  complete_step: (client, { token, ...options }) => client.completeStep(token, options),
+  put_workflow: (client, { name, steps, output, secret, ...options }) => {
+    const workflow = new Workflow(name, options);
+    for (const { id, ...step } of steps) workflow.step(id, step);
+    workflow.output(output);
+    return client.putWorkflow(workflow, { secret });
+  },
 };
 
 async function all<T>(items: AsyncIterable<T>): Promise<T[]> {
@@ -205,7 +231,7 @@ function plain(value: Json): Json {
   const members = Object.entries<Json>(value instanceof Delivery ? { ...value, payload: value.payload } : value).map(([name, member]) => {
     if (name === "payload" && member instanceof Uint8Array) return ["payload_base64", Buffer.from(member).toString("base64")];
     if (name === "kind") return ["event", member];
-    const isNested = ["lastRun", "settings", "resources"].includes(name);
+    const isNested = ["lastRun", "settings", "resources", "timetable"].includes(name);
     const isOurs = name !== "payload" && (isNested || Array.isArray(member) || member instanceof Date);
     return [name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`), isOurs ? plain(member) : member];
   });
@@ -213,7 +239,7 @@ function plain(value: Json): Json {
 }
 
 function filled(value: Json, kept: Json): Json {
-  if (typeof value === "string") return value.replace(/\{(\w+)\}/g, (_, name) => String(kept[name]));
+  if (typeof value === "string") return value.replace(/(?<!\{)\{(\w+)\}/g, (_, name) => String(kept[name]));
   if (Array.isArray(value)) return value.map((one) => filled(one, kept));
   if (value === null || typeof value !== "object") return value;
   return Object.fromEntries(Object.entries(value).map(([name, one]) => [name, filled(one, kept)]));

@@ -22,6 +22,7 @@ isNever<Difference<NewTask, Wire["NewTask"]>>();
 isNever<Difference<TaskChange, Wire["TaskChange"]>>();
 isNever<Difference<Callback, Wire["Callback"]>>();
 isNever<Difference<Retry, Wire["Retry"]>>();
+isNever<Difference<NonNullable<NewTask["timetable"]>, Wire["Timetable"]>>();
 isNever<Difference<TaskFilter, Query<"list_tasks">>>();
 isNever<Difference<TaskFilter, Query<"list_schedules">>>();
 isNever<Difference<DeadLetterFilter, Query<"list_dead_letters">>>();

@@ -10,6 +10,7 @@ from ._output import JobFailure, Stopped, StopReason
 from ._times import Duration, Instant
 from ._worker import Worker
 from ._worker_async import AsyncWorker
+from .builder import FinallyOptions, Step, StepOptions, Work, Workflow, WorkflowOptions
 from .delivery import DeadLetterCopy, Delivery, Fence, Refused
 from .errors import (
     BoomerangError,
@@ -27,7 +28,9 @@ from .errors import (
     Unreachable,
 )
 from .jobs import Container, Job, JobFilter, JobOptions, JobSchedule, LogChunk, Queue, QueueSettings, Resources, Run, Submitted
+from .preview import Preview, PreviewedInstant
 from .receiver import Answer, Receiver
+from .runs import CancelledRun, EventRun, RunEntry, RunFilter, RunStep, StartedRun, StepFilter, StoredWorkflow, WorkflowRun
 from .store import Claim, MemoryStore, Store
 from .types import (
     Callback,
@@ -50,15 +53,18 @@ from .types import (
     TaskChange,
     TaskFilter,
     TaskOptions,
+    Timetable,
     Triggered,
 )
 
 __all__ = [
-    "Answer", "AsyncBoomerang", "AsyncEvents", "AsyncLease", "AsyncWorker", "Boomerang", "BoomerangError", "Callback", "Changed", "Claim",
-    "Conflict", "Container", "DeadLetter", "DeadLetterCopy", "DeadLetterFilter", "Delivery", "Duration", "Event", "EventFilter",
-    "EventPage", "Events", "Failure", "Fence", "Instant", "InvalidRequest", "Job", "JobFailure", "JobFilter", "JobOptions", "JobSchedule",
-    "Lease", "LimitReached", "LogChunk", "MaybeDone", "MemoryStore", "NewTask", "NotFound", "NotLeader", "Occurrence", "Overloaded",
-    "Paused", "Queue", "QueueSettings", "Receiver", "Refused", "Replayed", "Resources", "Retry", "Run", "ScheduleOptions", "SchedulePut",
-    "Scheduled", "SessionExpired", "StaleLease", "StopReason", "Stopped", "Store", "Submitted", "Task", "TaskChange", "TaskFilter",
-    "TaskOptions", "TooLate", "Triggered", "Unauthorized", "Unreachable", "Worker",
+    "Answer", "AsyncBoomerang", "AsyncEvents", "AsyncLease", "AsyncWorker", "Boomerang", "BoomerangError", "Callback", "CancelledRun",
+    "Changed", "Claim", "Conflict", "Container", "DeadLetter", "DeadLetterCopy", "DeadLetterFilter", "Delivery", "Duration", "Event",
+    "EventFilter", "EventPage", "EventRun", "Events", "Failure", "Fence", "FinallyOptions", "Instant", "InvalidRequest", "Job",
+    "JobFailure", "JobFilter", "JobOptions", "JobSchedule", "Lease", "LimitReached", "LogChunk", "MaybeDone", "MemoryStore", "NewTask",
+    "NotFound", "NotLeader", "Occurrence", "Overloaded", "Paused", "Preview", "PreviewedInstant", "Queue", "QueueSettings", "Receiver",
+    "Refused", "Replayed", "Resources", "Retry", "Run", "RunEntry", "RunFilter", "RunStep", "ScheduleOptions", "SchedulePut", "Scheduled",
+    "SessionExpired", "StaleLease", "StartedRun", "Step", "StepFilter", "StepOptions", "StopReason", "Stopped", "Store", "StoredWorkflow",
+    "Submitted", "Task", "TaskChange", "TaskFilter", "TaskOptions", "Timetable", "TooLate", "Triggered", "Unauthorized", "Unreachable",
+    "Work", "Worker", "Workflow", "WorkflowOptions", "WorkflowRun",
 ]  # fmt: skip

@@ -6,6 +6,7 @@ import math
 from datetime import datetime
 from time import monotonic
 from typing import TYPE_CHECKING, Any, AsyncIterator, Iterable, Mapping, Optional, Sequence, Union
+from urllib.parse import quote
 
 import httpx
 
@@ -14,8 +15,11 @@ from ._events_async import AsyncEvents
 from ._requests import path_to
 from ._retries import Attempts, Nodes
 from ._times import Duration, Instant, instant_of, seconds_of, span_to_wire
+from .builder import Workflow
 from .errors import NOTHING_DONE, BoomerangError, InvalidRequest, MaybeDone
 from .jobs import Job, JobFilter, JobOptions, JobState, LogChunk, Queue, QueueSettings, Submitted
+from .preview import Preview
+from .runs import CancelledRun, EventRun, RunEntry, RunFilter, RunStep, StartedRun, StepFilter, StoredWorkflow, WorkflowRun
 from .types import (
     Changed,
     DeadLetter,
@@ -33,6 +37,7 @@ from .types import (
     TaskChange,
     TaskFilter,
     TaskOptions,
+    Timetable,
     Triggered,
     _value,
 )
@@ -210,9 +215,42 @@ class AsyncBoomerang:
         """Ends it, as `cancel_task` does. The name is free again."""
         await self._ask("DELETE", path_to("schedules", name))
 
-    async def pause_schedule(self, name: str) -> Paused:
-        """Due instants that pass until it is resumed are left out."""
-        return Paused.of(await self._ask("POST", path_to("schedules", name, "/pause"), repeatable=True))
+    async def preview_schedule(
+        self,
+        timetable: Timetable,
+        *,
+        name: Optional[str] = None,
+        from_: Optional[Instant] = None,
+        count: int = 10,
+        viewer_zone: Optional[str] = None,
+    ) -> Preview:
+        """The instants that a timetable would have, strictly after `from_` or now. Nothing is stored.
+
+        name: what the schedule will be called, which decides `H`, `~` and the spread.
+        """
+        asked = _requests.to_wire({"timetable": timetable, "name": name, "from": from_, "count": count, "viewer_zone": viewer_zone})
+        return Preview.of(await self._ask("POST", "/v1/schedules/preview", asked, repeatable=True))
+
+    async def get_schedule_next_times(
+        self, name: str, *, from_: Optional[Instant] = None, limit: int = 10, viewer_zone: Optional[str] = None
+    ) -> Preview:
+        """The preview of a stored schedule."""
+        query = {"from": from_, "limit": limit, "viewer_zone": viewer_zone}
+        return Preview.of(await self._ask("GET", path_to("schedules", name, "/next-times"), query=query))
+
+    async def get_schedule_history(self, name: str, *, page_size: int = 100) -> AsyncIterator[Occurrence]:
+        """The ledger: what became of each due instant and why, the latest first."""
+        async for page in self._pages(path_to("schedules", name, "/history"), {}, page_size):
+            for one in page["occurrences"]:
+                yield Occurrence.of(one)
+
+    async def backfill_schedule(self, name: str, from_: Instant, until: Instant) -> int:
+        """`backfill_task` by name. With cron or a timetable, up to 100,000 go out, one after the other."""
+        return await self.backfill_task(f"@{name}", from_, until)
+
+    async def pause_schedule(self, name: str, *, note: Optional[str] = None) -> Paused:
+        """Due instants that pass until it is resumed are left out. Until then it shows the note."""
+        return Paused.of(await self._ask("POST", path_to("schedules", name, "/pause"), query={"note": note}, repeatable=True))
 
     async def resume_schedule(self, name: str) -> Paused:
         return Paused.of(await self._ask("POST", path_to("schedules", name, "/resume"), repeatable=True))
@@ -281,7 +319,7 @@ class AsyncBoomerang:
         payload: `str`, `bytes`, or anything that JSON can say.
         traceparent: the trace that its runs are to be part of, as W3C Trace Context says.
         """
-        job = _requests.new_job({"payload": payload, **options})
+        job = _requests.keyed({"payload": payload, **options})
         headers = {"traceparent": traceparent} if traceparent else {}
         return Submitted.of(await self._ask("POST", "/v1/jobs", job, headers=headers, repeatable=True))
 
@@ -291,12 +329,7 @@ class AsyncBoomerang:
 
     async def wait_for_job(self, id: str, *, timeout: Duration = math.inf) -> Job:
         """The job with its `result` once it has ended, or as it stands after `timeout`. Its `state` says which, and how it ended."""
-        end = monotonic() + seconds_of(timeout)
-        while True:
-            wait = max(0.0, min(_WAIT, end - monotonic()))
-            job = Job.of(await self._ask("GET", path_to("jobs", id), query={"wait": f"{span_to_wire(wait)}ms"}, wait=wait))
-            if job.ended or monotonic() >= end:
-                return job
+        return Job.of(await self._wait_for(path_to("jobs", id), timeout))
 
     async def list_jobs(self, filter: JobFilter = {}, *, page_size: int = 100) -> AsyncIterator[Job]:
         """Jobs without their results, the newest first."""
@@ -347,6 +380,105 @@ class AsyncBoomerang:
     async def resume_worker(self, id: str) -> None:
         """Ends a drain."""
         await self._ask("POST", path_to("workers", id, "/resume"), repeatable=True)
+
+    async def put_workflow(self, workflow: Workflow, *, secret: Optional[str] = None, validate_only: bool = False) -> StoredWorkflow:
+        """Checks a definition, and stores it as a new version if it differs from the latest.
+
+        secret: signs the callbacks that say `signed`.
+        """
+        path, query = path_to("workflows", workflow.name), {"validate_only": validate_only}
+        headers = {"Boomerang-Secret": secret} if secret else {}
+        return StoredWorkflow.of(await self._ask("PUT", path, workflow.definition, query=query, headers=headers, repeatable=True))
+
+    async def get_workflow(self, name: str, *, version: Optional[int] = None) -> StoredWorkflow:
+        return StoredWorkflow.of(await self._ask("GET", path_to("workflows", name), query={"version": version}))
+
+    async def list_workflows(self, *, page_size: int = 100) -> AsyncIterator[StoredWorkflow]:
+        """The latest version of each, by name."""
+        async for page in self._pages("/v1/workflows", {}, page_size):
+            for one in page["workflows"]:
+                yield StoredWorkflow.of(one)
+
+    async def delete_workflow(self, name: str) -> None:
+        """Removes all versions. Runs that have started go on."""
+        await self._ask("DELETE", path_to("workflows", name))
+
+    async def start_workflow(
+        self, name: str, input: Any = None, *, version: Optional[int] = None, idempotency_key: Optional[str] = None
+    ) -> StartedRun:
+        """Starts a run of a workflow. The same key gives the same run; the client makes one up for each call that has none."""
+        asked = _requests.keyed({"input": input, "version": version, "idempotency_key": idempotency_key})
+        return StartedRun.of(await self._ask("POST", path_to("workflows", name, "/runs"), asked, repeatable=True))
+
+    async def publish_workflow_event(self, event: str, input: Any = None, *, idempotency_key: Optional[str] = None) -> list[EventRun]:
+        """Starts each workflow that lists the event."""
+        asked = _requests.keyed({"input": input, "idempotency_key": idempotency_key})
+        answer = await self._ask("POST", path_to("workflow-events", event), asked, repeatable=True)
+        return [EventRun.of(one) for one in answer["runs"]]
+
+    async def get_workflow_run(self, id: str) -> WorkflowRun:
+        return WorkflowRun.of(await self._ask("GET", path_to("runs", id)))
+
+    async def wait_for_workflow_run(self, id: str, *, timeout: Duration = math.inf) -> WorkflowRun:
+        """The run with its `output` once it has ended, or as it stands after `timeout`."""
+        return WorkflowRun.of(await self._wait_for(path_to("runs", id), timeout))
+
+    async def list_workflow_runs(self, filter: RunFilter = {}, *, page_size: int = 100) -> AsyncIterator[WorkflowRun]:
+        """The newest first."""
+        async for page in self._pages("/v1/runs", filter, page_size):
+            for one in page["runs"]:
+                yield WorkflowRun.of(one)
+
+    async def list_workflow_steps(self, id: str, filter: StepFilter = {}, *, page_size: int = 100) -> AsyncIterator[RunStep]:
+        async for page in self._pages(path_to("runs", id, "/steps"), filter, page_size):
+            for one in page["steps"]:
+                yield RunStep.of(one)
+
+    async def get_workflow_history(self, id: str, *, page_size: int = 100) -> AsyncIterator[RunEntry]:
+        """The oldest first."""
+        async for page in self._pages(path_to("runs", id, "/history"), {}, page_size):
+            for one in page["entries"]:
+                yield RunEntry.of(one)
+
+    async def cancel_workflow_run(self, id: str, *, step: Optional[str] = None, reason: Optional[str] = None) -> CancelledRun:
+        """Cancels a run, or one step. `finally` still runs. `TooLate`: it has ended otherwise."""
+        asked = _requests.to_wire({"step": step, "reason": reason})
+        return CancelledRun.of(await self._ask("POST", path_to("runs", id, "/cancel"), asked, repeatable=True))
+
+    async def pause_workflow_run(self, id: str) -> WorkflowRun:
+        """No further step begins; those that have begun go on."""
+        return WorkflowRun.of(await self._ask("POST", path_to("runs", id, "/pause"), repeatable=True))
+
+    async def resume_workflow_run(self, id: str) -> WorkflowRun:
+        return WorkflowRun.of(await self._ask("POST", path_to("runs", id, "/resume"), repeatable=True))
+
+    async def retry_workflow_run(self, id: str, *, step: Optional[str] = None) -> WorkflowRun:
+        """Takes up a run that has ended: failed and cancelled steps run again, and so do `step` and all that follows them."""
+        return WorkflowRun.of(await self._ask("POST", path_to("runs", id, "/retry"), _requests.to_wire({"step": step})))
+
+    async def signal_workflow_run(self, id: str, name: str, payload: Any = None) -> None:
+        """The payload becomes the output of the step that waits for this signal, now or later. The first one counts."""
+        await self._ask("POST", path_to("runs", id, f"/signals/{quote(name, safe='')}"), {"payload": payload}, repeatable=True)
+
+    async def approve_step(self, id: str, step: str, *, comment: str = "") -> None:
+        """`Conflict`: the step does not wait for an approval yet."""
+        await self._ask("POST", path_to("runs", id, f"/steps/{quote(step, safe='')}/approve"), {"comment": comment})
+
+    async def reject_step(self, id: str, step: str, *, comment: str = "") -> None:
+        """Makes a step fail that waits for an approval."""
+        await self._ask("POST", path_to("runs", id, f"/steps/{quote(step, safe='')}/reject"), {"comment": comment})
+
+    async def complete_step(self, token: str, *, output: Any = None, error: Optional[str] = None) -> None:
+        """Ends the step that waits for this token; with `error` it fails."""
+        await self._ask("POST", "/v1/runs/complete", _requests.to_wire({"token": token, "output": output, "error": error}))
+
+    async def _wait_for(self, path: str, timeout: Duration) -> Any:
+        end = monotonic() + seconds_of(timeout)
+        while True:
+            wait = max(0.0, min(_WAIT, end - monotonic()))
+            found = await self._ask("GET", path, query={"wait": f"{span_to_wire(wait)}ms"}, wait=wait)
+            if found["state"] in ("succeeded", "failed", "cancelled") or monotonic() >= end:
+                return found
 
     async def _schedule_batch(self, batch: list[_wire.NewTask]) -> list[Union[Scheduled, BoomerangError]]:
         answer = await self._ask("POST", _BATCH, {"tasks": batch}, repeatable=True)

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from . import _wire
 
 # Where a plain number is meant to be seconds.
-_SPANS = {"delay", "every", "idempotency_ttl", "timeout", "interval", "interval_max", "lease", "rate_period", "keep"}
+_SPANS = {
+    "delay", "every", "idempotency_ttl", "timeout", "interval", "interval_max", "lease", "rate_period", "keep",
+    "phase", "spread", "grace", "sleep",
+}  # fmt: skip
 
 # What the node takes in one request, with room for the rest of the body.
 _BATCH_TASKS = 1_000
@@ -58,8 +61,12 @@ def to_wire(options: Mapping[str, Any]) -> dict[str, Any]:
                 wire["payload"] = value
         elif value is None:
             continue
-        elif name in ("callback", "retry", "schedule"):
+        elif name in ("callback", "retry", "schedule", "timetable") and isinstance(value, Mapping):
             wire[name] = to_wire(value)
+        elif name == "every" and isinstance(value, (list, tuple)):
+            wire[name] = [to_wire(one) for one in value]
+        elif name == "at" and isinstance(value, (list, tuple)):
+            wire[name] = [instant_to_wire(one) for one in value]
         elif name in _SPANS or isinstance(value, timedelta):
             wire[name] = span_to_wire(value)
         elif isinstance(value, datetime):
@@ -78,7 +85,7 @@ def new_task(options: Mapping[str, Any]) -> _wire.NewTask:
     return cast("_wire.NewTask", wire)
 
 
-def new_job(options: Mapping[str, Any]) -> dict[str, Any]:
+def keyed(options: Mapping[str, Any]) -> dict[str, Any]:
     """With an idempotency key, like a task."""
     return {"idempotency_key": str(uuid.uuid4()), **to_wire(options)}
 

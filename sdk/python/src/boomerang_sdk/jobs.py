@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, Mapping, Optional, Sequence, TypedDict, Union, cast
 
 from ._times import Duration, Instant, instant_of, span_of
-from .types import Missed, Retry, _instant, _span, _value
+from .types import Missed, Retry, Timetable, _instant, _span, _value
 
 if TYPE_CHECKING:
     from . import _wire
@@ -33,13 +33,13 @@ class Container(_ContainerImage, total=False):
     pull: Literal["if_missing", "always", "never"]
 
 
-class _JobInterval(TypedDict):
-    every: Duration
-
-
-class JobSchedule(_JobInterval, total=False):
+class JobSchedule(TypedDict, total=False):
     """The recurrence of a job; `ScheduleOptions` explains the fields."""
 
+    every: Duration
+    cron: str
+    zone: str
+    timetable: Timetable
     count: int
     until: Instant
     missed: Missed

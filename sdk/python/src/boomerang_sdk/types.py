@@ -20,7 +20,7 @@ Change = Literal["made", "replaced", "none"]
 EventKind = Literal[
     "unknown", "registered", "changed", "paused", "resumed", "cancelled",
     "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more", "node_up", "node_down",
-    "worker_up", "worker_dead",
+    "worker_up", "worker_dead", "run_started", "run_changed", "run_ended",
 ]  # fmt: skip
 
 
@@ -60,6 +60,39 @@ class Retry(_RetryAttempts, total=False):
     """Lengthens each pause by a random part of it, up to so many percent."""
 
 
+class Timetable(TypedDict, total=False):
+    """Due at every instant that `cron`, `every` or `at` names and no exclusion does."""
+
+    cron: Union[str, Sequence[str]]
+    """Five fields, or six with seconds first."""
+    every: Sequence[Mapping[Literal["interval", "phase"], Duration]]
+    """Intervals from the start; with a `phase`, from 1970."""
+    at: Sequence[Instant]
+    except_cron: Sequence[str]
+    except_schedules: Sequence[str]
+    """Names of other schedules of yours."""
+    except_dates: Sequence[str]
+    """Names of date lists, which an administrator keeps."""
+    zone: str
+    """Like `Europe/Berlin`; UTC unless given."""
+    dst_gap: Literal["shift", "skip"]
+    """For a fixed time that the clocks jump over; `shift`, to the end of the gap, unless given."""
+    dst_overlap: Literal["first", "both"]
+    """For a fixed time that the clocks show twice; `first` unless given."""
+    spread: Duration
+    """Each occurrence starts up to so much later."""
+    start: Instant
+    end: Instant
+    count: int
+    missed: Missed
+    missed_max: int
+    grace: Duration
+    """Lateness up to which an occurrence is not missed."""
+    overlap: Literal["buffer_one", "skip", "buffer_all", "allow", "cancel_previous"]
+    """For an instant at which the occurrence before has not ended; `buffer_one` unless given."""
+    buffer_max: int
+
+
 class ScheduleOptions(TypedDict, total=False):
     """When something is due, where it goes, and what else there is to say about it. `None` is the same as to leave it out."""
 
@@ -69,6 +102,12 @@ class ScheduleOptions(TypedDict, total=False):
     """Due then, instead of `delay`. One that has passed is due at once."""
     every: Optional[Duration]
     """Comes back again and again, so far apart. The first time is one interval from now, unless `delay` or `due` says when."""
+    cron: Optional[str]
+    """A cron line, instead of `every`, and with the same options."""
+    zone: Optional[str]
+    """With `cron`: its time zone; UTC unless given."""
+    timetable: Optional[Timetable]
+    """Several lines, exclusions, a spread and more, instead of all other options about time."""
     count: Optional[int]
     """With `every`: ends after so many due instants."""
     until: Optional[Instant]
@@ -138,6 +177,8 @@ class TaskFilter(TypedDict, total=False):
     recurring: bool
     due_after: Instant
     due_before: Instant
+    at: Instant
+    """The list begins with what is due then; not in the order of names."""
     name: str
     """How their names begin; then they come in the order of their names."""
     name_part: str
@@ -160,6 +201,8 @@ DeadLetterFilter = TypedDict(
         "class": str,
         # How their names begin.
         "name": str,
+        # The exact URL of their callback.
+        "callback": str,
     },
     total=False,
 )
@@ -252,6 +295,9 @@ class Task:
     """When it is due next; `None` while it is paused."""
     first_due: datetime
     every: Optional[timedelta]
+    timetable: Optional[Timetable]
+    """As it can be given again."""
+    pause_note: Optional[str]
     missed: Optional[Missed]
     overlap: bool
     count: Optional[int]
@@ -286,6 +332,8 @@ class Task:
             due=_instant(wire.get("due")),
             first_due=instant_of(wire["first_due"]),
             every=_span(wire.get("every")),
+            timetable=cast(Optional[Timetable], wire.get("timetable")),
+            pause_note=wire.get("pause_note"),
             missed=wire.get("missed"),
             overlap=wire.get("overlap", False),
             count=wire.get("count"),
@@ -338,7 +386,12 @@ class Occurrence:
     count: int
     """So many due instants, from that one on."""
     outcome: Outcome
+    reason: Optional[str]
+    """Why it was skipped, merged or cancelled, such as `missed`, `overlap` or `paused`."""
     due: datetime
+    last_due: Optional[datetime]
+    spread: Optional[timedelta]
+    fired: Optional[datetime]
     ended: datetime
     attempts: int
     failure: Optional[Failure]
@@ -350,6 +403,10 @@ class Occurrence:
             count=wire["count"],
             outcome=wire["outcome"],
             due=instant_of(wire["due"]),
+            reason=wire.get("reason"),
+            last_due=_instant(wire.get("last_due")),
+            spread=_span(wire.get("spread")),
+            fired=_instant(wire.get("fired")),
             ended=instant_of(wire["ended"]),
             attempts=wire["attempts"],
             failure=Failure.of(wire.get("failure")),
