@@ -17,6 +17,8 @@ need libprotobuf-dev 'ls /usr/include/google/protobuf/descriptor.proto'
 # For the tests of clusters, which start their own; the service that comes with the package is not used.
 need etcd-server 'command -v etcd'
 need iproute2 'command -v ip'
+# The guides use it, and they run as tests.
+need curl 'command -v curl'
 
 if ! command -v cargo >/dev/null 2>&1; then
     echo "error: Rust is missing; install it with rustup (https://rustup.rs) and run this again" >&2

@@ -20,6 +20,7 @@ mod firing;
 mod folder;
 mod forbidden;
 mod full_disk;
+mod guides;
 mod http;
 mod job_commands;
 mod job_logs;
