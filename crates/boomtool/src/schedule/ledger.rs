@@ -1,0 +1,82 @@
+//! `boomtool schedule ledger`: what became of each due instant.
+
+use crate::output::note;
+use crate::show::{due_text, failure_text, numbers_text, or_dash, outcome_name, past_object, reason_name};
+use crate::{Context, ToolError};
+use boomerang_client::{Outcome, PastOccurrence};
+use boomerang_task::TaskRef;
+use boomerang_task::when::format_duration;
+
+const TITLES: [&str; 7] = ["OCCURRENCE", "DUE", "SPREAD", "FIRED", "ATTEMPTS", "OUTCOME", "WHY"];
+/// Most records in one answer.
+const PAGE: usize = 1_000;
+/// Backfilled occurrences of a timetable are numbered from here on, by their instants.
+const BACKFILLS_FROM: u64 = 1 << 52;
+
+pub(super) async fn run(name: String, limit: usize, context: &Context) -> Result<(), ToolError> {
+    let client = context.connect().await?;
+    let (mut past, mut next) = (Vec::new(), Some(String::new()));
+    while let Some(token) = next {
+        if past.len() >= limit {
+            note("there may be older records: --limit N shows more");
+            break;
+        }
+        let page = client.ledger(TaskRef::Schedule(name.clone()), PAGE.min(limit - past.len()) as u32, &token).await?;
+        past.extend(page.past);
+        next = page.next_token;
+    }
+    context.hang_up(client).await;
+    past.sort_by_key(|record| record.occurrence);
+    context.output.rows(&TITLES, &past, row, past_object)
+}
+
+fn row(past: &PastOccurrence) -> Vec<String> {
+    let numbers =
+        if past.occurrence < BACKFILLS_FROM { numbers_text(past.occurrence, past.count) } else { "backfill".into() };
+    if past.outcome == Outcome::Unknown {
+        return [numbers.as_str(), "-", "-", "-", "-", "NO RECORD", "not recorded, or no longer kept"]
+            .map(str::to_owned)
+            .to_vec();
+    }
+    let until = past.last_due_ms.map(|last_ms| format!("until {}", due_text(last_ms)));
+    let why = [reason_name(past), until, past.failure.as_ref().map(failure_text)];
+    vec![
+        numbers,
+        due_text(past.due_ms),
+        format_duration(past.spread_ms),
+        due_text(past.fired_ms.or(past.dispatched_ms).unwrap_or(0)),
+        past.attempts.to_string(),
+        outcome_name(past.outcome).to_owned(),
+        or_dash(&why.into_iter().flatten().collect::<Vec<_>>().join(", ")),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Outcome;
+    use crate::tests::boomtool;
+    use boomerang_client::fake::Fake;
+    use boomerang_wire::proto::{self, boomerang_envelope::Payload};
+
+    #[tokio::test]
+    async fn a_gap_on_a_later_page_is_shown() {
+        let fake = Fake::start().await;
+        let address = fake.address();
+        fake.serve(|request| {
+            let Payload::GetTaskRequest(request) = request else { panic!("{request:?}") };
+            let (occurrence, outcome, next) = if request.history_token.is_empty() {
+                (9, Outcome::Skipped, "older")
+            } else {
+                (7, Outcome::Unknown, "")
+            };
+            let history =
+                vec![proto::Occurrence { occurrence, count: 2, outcome: outcome.into(), ..Default::default() }];
+            let next_history_token = next.to_owned();
+            Payload::GetTaskResponse(proto::GetTaskResponse { history, next_history_token, ..Default::default() })
+        });
+        let (printed, result) = boomtool(&format!("schedule ledger nightly --addr {address}")).await;
+        result.unwrap();
+        let gaps: Vec<&str> = printed.lines().filter(|line| line.contains("NO RECORD")).collect();
+        assert!(matches!(gaps[..], [gap] if gap.starts_with("7-8 ")), "{printed}");
+    }
+}
