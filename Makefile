@@ -82,6 +82,13 @@ sim: setup ours ## Ten thousand simulated schedules, in about an hour and a half
 	cargo build --bins --test house --config profile.dev.opt-level=1
 	$(BIN)/jepsen sim --schedules 10000 $(ARGS)
 
+.PHONY: sim-year long-run
+sim-year: setup ours ## A simulated year of cron lines in three zones: every due instant is accounted for
+	cargo test --test simulation every_instant_of_a_year -- --ignored
+
+long-run: build ## A run of 10,000 steps on three nodes, whose leader is killed ten times
+	cargo test --test alone ten_thousand_steps -- --ignored
+
 verify: setup ## Check everything and change nothing: format, lints, documentation, dependencies, tests (what CI does)
 	cargo fmt --all --check
 	cargo clippy --all-targets -- --deny warnings

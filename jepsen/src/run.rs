@@ -18,7 +18,7 @@ use crate::check::{self, Limits, Verdict, Violation};
 use crate::cluster::{Cluster, ClusterError, ClusterSettings};
 use crate::fault::{self, Kind};
 use crate::history::{End, History, Meta, Recorder, Stage, Watch, What};
-use crate::load::{Load, LoadError, LoadSettings, Target, WORKERS};
+use crate::load::{Load, LoadError, LoadSettings, Target, is_of_timers};
 use crate::report;
 
 /// So many deliveries come before the first fault, to see that all is well.
@@ -95,7 +95,7 @@ fn so_far(history: &History) -> String {
         let kind = match &event.what {
             What::End(_, End::Ok(_)) => 0,
             What::End(_, _) => 1,
-            What::Delivered(_) => 2,
+            What::Delivered(_) | What::Reached(_) => 2,
             What::Fault(note) if note.stage == Stage::Begin => 3,
             _ => continue,
         };
@@ -116,13 +116,13 @@ pub async fn run(settings: RunSettings, say: impl Fn(&str)) -> Result<Outcome, R
         password: cluster.password().to_owned(),
         receiver_host: cluster.receiver_host(),
     };
-    let wants_workers = load.loads.iter().any(|name| name == WORKERS);
-    let has_timers = load.loads.iter().any(|name| name != WORKERS);
-    let mut load = Load::start(&target, &load, recorder.clone()).await?;
-    if wants_workers && !load.has_workers() {
-        say("the load 'workers' is left out: the cluster writes a format without queues");
+    let loads = load.loads.len();
+    let has_timers = load.loads.iter().any(|name| is_of_timers(name));
+    let mut load = Box::pin(Load::start(&target, &load, recorder.clone())).await?;
+    for name in load.left_out() {
+        say(&format!("the load '{name}' is left out: the cluster writes a format that is too old for it"));
     }
-    let only_workers = load.has_workers() && !has_timers;
+    let only_others = load.left_out().len() < loads && !has_timers;
     // All goes well before anything is broken.
     let calm = recorder.until(|history| (history.deliveries().count() >= CALM).then_some(()));
     if has_timers && tokio::time::timeout(CALM_WITHIN, calm).await.is_err() {
@@ -164,7 +164,7 @@ pub async fn run(settings: RunSettings, say: impl Fn(&str)) -> Result<Outcome, R
     say(&format!("checking {} events", history.events.len()));
     let late_us = u64::try_from(late.as_micros()).unwrap_or(u64::MAX);
     let mut verdicts = check::all(&history, &Limits { late_us, ..Limits::default() });
-    troubles.extend(nothing_seen(&verdicts, only_workers));
+    troubles.extend(nothing_seen(&verdicts, only_others));
     verdicts.push(no_trouble(troubles));
     let meta = Meta { seed: Some(seed), settings };
     report::write(&out, &history, &verdicts, &meta)
@@ -185,11 +185,14 @@ fn no_trouble(troubles: Vec<String>) -> Verdict {
 }
 
 /// Verdicts about nothing are worth nothing. The checkers of queues say so themselves.
-fn nothing_seen(verdicts: &[Verdict], only_workers: bool) -> Vec<String> {
+fn nothing_seen(verdicts: &[Verdict], only_others: bool) -> Vec<String> {
     let mut needed = vec![("digests", "groups_compared")];
-    if !only_workers {
+    if !only_others {
         needed.extend([("lost", "acknowledged"), ("lost", "deliveries")]);
     }
+    let of_flows = [("instants", "fired"), ("ledger", "instants"), ("steps", "followed"), ("outputs", "stored")];
+    needed
+        .extend(of_flows.into_iter().filter(|(checker, _)| verdicts.iter().any(|verdict| verdict.checker == *checker)));
     let is_seen = |checker: &str, name: &str| {
         verdicts.iter().any(|verdict| verdict.checker == checker && verdict.count(name) > 0)
     };

@@ -1,9 +1,10 @@
 //! The simulation: it repeats, it keeps its promises, and it can be seen to fail.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use boomerang::sabotage::Fault;
-use jepsen::sim::{Many, Plan, many, run};
+use jepsen::sim::{FLOWS_SEED, FlowPlan, Many, Outcome, Plan, many, run};
 
 /// Schedules that every test run goes through. `jepsen sim` is for more.
 const SCHEDULES: u64 = 12;
@@ -28,6 +29,17 @@ const BROKEN: [(Fault, &[&str], u64); 16] = [
     (Fault::ForgetFloors, &["answers", "duplicates", "fences"], 60),
     (Fault::WriteUnagreed, &["nodes"], 60),
     (Fault::TrustClock, &["early"], 60),
+];
+
+/// The same for timetables and workflows. Each of their checkers has a line of its own.
+const BROKEN_FLOWS: [(Fault, &str); 7] = [
+    (Fault::DropInstant, "ledger"),
+    (Fault::DoubleInstant, "instants"),
+    (Fault::StepTooEarly, "steps"),
+    (Fault::LoseContinuation, "runs"),
+    (Fault::WrongOutput, "outputs"),
+    (Fault::CancelledRunGoesOn, "cancels"),
+    (Fault::ForgetOut, "once"),
 ];
 
 #[test]
@@ -64,7 +76,7 @@ fn whatever_is_broken_on_purpose_is_found() {
     let next = AtomicUsize::new(0);
     let work = || {
         while let Some((fault, checkers, budget)) = BROKEN.get(next.fetch_add(1, Ordering::SeqCst)) {
-            println!("{}", found(*fault, checkers, *budget));
+            println!("{}", found(*fault, checkers, 0..*budget));
         }
     };
     std::thread::scope(|scope| {
@@ -74,9 +86,63 @@ fn whatever_is_broken_on_purpose_is_found() {
     });
 }
 
+#[test]
+fn whatever_is_broken_in_timetables_and_workflows_is_found() {
+    for (fault, checker) in BROKEN_FLOWS {
+        println!("{}", found(fault, &[checker], FLOWS_SEED..FLOWS_SEED + 60));
+    }
+}
+
+#[test]
+fn timetables_and_workflows_keep_their_promises() {
+    // Slots move; replicas move and clocks are wrong; nodes are upgraded; one clock is an hour ahead.
+    let outcomes = [0, 1, 2, 5].map(|n| kept(FLOWS_SEED + n, &Plan::of(FLOWS_SEED + n)));
+    let needed = [
+        ("instants", "fired"),
+        ("ledger", "instants"),
+        ("runs", "succeeded"),
+        ("steps", "followed"),
+        ("outputs", "passed_on"),
+        ("cancels", "not_begun"),
+        ("once", "again"),
+    ];
+    for (checker, name) in needed {
+        assert!(outcomes.iter().any(|outcome| count(outcome, checker, name) > 0), "{checker} counts no {name}");
+    }
+    if cfg!(tokio_unstable) {
+        assert_eq!(run(FLOWS_SEED, &Plan::of(FLOWS_SEED)).hash(), outcomes[0].hash(), "a seed repeats its history");
+    }
+}
+
+#[test]
+fn every_instant_is_accounted_for_when_clocks_change() {
+    let outcome = kept(0, &Plan::year(FlowPlan::ClockChanges));
+    // New York. In March three days with the gap shifted and two without; in November three, and four with the hour repeated;
+    // and two hours each time.
+    assert_eq!(count(&outcome, "instants", "fired"), 3 + 2 + 3 + 4 + 2 * 2, "instants that have fired");
+}
+
+#[test]
+#[ignore = "takes minutes: make sim-year"]
+fn every_instant_of_a_year_is_accounted_for() {
+    let fired = count(&kept(0, &Plan::year(FlowPlan::WholeYear)), "instants", "fired");
+    assert!(fired > 12 * 365, "twelve daily lines have fired only {fired} times");
+}
+
+fn kept(seed: u64, plan: &Plan) -> Outcome {
+    let outcome = run(seed, plan);
+    let violated: Vec<_> = outcome.verdicts.iter().filter(|verdict| !verdict.holds()).collect();
+    assert!(violated.is_empty(), "seed {seed}: {violated:#?}");
+    outcome
+}
+
+fn count(outcome: &Outcome, checker: &str, name: &str) -> u64 {
+    outcome.verdicts.iter().find(|verdict| verdict.checker == checker).map_or(0, |verdict| verdict.count(name))
+}
+
 /// Runs schedules until one of `checkers` objects.
-fn found(fault: Fault, checkers: &[&str], budget: u64) -> String {
-    for seed in 0..budget {
+fn found(fault: Fault, checkers: &[&str], seeds: Range<u64>) -> String {
+    for seed in seeds.clone() {
         let outcome = run(seed, &Plan { sabotage: vec![fault], ..Plan::of(seed) });
         let violated = outcome.verdicts.iter().filter(|verdict| !verdict.holds());
         let by: Vec<&str> = violated.map(|verdict| verdict.checker).collect();
@@ -84,5 +150,5 @@ fn found(fault: Fault, checkers: &[&str], budget: u64) -> String {
             return format!("{fault}: seed {seed}, by {by:?}");
         }
     }
-    panic!("{fault}: none of {checkers:?} has noticed in {budget} schedules");
+    panic!("{fault}: none of {checkers:?} has noticed with the seeds {seeds:?}");
 }

@@ -160,7 +160,7 @@ async fn a_hand_over_that_is_not_recognised_after_a_restart_is_found() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_writes_an_older_format_gets_no_jobs() {
     let Some(mut trial) = Trial::start(None, &["--test-format", "8"]).await else { return };
-    assert!(!trial.load.has_workers(), "workers were started without queues");
+    assert_eq!(trial.load.left_out(), ["workers"], "workers were started without queues");
     trial.load.stop().await;
     Box::pin(trial.load.account(WITHIN)).await.unwrap();
     let events = trial.recorder.so_far().events;

@@ -48,7 +48,9 @@ pub mod work;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use futures::FutureExt;
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
 use crate::flags::ShownSetting;
@@ -62,6 +64,7 @@ use crate::store::format::Format;
 use crate::task::{GroupId, Limits, Policy, Slot, Slots};
 use crate::wire::convert::policy_over;
 use crate::wire::problems::Code;
+use crate::wire::proto::boomerang_envelope::Payload;
 use crate::wire::proto::callback_config::Protocol;
 use crate::wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
 use crate::wire::routing::Access;
@@ -119,6 +122,15 @@ pub struct Service {
 }
 
 impl Service {
+    /// The answer that a listener would send, for a caller in the same process: the simulation.
+    pub async fn answer(self: &Arc<Self>, session: Arc<Session>, request: Payload) -> Option<Payload> {
+        let (respond, answer) = oneshot::channel();
+        let gone = CancellationToken::new();
+        let _given_up = gone.drop_guard_ref();
+        api::answer(self, session, request, &gone, move |payload| drop(respond.send(payload))).boxed().await;
+        answer.await.ok()
+    }
+
     /// Which shard owns which slots.
     fn slots(&self) -> Arc<Slots> {
         self.proposer.slots().spread().slots.clone()

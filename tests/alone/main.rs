@@ -8,6 +8,7 @@ mod bench;
 mod cluster;
 mod destinations;
 mod few_files;
+mod long_run;
 mod recovery;
 mod sessions;
 mod stall;

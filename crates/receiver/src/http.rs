@@ -43,6 +43,7 @@ async fn take<H: Handler>(
     match received(&shared, request, from, arrived_at).await {
         Ok(received) => match shared.reply(received).await {
             Reply::Accept => StatusCode::NO_CONTENT.into_response(),
+            Reply::Output(json) => ([("content-type", "application/json")], json).into_response(),
             Reply::Refuse(refusal) => refused(&refusal),
             Reply::Silence => refused(&Refusal::with(Status::Overloaded, "the receiver has ended")),
         },

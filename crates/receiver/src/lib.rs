@@ -167,6 +167,8 @@ impl Received {
 pub enum Reply {
     /// The task is done.
     Accept,
+    /// It is done, and over HTTP this JSON is the body of the answer: the output of a step of a workflow.
+    Output(Bytes),
     /// It is not; the sender may try again.
     Refuse(Refusal),
     /// Nothing at all: the sender runs into its timeout.
@@ -218,7 +220,7 @@ impl Reply {
     /// As a message; `None` for none.
     fn response(&self) -> Option<proto::CallbackResponse> {
         match self {
-            Reply::Accept => Some(response(Status::Ok, "")),
+            Reply::Accept | Reply::Output(_) => Some(response(Status::Ok, "")),
             Reply::Refuse(refusal) => Some(response(refusal.status, &refusal.reason)),
             Reply::Silence => None,
         }

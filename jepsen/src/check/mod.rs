@@ -14,6 +14,7 @@ mod digests;
 mod duplicates;
 mod early;
 mod fences;
+mod flows;
 #[cfg(test)]
 pub(crate) mod hand_made;
 mod lateness;
@@ -105,9 +106,13 @@ pub const ALL: [(&str, Checker); 11] = [
     ("reads", reads::check),
 ];
 
-/// What all of them say and, of a history with queues, the checkers in [`work`].
+/// What all of them say and, of a history that has something for them, the checkers in [`work`] and [`flows`].
 pub fn all(history: &History, limits: &Limits) -> Vec<Verdict> {
-    ALL.iter().map(|(_, checker)| checker(history, limits)).chain(work::all(history, limits)).collect()
+    ALL.iter()
+        .map(|(_, checker)| checker(history, limits))
+        .chain(work::all(history, limits))
+        .chain(flows::all(history, limits))
+        .collect()
 }
 
 /// More violations than this are counted, not described: one broken promise can break for every task of a run.

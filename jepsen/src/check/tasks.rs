@@ -146,7 +146,7 @@ impl<'h> Tasks<'h> {
             by_id: HashMap::new(),
         };
         let mut operations = history.operations();
-        operations.retain(|operation| !matches!(operation.call, Call::Work(_)));
+        operations.retain(|operation| !matches!(operation.call, Call::Work(_) | Call::Flow(_)));
         tasks.operations = operations.len() as u64;
         tasks.add_registrations(&operations);
         for operation in &operations {
@@ -241,7 +241,7 @@ impl<'h> Tasks<'h> {
 
     fn add_operation(&mut self, operation: Operation<'h>) {
         match operation.call {
-            Call::Register(_) | Call::Work(_) => {}
+            Call::Register(_) | Call::Work(_) | Call::Flow(_) => {}
             Call::Cancel { token, .. } => {
                 let at = self.place(*token);
                 self.all[at].cancels.push(operation);

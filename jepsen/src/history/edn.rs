@@ -205,6 +205,10 @@ fn of_call(call: &Call) -> (&'static str, Map) {
             value.text_of("client", client);
             "list"
         }
+        Call::Flow(ask) => {
+            value.fields(&variant(ask).1);
+            ask.name()
+        }
         Call::Work(ask) => {
             value.fields(&variant(ask).1);
             ask.name()
@@ -276,13 +280,16 @@ fn of_answer(answer: &Answer) -> Map {
             let tasks: Vec<String> = tasks.iter().map(|task| quoted(task)).collect();
             value.put("tasks", &format!("[{}]", tasks.join(" ")));
         }
-        Answer::Work(told) => {
-            let (name, fields) = variant(told);
-            value.word("answer", &name.replace('_', "-"));
-            value.fields(&fields);
-        }
+        Answer::Work(told) => of_told(&mut value, told),
+        Answer::Flow(told) => of_told(&mut value, told),
     }
     value
+}
+
+fn of_told(value: &mut Map, told: &impl Serialize) {
+    let (name, fields) = variant(told);
+    value.word("answer", &name.replace('_', "-"));
+    value.fields(&fields);
 }
 
 /// Who saw it, what it is called, and what it was.
@@ -293,6 +300,10 @@ fn of_other(what: &What) -> (&'static str, &'static str, Map) {
         What::Delivered(delivery) => {
             of_delivery(&mut value, delivery);
             ("receiver", "deliver", value)
+        }
+        What::Reached(_) => {
+            value.fields(&variant(what).1);
+            ("receiver", "reach", value)
         }
         What::Fault(FaultNote { fault, stage, detail }) => {
             value.text_of("fault", fault);

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 pub mod edn;
+pub mod flows;
 pub mod stored;
 pub mod work;
 
@@ -62,6 +63,8 @@ pub enum What {
     /// The end of the last call of this process.
     End(Process, End),
     Delivered(Delivery),
+    /// A delivery of a timetable or a workflow.
+    Reached(flows::Attempt),
     /// Something was broken, or mended again.
     Fault(FaultNote),
     /// From here on nothing is broken any more: every node is there, every link whole, every clock right.
@@ -121,6 +124,8 @@ pub enum Call {
     },
     /// Anything about queues and jobs.
     Work(work::Ask),
+    /// Anything about timetables and workflows.
+    Flow(flows::Ask),
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -192,6 +197,7 @@ pub enum Answer {
         tasks: Vec<TaskId>,
     },
     Work(work::Told),
+    Flow(flows::Told),
 }
 
 /// One delivery, as the receiver saw it.

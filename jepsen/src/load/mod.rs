@@ -10,6 +10,7 @@
 //! - [`dead_letters`]: receivers that refuse, some for ever
 //! - [`fenced`]: a receiver that remembers what it has done, and answers late or not at all
 //! - [`work`]: jobs in queues, and workers that die, pause and are cut off
+//! - [`flows`]: timetables and workflows
 //! - [`receiver`]: the other end of all callbacks; [`asker`]: from an answer of the client to an end in the history;
 //!   [`left`]: what is there when all is over
 
@@ -17,6 +18,7 @@ mod asker;
 mod dead_letters;
 mod dedup;
 mod fenced;
+pub(crate) mod flows;
 mod left;
 mod one_shot;
 mod races;
@@ -29,6 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use boomerang::store::format::Format;
 use boomerang_client::{
     Client, ClientError, ClientSettings, Credentials, Options, OwnSettings, Registration as Request,
 };
@@ -39,15 +42,28 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::history::{Due, Recorder, Registration, Token};
+use crate::patience::insist;
 use crate::payload::Payload;
 use asker::Asker;
+use flows::Flows;
+use flows::requests::Caller;
 use receiver::Receivers;
 use work::Work;
 
 /// Which loads there are, by name.
-pub const NAMES: [&str; 7] = ["one-shot", "races", "recurring", "dedup", "dead-letters", "fenced", WORKERS];
-/// The load of queues; all others are of timers.
+pub const NAMES: [&str; 9] =
+    ["one-shot", "races", "recurring", "dedup", "dead-letters", "fenced", WORKERS, TIMETABLES, WORKFLOWS];
+/// The load of queues.
 pub const WORKERS: &str = "workers";
+const TIMETABLES: &str = "timetables";
+const WORKFLOWS: &str = "workflows";
+/// The loads that are not of timers, each with the format that it needs.
+const NEWER: [(&str, Format); 3] =
+    [(WORKERS, Format::QUEUES), (TIMETABLES, Format::TIMETABLES), (WORKFLOWS, Format::WORKFLOWS)];
+
+pub fn is_of_timers(load: &str) -> bool {
+    NEWER.iter().all(|(name, _)| *name != load)
+}
 
 /// A request without an answer is unknown after this.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,6 +72,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const ANSWER_WITHIN_MS: u64 = 1_500;
 const RETRY_AFTER_MS: u64 = 300;
 const RETRY_AFTER_MS_MAX: u64 = 2_000;
+/// For what has to be answered while nothing is broken.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
+const ASK_EVERY: Duration = Duration::from_millis(200);
+/// Longest rest of a process between two timetables or runs.
+const FLOWS_PAUSE: Duration = Duration::from_secs(3);
 const PASSWORD: &str = "a load's own";
 
 #[derive(Debug, thiserror::Error)]
@@ -192,6 +213,8 @@ pub struct Load {
     admin: Client,
     workers: JoinSet<()>,
     work: Option<Work>,
+    flows: Option<Flows<Client>>,
+    left_out: Vec<&'static str>,
 }
 
 impl Load {
@@ -200,9 +223,8 @@ impl Load {
         let loads = settings.loads.iter().map(|name| {
             NAMES.into_iter().find(|known| known == name).ok_or_else(|| LoadError::Unknown { name: name.clone() })
         });
-        let mut loads = loads.collect::<Result<Vec<_>, _>>()?;
-        let wants_work = loads.contains(&WORKERS);
-        loads.retain(|load| *load != WORKERS);
+        let loads = loads.collect::<Result<Vec<_>, _>>()?;
+        let (loads, newer): (Vec<_>, Vec<_>) = loads.into_iter().partition(|load| is_of_timers(load));
         let receivers = Receivers::start(target.receiver_host, recorder.clone())
             .await
             .map_err(|source| LoadError::Listen { address: target.receiver_host, source })?;
@@ -225,16 +247,37 @@ impl Load {
                 workers.spawn(Worker { shared: shared.clone(), asker, rng, pause, load }.run());
             }
         }
-        let work = match wants_work {
-            true => Box::pin(Work::start(target, settings, &admin, &shared, &processes, &mut workers)).await?,
+        let mut left_out = Vec::new();
+        for (load, format) in NEWER.into_iter().filter(|(load, _)| newer.contains(load)) {
+            let (written, _) =
+                insist(ANSWERED_WITHIN, ASK_EVERY, || Box::pin(admin.upgrade_cluster(true, Vec::new()))).await?;
+            left_out.extend((written < u32::from(format.0)).then_some(load));
+        }
+        let runs = |load: &'static str| newer.contains(&load) && !left_out.contains(&load);
+        let work = match runs(WORKERS) {
+            true => Some(Box::pin(Work::start(target, settings, &admin, &shared, &processes, &mut workers)).await?),
             false => None,
         };
-        Ok(Self { shared, admin, workers, work })
+        let mut flows = None;
+        if runs(TIMETABLES) || runs(WORKFLOWS) {
+            let client_id: ClientId = "jepsen-flows".parse()?;
+            admin.register_client(ClientSettings::new(client_id.clone(), PASSWORD)).await?;
+            let client = connect(target, &client_id, PASSWORD, true).await?;
+            let caller = Caller::new(client, shared.receivers.flows_url(), shared.recorder.clone(), processes);
+            let flows = flows.insert(Flows::new(caller, rng.random(), FLOWS_PAUSE, shared.stop.clone()));
+            if runs(TIMETABLES) {
+                flows.start_timetables();
+            }
+            if runs(WORKFLOWS) {
+                flows.start_workflows();
+            }
+        }
+        Ok(Self { shared, admin, workers, work, flows, left_out })
     }
 
-    /// Whether [`WORKERS`] runs: it is left out if the cluster writes a format without queues.
-    pub fn has_workers(&self) -> bool {
-        self.work.is_some()
+    /// The loads that were asked for and do not run, because the cluster writes a format that is too old for them.
+    pub fn left_out(&self) -> &[&'static str] {
+        &self.left_out
     }
 
     /// No more is begun; what is under way ends.
@@ -248,7 +291,10 @@ impl Load {
     /// After [`Load::stop`] and healing: waits until nothing is left that is due within `patience`, or `patience` is
     /// over, and says what the cluster still has.
     pub async fn account(&mut self, patience: Duration) -> Result<(), LoadError> {
-        // Tasks first: some of them still make jobs.
+        if let Some(flows) = self.flows.take() {
+            flows.account(patience).await;
+        }
+        // Tasks before jobs: some of them still make jobs.
         let tasks = left::account(&self.admin, &self.shared.recorder, patience).await;
         if let Some(work) = self.work.take() {
             Box::pin(work.account(patience)).await?;

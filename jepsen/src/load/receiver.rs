@@ -14,6 +14,7 @@ use boomerang_task::locks::Mutex;
 use boomerang_task::{Callback, Protocol};
 
 use super::ANSWER_WITHIN_MS;
+use super::flows::receiver::Incoming;
 use crate::effects::Effects;
 use crate::history::{Delivery, Recorder, What};
 use crate::payload::Payload;
@@ -25,6 +26,8 @@ const LATE_PERCENT: u64 = 10;
 
 pub struct Receivers {
     listening: Vec<Receiver>,
+    /// Of timetables and steps; apart, so that their failures hold up no timer.
+    flows: Receiver,
     host: IpAddr,
 }
 
@@ -42,7 +45,19 @@ impl Receivers {
             let take = move |received: &Received| sink.take(received);
             listening.push(Receiver::listen(protocol, &SocketAddr::new(host, 0).to_string(), None, take).await?);
         }
-        Ok(Self { listening, host })
+        let take = move |received: &Received| {
+            let Received { task_id: task, occurrence, attempt, due_ms, fence, .. } = *received;
+            let incoming = Incoming { payload: &received.payload, task, occurrence, attempt, due_ms, fence };
+            Answer::from(
+                incoming.take(&sink.recorder).map_or_else(|| Reply::refuse("as its payload asks"), Reply::Output),
+            )
+        };
+        let flows = Receiver::listen(Protocol::Http, &SocketAddr::new(host, 0).to_string(), None, take).await?;
+        Ok(Self { listening, flows, host })
+    }
+
+    pub fn flows_url(&self) -> String {
+        format!("http://{}/", self.flows.local_addr())
     }
 
     pub fn callback(&self, protocol: Protocol) -> Callback {

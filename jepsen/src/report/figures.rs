@@ -37,6 +37,7 @@ pub fn of_call(call: &Call) -> &'static str {
         Call::Get { .. } => "get",
         Call::List { .. } => "list",
         Call::Work(ask) => ask.name(),
+        Call::Flow(ask) => ask.name(),
     }
 }
 

@@ -46,11 +46,11 @@ async fn lasting(over: CancellationToken, lasts: Duration) {
     let _ = over.run_until_cancelled(sleep(lasts)).await;
 }
 
-/// Breaks things until the time of the plan is over, and then mends all of it.
-pub async fn run(world: &Arc<World>) {
+/// Breaks things until the time of the plan is over, and then mends all of it. Each `round` has other faults.
+pub async fn run(world: &Arc<World>, round: u64) {
     let mut faults = Faults {
         world: world.clone(),
-        rng: chance(world.seed, 4),
+        rng: chance(world.seed, 4 + 1_000 * round),
         under_way: JoinSet::new(),
         over: CancellationToken::new(),
         slow_disks: Arc::default(),

@@ -10,7 +10,8 @@
 //! What runs is the real code: openraft, `raft`, `propose`, `firing`, `shard`, keys, rows and log entries of `store`, the
 //! gates and lines of `callback`, how `placement` plans rows, follows them and changes members, and the messages between
 //! nodes over HTTP/2. What is simulated is what is under it: the disk ([`boomerang::store::memory`]), the network ([`net`]),
-//! the clocks, etcd ([`placement`]) and the receivers; and there is no group 0, and no listener for clients.
+//! the clocks, etcd ([`placement`]) and the receivers; and there is no listener for clients. Only schedules with timetables and
+//! workflows have group 0 and the room `server` ([`service`], [`door`]); one of them lasts a [`year`].
 //!
 //! A schedule has two phases. First clients ask while nodes lose their power, links are cut and slowed, disks hang and
 //! leaders are changed ([`faults`]), in every fourth schedule replicas move, in another fourth the nodes are upgraded one by
@@ -28,6 +29,7 @@
 //! `--cfg tokio_unstable`, as `.cargo/config.toml` says.
 
 mod clients;
+mod door;
 mod faults;
 mod many;
 mod net;
@@ -35,8 +37,10 @@ mod node;
 mod placement;
 mod receivers;
 mod rows;
+mod service;
 mod slots;
 mod world;
+mod year;
 
 use std::cell::RefCell;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -60,6 +64,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::check::{self, Limits, Verdict, Violation};
 use crate::history::{History, Left, LeftAs, What};
+use crate::load::flows::Flows;
 use crate::payload::Payload;
 use clients::Client;
 use world::World;
@@ -81,6 +86,21 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 const EQUAL_WITHIN: Duration = Duration::from_secs(20);
 /// A delivery that is on its way for longer than this has no excuse.
 const STALE: Duration = Duration::from_secs(30);
+/// Longest rest of a process between two timetables or runs.
+const FLOWS_PAUSE: Duration = Duration::from_millis(300);
+/// The first seed with timetables and workflows. Seeds come in blocks of this size, and every third block has them.
+pub const FLOWS_SEED: u64 = 128;
+
+/// Which timetables and workflows a schedule has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FlowPlan {
+    /// The loads of a real run.
+    Mixed,
+    /// Cron lines on the days of a year on which one zone changes its clocks.
+    ClockChanges,
+    /// Cron lines on every day of a year, in three zones.
+    WholeYear,
+}
 
 /// What a schedule is about, besides its seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,6 +116,8 @@ pub struct Plan {
     pub upgrades: bool,
     /// Slots go from one shard to another.
     pub slots: bool,
+    pub flows: Option<FlowPlan>,
+    /// Of timers.
     pub clients: u32,
     /// How long things are broken.
     pub safety: Duration,
@@ -111,6 +133,7 @@ impl Plan {
     /// What the seed asks for.
     pub fn of(seed: u64) -> Self {
         let moves = matches!(seed % 8, 1 | 4);
+        let flows = seed / FLOWS_SEED % 3 == 1;
         let five = seed % 8 == 7;
         Self {
             nodes: if five || moves { 5 } else { 3 },
@@ -119,12 +142,18 @@ impl Plan {
             moves,
             upgrades: seed % 4 == 2,
             slots: matches!(seed % 8, 0 | 3 | 4 | 7),
-            clients: 4,
+            flows: flows.then_some(FlowPlan::Mixed),
+            clients: if flows { 1 } else { 4 },
             safety: Duration::from_secs(6),
             clock_offset_us: if seed % 2 == 1 { 100_000 } else { 0 },
             one_ahead: seed % 8 == 5,
             sabotage: Vec::new(),
         }
+    }
+
+    /// Three nodes with right clocks, and nothing but cron lines.
+    pub fn year(flows: FlowPlan) -> Self {
+        Self { flows: Some(flows), clients: 0, slots: false, safety: Duration::from_secs(2), ..Self::of(0) }
     }
 
     fn limits(&self) -> Limits {
@@ -206,7 +235,16 @@ async fn simulate(seed: u64, plan: &Plan) -> (History, Vec<String>, Vec<String>)
     for process in 1..=plan.clients {
         clients.spawn(Client::new(world.clone(), process).run(stop.clone()));
     }
-    faults::run(&world).await;
+    let flows = (plan.flows == Some(FlowPlan::Mixed)).then(|| {
+        let mut flows = Flows::new(door::caller(&world), seed, FLOWS_PAUSE, stop.clone());
+        flows.start_timetables();
+        flows.start_workflows();
+        flows
+    });
+    match plan.flows {
+        None | Some(FlowPlan::Mixed) => faults::run(&world, 0).await,
+        Some(days) => Box::pin(year::run(&world, days == FlowPlan::WholeYear)).await,
+    }
     slots_stay.cancel();
     sleep(HEAL_WITHIN + CALM).await;
     stop.cancel();
@@ -224,6 +262,9 @@ async fn simulate(seed: u64, plan: &Plan) -> (History, Vec<String>, Vec<String>)
         },
         None => false,
     };
+    if let Some(flows) = flows {
+        flows.account(QUIET_WITHIN).await;
+    }
     become_quiet(&world).await;
     let mut misplaced = placement::settle(&world, SETTLED_WITHIN).await;
     misplaced.extend(slots_stuck.then(|| "slots are still on their way".to_owned()));
@@ -242,12 +283,13 @@ async fn simulate(seed: u64, plan: &Plan) -> (History, Vec<String>, Vec<String>)
     (history, stopped, misplaced)
 }
 
-/// Waits until no task is left anywhere, or patience is over.
+/// Waits until no timer is left anywhere, or patience is over.
 async fn become_quiet(world: &World) {
     let until = Instant::now() + QUIET_WITHIN;
     let quiet = |group| {
         let life = world.leading(group)?;
-        Some(clients::tasks_in(&life, group).expect("memory does not fail").is_empty())
+        let tasks = clients::tasks_in(&life, group).expect("memory does not fail");
+        Some(tasks.iter().all(|(_, task)| task.owner == door::OWNER))
     };
     let all = || world.groups().all(|group| quiet(group) == Some(true)).then_some(());
     let _ = timeout_at(until, once_applied(world, all)).await;
@@ -301,7 +343,7 @@ fn left(life: &node::Life, group: GroupId, key: &[u8], value: &[u8]) -> Option<L
 
 /// Of all replicas, when they have applied the same; as they are when that takes too long.
 async fn record_digests(world: &World) {
-    for group in world.groups() {
+    for group in world.groups().chain(world.plan.flows.map(|_| GroupId::CLUSTER)) {
         let equal = || {
             let digests = digests(world, group);
             digests.windows(2).all(|two| two[0].2.applied == two[1].2.applied).then_some(digests)

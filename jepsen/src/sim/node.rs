@@ -1,5 +1,5 @@
 //! One life of a simulated node: the rooms of the server, put together by `boomerang::node::assembly`, on a disk in memory,
-//! a simulated network and a clock that may be wrong. Without group 0, etcd, listeners for clients, and what looks after a
+//! a simulated network and a clock that may be wrong. Without etcd, listeners for clients, and what looks after a
 //! real disk.
 //!
 //! A life that has crashed is a ghost: its tasks may still run, but its disk is read by nobody, its connections lead
@@ -21,6 +21,7 @@ use boomerang::propose::{DiskState, Proposer};
 use boomerang::raft::groups::GroupError;
 use boomerang::raft::log_kept::LogKept;
 use boomerang::raft::{Groups, Observer, PeerNetwork, PeerService, peer_service};
+use boomerang::server::Service;
 use boomerang::server::routing::Router;
 use boomerang::shard::Effect;
 use boomerang::store::Store;
@@ -42,6 +43,7 @@ use super::BEGAN_MS;
 use super::net::{LifeId, Net, NodeId};
 use super::receivers::{Carrier, Receivers};
 use super::rows::{Rows, learn};
+use super::service::Serving;
 
 const CLUSTER: &str = "sim";
 /// Short, so that tasks come into the window by themselves and by being read.
@@ -53,14 +55,16 @@ const COOL_DOWN_MAX: Duration = Duration::from_secs(2);
 /// A clock that is off by what it is told, and runs too fast or too slow.
 pub struct NodeClock {
     began: Instant,
+    /// Microseconds by which all clocks of the run have leapt.
+    leapt_us: Arc<AtomicU64>,
     offset_us: AtomicI64,
     drift_ppm: i64,
     last_us: AtomicU64,
 }
 
 impl NodeClock {
-    pub fn new(began: Instant, offset_us: i64, drift_ppm: i64) -> Self {
-        Self { began, offset_us: AtomicI64::new(offset_us), drift_ppm, last_us: AtomicU64::new(0) }
+    pub fn new(began: Instant, leapt_us: Arc<AtomicU64>, offset_us: i64, drift_ppm: i64) -> Self {
+        Self { began, leapt_us, offset_us: AtomicI64::new(offset_us), drift_ppm, last_us: AtomicU64::new(0) }
     }
 
     /// From now on it agrees with that of the run, but that it never goes back.
@@ -75,6 +79,7 @@ impl Clock for NodeClock {
         let passed_us = i64::try_from(self.began.elapsed().as_micros()).expect("a run is short");
         let ahead_us = passed_us * self.drift_ppm / 1_000_000 + self.offset_us.load(Ordering::SeqCst);
         let now_us = (BEGAN_MS * 1000 + passed_us.cast_unsigned()).saturating_add_signed(ahead_us);
+        let now_us = now_us + self.leapt_us.load(Ordering::SeqCst);
         self.last_us.fetch_max(now_us, Ordering::SeqCst).max(now_us)
     }
 }
@@ -90,6 +95,8 @@ pub struct Machine {
     /// All of them, from 1 up.
     pub nodes: u64,
     pub shards: u16,
+    /// Whether it has a [`Service`].
+    pub serves: bool,
     /// What etcd has of the placement, and what this node had stored of it last.
     pub rows: Arc<Rows>,
     pub known: Arc<Mutex<Arc<Table>>>,
@@ -150,6 +157,7 @@ pub struct Life {
     pub ledger: Arc<Ledger>,
     pub proposer: Proposer,
     pub router: Router,
+    pub service: Option<Arc<Service>>,
     pub clock: Arc<NodeClock>,
     /// Told when it is over.
     pub gone: CancellationToken,
@@ -174,6 +182,9 @@ impl Machine {
         tasks.spawn(sync(rounds, self.pace.clone()));
         let clock = Arc::new(clock);
         let network = PeerNetwork::new(CLUSTER, node, self.net.dialer(node, id));
+        let serving = self.serves.then(|| Serving::new(store.clone()));
+        let mut observers = serving.as_ref().map(Serving::observers).unwrap_or_default();
+        observers.push(Arc::new(TellsApplied(self.applied.clone())));
         let foundation = Foundation::lay(NodeParts {
             cluster: CLUSTER.to_owned(),
             node_id: node,
@@ -188,7 +199,7 @@ impl Machine {
             firing: firing_settings(),
             audit: mpsc::unbounded_channel().0,
             metrics: Arc::new(Metrics::new()),
-            observers: vec![Arc::new(TellsApplied(self.applied.clone()))],
+            observers,
         })
         .await?;
         let cluster = foundation.cluster.clone();
@@ -197,9 +208,12 @@ impl Machine {
         self.net.back(node);
         let wires = stream::unfold(wires, async |mut wires| wires.recv().await.map(|wire| (wire, wires)));
         let service = PeerService::new(foundation.groups.clone());
-        let others =
+        let mut others =
             NodesService::new(cluster.clone(), clock.clone(), Arc::new(NoDigests), foundation.outcomes.clone())
                 .routes();
+        if let Some(serving) = &serving {
+            others = others.add_service(serving.forwarding.server());
+        }
         tasks.spawn(async move {
             // It ends with this task.
             let _ = peer_service::serve_wires(wires, service, others).await;
@@ -213,13 +227,14 @@ impl Machine {
         let carrier = Carrier { receivers: self.receivers.clone(), gone: gone.clone() };
         let callbacks = Callbacks::carried(callback_settings(), Arc::new(carrier));
         let (disk_out, disk) = watch::channel(DiskState::Fine);
-        let Assembled { groups, cluster, ledger, proposer, firing, helpers } =
-            foundation.build(disk, callbacks, tokio::runtime::Handle::current());
+        let rooms = foundation.build(disk, callbacks.clone(), tokio::runtime::Handle::current());
+        let service = serving.map(|serving| serving.begin(&rooms, everyday, &callbacks, firing_settings().history_ms));
+        let Assembled { groups, cluster, ledger, proposer, firing, helpers } = rooms;
         let router = Router::new(cluster.clone(), proposer.slots().clone());
         tasks.spawn(learn(cluster.clone(), self.known.clone(), self.rows.clone()));
         cluster.set_begun();
         let running = Mutex::new(Some(Running { _firing: firing, _helpers: helpers, _tasks: tasks, _disk: disk_out }));
-        Ok(Life { node, store, groups, cluster, ledger, proposer, router, clock, gone, running })
+        Ok(Life { node, store, groups, cluster, ledger, proposer, router, service, clock, gone, running })
     }
 }
 

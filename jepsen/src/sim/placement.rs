@@ -49,7 +49,9 @@ impl Placement {
         let there = |_| NodeState { alive: true, ..NodeState::default() };
         let nodes: Nodes = (1..=plan.nodes).map(|node| (node, there(node))).collect();
         let mut table = plan::first_rows(Table::new(), plan.shards, &nodes, plan.replicas);
-        table.remove(&GroupId::CLUSTER);
+        if plan.flows.is_none() {
+            table.remove(&GroupId::CLUSTER);
+        }
         Self { rows: Arc::new(Rows::new(table)), drained: Mutex::default() }
     }
 

@@ -9,17 +9,21 @@ use std::time::Duration;
 
 use boomerang::callback;
 use boomerang_task::locks::Mutex;
-use boomerang_task::{Delivery, Failure, FailureClass};
-use futures::FutureExt;
+use boomerang_task::{Delivery, Failure, FailureClass, Protocol};
+use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio_util::sync::CancellationToken;
 
 use crate::effects::Effects;
 use crate::history::{self, Recorder, What};
+use crate::load::flows::receiver::Incoming;
 use crate::payload::Payload;
 
+/// Where the callbacks of timetables and steps go; no others use HTTP.
+pub const FLOWS_URL: &str = "http://flows.example/hook";
 /// On the way to a receiver, and back.
 const USUAL_MS: (u64, u64) = (1, 15);
 const SLOW_MS: (u64, u64) = (100, 1_200);
@@ -69,8 +73,13 @@ impl Receivers {
         Fate { there, back, request_lost, answer_lost }
     }
 
-    /// It arrives. Whether it is accepted.
-    fn take(&self, delivery: &Delivery) -> bool {
+    /// It arrives. The body of the answer; `None` for a refusal.
+    fn take(&self, delivery: &Delivery) -> Option<Bytes> {
+        if delivery.policy.callback.protocol == Protocol::Http {
+            let Delivery { task, occurrence, attempt, due_ms, fence, .. } = *delivery;
+            let incoming = Incoming { payload: &delivery.payload, task, occurrence, attempt, due_ms, fence };
+            return incoming.take(&self.recorder);
+        }
         // What comes without one is nobody's: a checker finds that nobody has registered it.
         let payload = Payload::read(&delivery.payload).unwrap_or_default();
         let accepted = delivery.attempt > payload.refusals;
@@ -91,7 +100,7 @@ impl Receivers {
             dead_letter: delivery.dead_letter.is_some(),
             datagram: false,
         }));
-        accepted
+        accepted.then(Bytes::new)
     }
 }
 
@@ -103,6 +112,10 @@ pub struct Carrier {
 
 impl callback::Carrier for Carrier {
     fn carry(&self, delivery: Delivery, within: Duration) -> BoxFuture<'static, Result<(), Failure>> {
+        self.carry_for_output(delivery, within).map_ok(drop).boxed()
+    }
+
+    fn carry_for_output(&self, delivery: Delivery, within: Duration) -> BoxFuture<'static, Result<Bytes, Failure>> {
         let (receivers, gone) = (self.receivers.clone(), self.gone.clone());
         let carried = async move {
             if gone.is_cancelled() {
@@ -128,8 +141,8 @@ impl callback::Carrier for Carrier {
                 return std::future::pending().await;
             }
             match answer {
-                Ok(Ok(true)) => Ok(()),
-                Ok(Ok(false)) => Err(Failure::new(FailureClass::BadStatus, "the receiver said no")),
+                Ok(Ok(Some(body))) => Ok(body),
+                Ok(Ok(None)) => Err(Failure::new(FailureClass::BadStatus, "the receiver said no")),
                 Ok(Err(_)) | Err(_) => Err(Failure::new(FailureClass::Timeout, "no answer in time")),
             }
         };

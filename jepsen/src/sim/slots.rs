@@ -1,14 +1,15 @@
 //! Slots that go from one shard to another while things are broken, by the steps that the server takes.
 //!
-//! There is no group 0 here. What it would remember is kept by the simulation: who owns what, and which move is under way. Who
+//! Group 0, if there is one, is only told the result. The simulation remembers who owns what, and which move is under way. Who
 //! sees to a move is forgetful: it may not hear that a step was done, and begins again.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang::propose::Ask;
 use boomerang::rebalance::here::{Here, NotDone};
 use boomerang::rebalance::steps::{Leaders, Rows, Stepped, bring_over, clear};
-use boomerang::shard::Move;
+use boomerang::shard::{Map, MapStep, Move, Request};
 use boomerang_task::locks::Mutex;
 use boomerang_task::{GroupId, ShardId, SlotMove, SlotSet};
 use bytes::Bytes;
@@ -37,6 +38,20 @@ struct Asked {
 }
 
 impl Asked {
+    /// Has group 0 store `step`, by which nodes route requests. It ignores a step that is repeated.
+    async fn tell(&self, step: MapStep) {
+        let map = Map { began_with: self.world.plan.shards, step };
+        loop {
+            if let Some(life) = self.world.leading(GroupId::CLUSTER) {
+                let asked = life.proposer.ask(GroupId::CLUSTER, Ask::Plain(Request::Map(Box::new(map.clone()))));
+                if matches!(life.gone.run_until_cancelled(asked).await, Some(Ok(_))) {
+                    return;
+                }
+            }
+            sleep(AGAIN_AFTER).await;
+        }
+    }
+
     async fn way(&self) {
         let ms = self.rng.lock().random_range(WAY_MS.0..WAY_MS.1);
         sleep(Duration::from_millis(ms)).await;
@@ -105,6 +120,11 @@ pub async fn control(world: Arc<World>, stop: CancellationToken) {
             sleep(AGAIN_AFTER).await;
         }
         world.set_slots(slots.with(&of.slots, to));
+        if world.plan.flows.is_some() {
+            for step in [MapStep::Begin(of.clone()), MapStep::Come(turn), MapStep::End(turn)] {
+                asked.tell(step).await;
+            }
+        }
         while clear(&asked, turn, began_with, &of).await.is_err() {
             sleep(AGAIN_AFTER).await;
         }

@@ -29,11 +29,14 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 pub const SYNC_MS: u64 = 1;
 
 /// The time of the run.
-pub struct SimWatch(pub Instant);
+struct SimWatch {
+    began: Instant,
+    leapt_us: Arc<AtomicU64>,
+}
 
 impl Watch for SimWatch {
     fn now_us(&self) -> u64 {
-        u64::try_from(self.0.elapsed().as_micros()).expect("a run is short")
+        u64::try_from(self.began.elapsed().as_micros()).expect("a run is short") + self.leapt_us.load(Ordering::SeqCst)
     }
 }
 
@@ -42,6 +45,7 @@ pub struct World {
     slots: Mutex<Arc<Slots>>,
     pub seed: u64,
     pub began: Instant,
+    leapt_us: Arc<AtomicU64>,
     pub recorder: Recorder,
     pub net: Net,
     pub receivers: Arc<Receivers>,
@@ -69,7 +73,8 @@ pub fn chance(seed: u64, purpose: u64) -> SmallRng {
 impl World {
     pub fn new(seed: u64, plan: Plan) -> Arc<Self> {
         let began = Instant::now();
-        let recorder = Recorder::new(BEGAN_MS, SimWatch(began));
+        let leapt_us = Arc::new(AtomicU64::new(0));
+        let recorder = Recorder::new(BEGAN_MS, SimWatch { began, leapt_us: leapt_us.clone() });
         let net = Net::new(chance(seed, 1).random());
         let receivers = Arc::new(Receivers::new(recorder.clone(), chance(seed, 2)));
         let applied = Arc::new(Notify::new());
@@ -79,6 +84,7 @@ impl World {
             node,
             nodes: plan.nodes,
             shards: plan.shards,
+            serves: plan.flows.is_some(),
             rows: placement.rows.clone(),
             known: Arc::new(Mutex::new(placement.rows.now())),
             disk: MemoryDisk::default(),
@@ -95,6 +101,7 @@ impl World {
             plan,
             seed,
             began,
+            leapt_us,
             recorder,
             net,
             receivers,
@@ -131,6 +138,11 @@ impl World {
         BEGAN_MS + self.recorder.now_us() / 1000
     }
 
+    /// Sets all clocks forward at once, that of the history too, as if all machines had been suspended until then.
+    pub fn leap_to(&self, instant_ms: u64) {
+        self.leapt_us.fetch_add(instant_ms.saturating_sub(self.now_ms()) * 1000, Ordering::SeqCst);
+    }
+
     pub fn life(&self, node: NodeId) -> Option<Arc<Life>> {
         self.lives.lock().get(&node).cloned()
     }
@@ -152,7 +164,7 @@ impl World {
     }
 
     /// A node that stops by itself has met something it must not meet here.
-    fn stopped(&self, why: String) {
+    pub fn stopped(&self, why: String) {
         self.stopped.lock().push(why);
     }
 
@@ -186,13 +198,13 @@ impl World {
     /// As wrong as the plan allows.
     fn clock(&self, node: NodeId) -> NodeClock {
         if self.plan.one_ahead && node == 1 {
-            return NodeClock::new(self.began, AHEAD_US, 0);
+            return NodeClock::new(self.began, self.leapt_us.clone(), AHEAD_US, 0);
         }
         let mut rng = self.rng.lock();
         let offset_us = i64::try_from(self.plan.clock_offset_us).expect("less than a second");
         let offset_us = if offset_us == 0 { 0 } else { rng.random_range(-offset_us..=offset_us) };
         let drift_ppm = if offset_us == 0 { 0 } else { rng.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX) };
-        NodeClock::new(self.began, offset_us, drift_ppm)
+        NodeClock::new(self.began, self.leapt_us.clone(), offset_us, drift_ppm)
     }
 
     /// The power of `node` is gone, or only its process; nothing else happens to the others. False when it was not there.

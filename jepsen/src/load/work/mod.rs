@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use boomerang::store::format::Format;
 use boomerang_client::{Client, ClientSettings};
 use boomerang_task::ClientId;
 use boomerang_wire::proto::ListQueuesRequest;
@@ -23,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::asker::Asker;
-use super::{LoadError, LoadSettings, PASSWORD, Shared, Target, WORKERS, Worker, connect};
+use super::{ANSWERED_WITHIN, ASK_EVERY, LoadError, LoadSettings, PASSWORD, Shared, Target, WORKERS, Worker, connect};
 use crate::history::work::{Ask, Told};
 use crate::patience::insist;
 use requests::ask;
@@ -37,9 +36,6 @@ const POLLERS: u32 = 3;
 const RATE_PER_TURN: u32 = 32;
 /// Claims that a paused worker may be behind with; it then resumes early.
 const CLAIMS_KEPT: usize = 1_024;
-/// For what has to be answered while nothing is broken.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
-const ASK_EVERY: Duration = Duration::from_millis(200);
 
 /// The workers, which go on after the producers until all jobs have ended.
 pub(super) struct Work {
@@ -49,7 +45,7 @@ pub(super) struct Work {
 }
 
 impl Work {
-    /// Makes the queues and begins; the producers join `producers`. `None` if the cluster writes a format without queues.
+    /// Makes the queues and begins; the producers join `producers`.
     pub async fn start(
         target: &Target,
         settings: &LoadSettings,
@@ -57,11 +53,7 @@ impl Work {
         shared: &Arc<Shared>,
         processes: &Arc<AtomicU32>,
         producers: &mut JoinSet<()>,
-    ) -> Result<Option<Self>, LoadError> {
-        let (written, _) = insist(ANSWERED_WITHIN, ASK_EVERY, || admin.upgrade_cluster(true, Vec::new())).await?;
-        if written < u32::from(Format::QUEUES.0) {
-            return Ok(None);
-        }
+    ) -> Result<Self, LoadError> {
         let client_id: ClientId = format!("jepsen-{WORKERS}").parse()?;
         let roles = vec!["producer".parse()?, "worker".parse()?];
         admin.register_client(ClientSettings { roles, ..ClientSettings::new(client_id.clone(), PASSWORD) }).await?;
@@ -89,7 +81,7 @@ impl Work {
         for number in 0..POLLERS {
             pollers.spawn(worker::run(crew.clone(), number, StdRng::seed_from_u64(rng.random())));
         }
-        Ok(Some(Self { admin, crew, pollers }))
+        Ok(Self { admin, crew, pollers })
     }
 
     /// Waits until all jobs have ended or `patience` is over, stops the workers, and reads every job.
