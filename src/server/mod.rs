@@ -49,6 +49,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -123,12 +124,16 @@ pub struct Service {
 
 impl Service {
     /// The answer that a listener would send, for a caller in the same process: the simulation.
-    pub async fn answer(self: &Arc<Self>, session: Arc<Session>, request: Payload) -> Option<Payload> {
-        let (respond, answer) = oneshot::channel();
-        let gone = CancellationToken::new();
-        let _given_up = gone.drop_guard_ref();
-        api::answer(self, session, request, &gone, move |payload| drop(respond.send(payload))).boxed().await;
-        answer.await.ok()
+    pub fn answer(self: Arc<Self>, session: Arc<Session>, request: Payload) -> BoxFuture<'static, Option<Payload>> {
+        // Boxed, or the caller's crate would compile all operations once more.
+        async move {
+            let (respond, answer) = oneshot::channel();
+            let gone = CancellationToken::new();
+            let _given_up = gone.drop_guard_ref();
+            api::answer(&self, session, request, &gone, move |payload| drop(respond.send(payload))).boxed().await;
+            answer.await.ok()
+        }
+        .boxed()
     }
 
     /// Which shard owns which slots.

@@ -68,7 +68,7 @@ fn definition(width: usize, receiver: &Receiver) -> String {
             "limit": OUT_MAX,
             "callback": format!("tcp://{}", receiver.local_addr()),
             "payload": [number, "{{index}}"],
-            "retry": {"attempts": 100, "backoff": "fixed", "interval": "100ms"},
+            "retry": {"attempts": 1_000, "backoff": "fixed", "interval": "100ms"},
             "timeout": "5s",
         })
     };

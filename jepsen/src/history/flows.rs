@@ -107,7 +107,7 @@ pub struct Table {
     pub skips_gap: bool,
     /// A time of day that the clocks show twice is due twice.
     pub repeats: bool,
-    /// Less than the distance between any two due instants.
+    /// An occurrence starts up to so long after its due instant.
     pub spread_ms: u64,
     pub backlog: Backlog,
     /// Attempts of each occurrence that the receiver refuses.

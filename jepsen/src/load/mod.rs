@@ -247,7 +247,7 @@ impl Load {
                 workers.spawn(Worker { shared: shared.clone(), asker, rng, pause, load }.run());
             }
         }
-        let mut left_out = Vec::new();
+        let mut left_out: Vec<&'static str> = Vec::new();
         for (load, format) in NEWER.into_iter().filter(|(load, _)| newer.contains(load)) {
             let (written, _) =
                 insist(ANSWERED_WITHIN, ASK_EVERY, || Box::pin(admin.upgrade_cluster(true, Vec::new()))).await?;

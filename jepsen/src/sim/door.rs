@@ -51,8 +51,8 @@ impl Door for AnyNode {
         async move {
             sleep(WAY).await;
             let life = self.world.life(node).ok_or(ClientError::Closed)?;
-            let service = life.service.as_ref().expect("a plan with flows has services");
-            let asked = service.answer(self.session.clone(), request.into()).boxed();
+            let service = life.service.clone().expect("a plan with flows has services");
+            let asked = service.answer(self.session.clone(), request.into());
             let answer = timeout(ANSWER_WITHIN, life.gone.run_until_cancelled(asked)).await;
             sleep(WAY).await;
             match answer {

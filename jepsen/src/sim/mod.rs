@@ -88,6 +88,8 @@ const EQUAL_WITHIN: Duration = Duration::from_secs(20);
 const STALE: Duration = Duration::from_secs(30);
 /// Longest rest of a process between two timetables or runs.
 const FLOWS_PAUSE: Duration = Duration::from_millis(300);
+/// The last timetable lasts seven seconds, and may have as long a backlog.
+const FLOWS_END_WITHIN: Duration = Duration::from_secs(30);
 /// The first seed with timetables and workflows. Seeds come in blocks of this size, and every third block has them.
 pub const FLOWS_SEED: u64 = 128;
 
@@ -263,7 +265,7 @@ async fn simulate(seed: u64, plan: &Plan) -> (History, Vec<String>, Vec<String>)
         None => false,
     };
     if let Some(flows) = flows {
-        flows.account(QUIET_WITHIN).await;
+        flows.account(FLOWS_END_WITHIN).await;
     }
     become_quiet(&world).await;
     let mut misplaced = placement::settle(&world, SETTLED_WITHIN).await;

@@ -34,7 +34,7 @@ struct Zone {
     changes: [(u64, i64, i64); 2],
 }
 
-const ZONES: [Zone; 3] = [
+static ZONES: [Zone; 3] = [
     Zone {
         name: "America/New_York",
         offsets: [-300, -240],

@@ -20,7 +20,7 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
             let Some(first) = arrivals.first() else { continue };
             fired += 1;
             let entry = timetable.ledger.get(&(*due_ms, first.attempt.occurrence, State::Succeeded));
-            let start_ms = first.attempt.due_ms.max(due_ms + entry.map_or(0, |entry| entry.spread_ms));
+            let start_ms = due_ms + entry.map_or(0, |entry| entry.spread_ms);
             let early_us = history.since_began_us(start_ms).saturating_sub(first.at_us);
             if early_us >= clocks.early_us(limits, first.at_us) + ROUNDING_US {
                 findings.add([first.index], format!("timetable {token}: {due_ms} came {early_us} us early"));

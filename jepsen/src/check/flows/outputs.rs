@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::seen::runs;
 use crate::check::{Findings, Limits, Verdict};
 use crate::history::History;
-use crate::history::flows::State;
+use crate::history::flows::{FINALLY, State};
 
 pub(super) fn check(history: &History, _: &Limits) -> Verdict {
     let mut findings = Findings::new("outputs", "Outputs are stored and passed on as they were reported");
@@ -14,6 +14,8 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         for step in run.steps.iter().filter(|step| run.state_of(&step.id) == State::Succeeded) {
             stored += 1;
             let calls = step.calls();
+            // The list is made only for steps that read it.
+            let is_read = run.steps.iter().any(|next| next.id != FINALLY && next.after.contains(&step.id));
             let list: Value = calls.iter().map(|call| run.output_of(call)).collect();
             if let Some(call) = calls.iter().find(|call| run.decisive(call).is_none()) {
                 let what = format!(
@@ -21,7 +23,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
                     run.output_of(call)
                 );
                 findings.add([run.index], what);
-            } else if step.children > 0 && run.output_of(&step.id) != list {
+            } else if step.children > 0 && is_read && run.output_of(&step.id) != list {
                 findings
                     .add([run.index], format!("run {token}: the output of {} is not that of its children", step.id));
             }
@@ -45,6 +47,7 @@ mod tests {
 
     use super::check;
     use crate::check::flows::hand_made::*;
+    use crate::history::flows::Step;
 
     #[test]
     fn what_is_stored_and_passed_on_was_reported() {
@@ -58,6 +61,7 @@ mod tests {
         let gathered = |output| {
             run(|made| {
                 (made.steps[1].children, made.views[1].output) = (2, output);
+                made.steps.push(Step { after: vec!["b".to_owned()], ..Step::default() });
                 made.came.extend([(300, attempt("b[1]")), (310, attempt("b[0]"))]);
                 made.views.extend([view("b[0]"), view("b[1]")]);
             })

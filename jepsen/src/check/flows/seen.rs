@@ -94,12 +94,8 @@ pub(super) fn timetables(history: &History) -> (BTreeMap<Token, Timetable<'_>>, 
     let mut strays = Vec::new();
     for arrival in arrivals(history).filter(|arrival| arrival.attempt.step.is_none()) {
         let Attempt { token, due_ms, .. } = *arrival.attempt;
-        let instant = all.get_mut(&token).and_then(|timetable| {
-            let earliest_ms = due_ms.saturating_sub(timetable.table.spread_ms);
-            timetable.instants.range_mut(earliest_ms..=due_ms).next_back()
-        });
-        match instant {
-            Some((_, arrivals)) => arrivals.push(arrival),
+        match all.get_mut(&token).and_then(|timetable| timetable.instants.get_mut(&due_ms)) {
+            Some(arrivals) => arrivals.push(arrival),
             None => strays.push(arrival),
         }
     }

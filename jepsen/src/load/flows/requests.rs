@@ -1,5 +1,6 @@
 //! Requests about timetables and workflows: recorded, sent, and repeated until they are answered.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -89,11 +90,13 @@ impl<D: Door> Caller<D> {
         told
     }
 
-    /// Waits until the task is gone, and its ledger has no hole that an occurrence still under way would fill.
-    pub async fn wait_for_timetable(&self, task: &str) {
+    /// Waits until the ledger has as many instants as were due. That the task is gone says less: its occurrences may outlive it.
+    pub async fn wait_for_ledger(&self, task: &str, instants: &BTreeSet<u64>) {
         while self.rest().await {
-            let request = proto::GetTaskRequest { task_id: task.to_owned(), ..Default::default() };
-            if self.door.send(request).await.is_err_and(|error| error.status() == Some(Status::NotFound)) {
+            if let Ok(Told::Ledger { entries }) = self.ledger(task.to_owned()).await
+                && let Some(first) = entries.iter().find(|entry| entry.occurrence == 0)
+                && entries.iter().map(|entry| entry.count).sum::<u64>() >= instants.range(first.due_ms..).count() as u64
+            {
                 return;
             }
         }

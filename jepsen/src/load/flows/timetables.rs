@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use super::Turns;
 use super::requests::{Caller, Door};
 use crate::history::flows::{Ask, Backlog, Rule, Table, Told};
+use crate::oracle;
 
 /// Every due instant is a multiple of this, so that rules often name the same one.
 const GRID_MS: u64 = 250;
@@ -18,10 +19,10 @@ const BACKLOGS: [Backlog; 5] =
 pub(super) async fn run<D: Door>(caller: Arc<Caller<D>>, mut turns: Turns) {
     while turns.wait().await {
         let (token, table) = (caller.token(), Box::new(table(&mut turns, caller.now_ms())));
-        let end_ms = table.end_ms;
+        let (end_ms, instants) = (table.end_ms, oracle::instants(&table));
         let Some(Told::Made { id }) = caller.insist(Ask::PutTimetable { token, table }).await else { continue };
         sleep(Duration::from_millis(end_ms.saturating_sub(caller.now_ms()))).await;
-        caller.wait_for_timetable(&id).await;
+        caller.wait_for_ledger(&id, &instants).await;
         caller.insist(Ask::GetLedger { token, task: id }).await;
     }
 }
