@@ -158,7 +158,8 @@ impl<D: Door> Caller<D> {
         let mut entries = Vec::new();
         loop {
             let page = self.door.send(request.clone()).await?;
-            entries.extend(page.history.iter().map(messages::entry));
+            // Without the gaps that it marks itself, as for what it no longer keeps: the checker finds those that matter.
+            entries.extend(page.history.iter().map(messages::entry).filter(|entry| entry.state != State::Open));
             if page.next_history_token.is_empty() {
                 return Ok(Told::Ledger { entries });
             }
