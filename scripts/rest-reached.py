@@ -11,6 +11,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 METHODS = {"get", "put", "post", "delete", "patch", "head", "options", "trace"}
+# These need a browser's Origin, a cluster on etcd, or are too costly here; `server::rest::tests` and `make panel-e2e` reach them.
+ELSEWHERE = re.compile(r"POST /v1/(session|cluster/rebalance|nodes/.*|groups/.*/move)")
 
 document, har = (json.loads(Path(name).read_text()) for name in sys.argv[1:])
 # A path without parameters goes before one with, as in the router.
@@ -23,7 +25,7 @@ for entry in har["log"]["entries"]:
     operations.get(f"{entry['request']['method']} {path}", []).append(entry["response"]["status"])
 missed = []
 for operation, statuses in operations.items():
-    if any(200 <= status < 300 for status in statuses):
+    if ELSEWHERE.fullmatch(operation) or any(200 <= status < 300 for status in statuses):
         continue
     if {404, 409} & set(statuses):
         print(f"reached, but only with 404 or 409: {operation}")

@@ -34,6 +34,11 @@ positive_data_acceptance.enabled = false
 ignored_auth.enabled = false
 not_a_server_error.expected-statuses = ["2xx", "3xx", "4xx", 503]
 
+# It would grow the node to the most shards there can be.
+[[operations]]
+include-path = "/v1/cluster/rebalance"
+enabled = false
+
 # Whoever asks has to stay who it is.
 [[operations]]
 include-path = "/v1/clients/{name}"

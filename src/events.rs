@@ -4,13 +4,16 @@
 //! Only so many events of a client are told within a second. Of the others there is one event for each kind, which says how many
 //! there were.
 
+pub mod activity;
+
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use tokio::sync::watch;
 
 use crate::task::locks::Mutex;
-use crate::task::{ClientId, GroupId, InstantMs, Owner, Tags, TaskId, WorkerId};
+use crate::task::{ClientId, GroupId, InstantMs, Owner, Reach, Tags, TaskId, WorkerId};
+use activity::{Activity, Tally};
 
 /// Events that are remembered.
 const KEPT: usize = 10_000;
@@ -111,6 +114,7 @@ struct Ring {
     told: u32,
     told_each: HashMap<Owner, u32>,
     omitted: BTreeMap<(Owner, What), u64>,
+    activity: Activity,
 }
 
 impl Subject {
@@ -162,6 +166,7 @@ impl Events {
     pub fn tell(&self, now_ms: InstantMs, what: What, owner: Owner, subject: Option<Subject>, details: Details) {
         let mut ring = self.ring.lock();
         ring.turn(now_ms);
+        ring.activity.count(now_ms, owner, what, 1);
         let has_room = ring.told < ALL_MAX && ring.told_each.get(&owner).is_none_or(|told| *told < EACH_MAX);
         let Some(subject) = subject.filter(|_| has_room) else {
             *ring.omitted.entry((owner, what)).or_default() += 1;
@@ -179,7 +184,18 @@ impl Events {
     pub fn count(&self, now_ms: InstantMs, what: What, owner: Owner, count: u64) {
         let mut ring = self.ring.lock();
         ring.turn(now_ms);
+        ring.activity.count(now_ms, owner, what, count);
         *ring.omitted.entry((owner, what)).or_default() += count;
+    }
+
+    /// An attempt of `owner` has left so many microseconds after it was due.
+    pub fn count_lateness(&self, now_ms: InstantMs, owner: Owner, late_us: u64) {
+        self.ring.lock().activity.count_lateness(now_ms, owner, late_us);
+    }
+
+    /// What happened within `reach` in the second that begins at `at_ms`; nothing once that is more than a minute ago.
+    pub fn activity(&self, at_ms: InstantMs, reach: Reach) -> Tally {
+        self.ring.lock().activity.of(at_ms, reach)
     }
 
     /// Something has happened to this node's part in a group.

@@ -95,6 +95,9 @@ What to compare with the folder of another node:
 /// Where `dev` keeps its data unless told otherwise.
 const DEV_DATA_DIR: &str = ".boomerang-dev";
 
+/// Here and not in the library, which would be compiled again after each change of the panel.
+const PANEL: &[(&str, &[u8])] = include!("../../web/dist/files.rs");
+
 const THREADS_MIN: usize = 4;
 
 fn main() -> ExitCode {
@@ -190,9 +193,12 @@ fn make_certs(asked: &certs::Asked) -> ExitCode {
     }
 }
 
-async fn run(settings: Settings) -> Result<(), NodeError> {
+async fn run(mut settings: Settings) -> Result<(), NodeError> {
     // From now on it ends nothing: it asks for certificates to be read again, and a node may have none, or be starting.
     let _hangup = signal(SignalKind::hangup()).expect("signals can be handled");
+    settings.server.rest.panel.files = PANEL;
+    let scheme = if settings.server.tls.files.is_some() { "https" } else { "http" };
+    let shows_link = settings.open && !settings.server.rest.panel.is_off;
     let node = Node::start(settings).await?;
     // Before the line: whoever has read it may ask us to stop.
     let mut terminate = signal(SignalKind::terminate()).expect("signals can be handled");
@@ -200,6 +206,9 @@ async fn run(settings: Settings) -> Result<(), NodeError> {
     // The line says that the node is ready; nobody reading it is no reason to stop.
     let line = serde_json::to_string(&node.start_line).expect("plain fields");
     let _ = writeln!(std::io::stdout(), "{line}");
+    if shows_link {
+        let _ = writeln!(std::io::stderr(), "The panel is at {scheme}://{}/", node.start_line.http);
+    }
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}

@@ -417,6 +417,7 @@ impl Dispatcher {
         let now_ms = now_us / 1000;
         let told = EventsOfAttempt::about(id, &task, occurrence, attempt, &policy, now_ms, &metrics.events);
         if let Some(EventsOfAttempt { owner, subject, details, .. }) = &told {
+            metrics.events.count_lateness(now_ms, *owner, now_us.saturating_sub(due_ms * 1000));
             metrics.events.tell(now_ms, What::Dispatched, *owner, subject.clone(), details.clone());
         }
         let dead_letter = match &task.role {

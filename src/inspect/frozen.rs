@@ -22,6 +22,7 @@ use crate::store::codec::{Stored, decode, encode};
 use crate::store::engine::Family;
 use crate::store::format::Format;
 use crate::store::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
+use crate::store::logouts::LogoutsRow;
 use crate::store::memory::MemoryDisk;
 use crate::store::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkRow, ClientRow, CursorRow, DeadLetterRow, DedupRow, HistoryRow,
@@ -89,6 +90,7 @@ fn again(family: &str, key: &[u8], value: &[u8]) -> Vec<u8> {
         Parsed::Owned => same::<OwnedRow>(value),
         Parsed::Slots => same::<SlotsRow>(value),
         Parsed::Client(_) => same::<ClientRow>(value),
+        Parsed::Logouts(_) => same::<LogoutsRow>(value),
         Parsed::ApiKey(_) => same::<ApiKeyRow>(value),
         Parsed::AccessMeta => same::<AccessMetaRow>(value),
         Parsed::Namespace(_) => same::<NamespaceRow>(value),

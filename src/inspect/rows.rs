@@ -22,6 +22,7 @@ use crate::shard::Batch;
 use crate::store::codec::Stored;
 use crate::store::engine::Family;
 use crate::store::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
+use crate::store::logouts::LogoutsRow;
 use crate::store::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkRow, ClientRow, CursorRow, DeadLetterRow, DedupRow, HistoryRow,
     HistoryUseRow, LabelUseRow, MovingRow, NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow,
@@ -166,6 +167,7 @@ pub enum StateRow {
     Payload(PayloadRow),
     PayloadUses(PayloadUsesRow),
     Usage(UsageRow),
+    Logouts(LogoutsRow),
     HistoryUse(HistoryUseRow),
     Quota(QuotaRow),
     Bulk(BulkRow),
@@ -196,6 +198,7 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::Owned => StateRow::Owned(read(value)?),
         Parsed::Slots => StateRow::Slots(read(value)?),
         Parsed::Client(_) => StateRow::Client(Box::new(read(value)?)),
+        Parsed::Logouts(_) => StateRow::Logouts(read(value)?),
         Parsed::ApiKey(_) => StateRow::ApiKey(read(value)?),
         Parsed::AccessMeta => StateRow::AccessMeta(read(value)?),
         Parsed::Namespace(_) => StateRow::Namespace(read(value)?),
@@ -237,6 +240,7 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::Slots => "slots",
         Parsed::Client(_) => "client",
         Parsed::ApiKey(_) => "api-key",
+        Parsed::Logouts(_) => "logouts",
         Parsed::AccessMeta => "access-meta",
         Parsed::Namespace(_) => "namespace",
         Parsed::Audit(_) => "audit",
@@ -269,6 +273,7 @@ fn state_name(key: &Parsed) -> String {
         Parsed::ByLabel(of, label, due_ms, id) => format!("{kind} {} {label:?} {due_ms} {id}", owner(*of)),
         Parsed::LabelUse(of, label) => format!("{kind} {} {label:?}", owner(*of)),
         Parsed::LetterOfClient(of, letter) => format!("{kind} {} {letter}", owner(*of)),
+        Parsed::Logouts(client) => format!("{kind} {client}"),
         Parsed::Client(name) | Parsed::ApiKey(name) | Parsed::Namespace(name) => format!("{kind} {name:?}"),
         Parsed::Audit(number) => format!("{kind} {number}"),
         Parsed::Payload(PayloadId { task, version }) | Parsed::PayloadUses(PayloadId { task, version }) => {
@@ -319,6 +324,7 @@ impl StateRow {
             Self::Usage(UsageRow { dead_letters, dead_letter_bytes, tasks, task_bytes }) => format!(
                 "dead-letters={dead_letters} dead-letter-bytes={dead_letter_bytes} tasks={tasks} task-bytes={task_bytes}"
             ),
+            Self::Logouts(row) => format!("{row:?}"),
             Self::Quota(QuotaRow(quota)) => quota_shown(quota),
             Self::Work(shown) => shown,
             Self::Bulk(BulkRow(changes)) => format!("{changes:?}"),
@@ -689,7 +695,7 @@ mod tests {
         let text = lines.join("\n");
         assert!(!text.contains('?'), "{text}");
         // Membership is the one kind of `state` that is not here; see the tests of `raft`, which dump real groups.
-        assert_eq!(lines.len(), 31 + 1 + 6, "{text}");
+        assert_eq!(lines.len(), 32 + 1 + 6, "{text}");
         for wanted in [
             "state g1 task ",
             "payload=100 bytes \"xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx\"...",

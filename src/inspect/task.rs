@@ -114,6 +114,7 @@ fn key_names(key: &Parsed, id: TaskId) -> bool {
         | Parsed::AccessMeta
         | Parsed::Client(_)
         | Parsed::ApiKey(_)
+        | Parsed::Logouts(_)
         | Parsed::Namespace(_)
         | Parsed::Audit(_)
         | Parsed::Usage(_)
@@ -157,6 +158,7 @@ fn value_names(row: &StateRow, id: TaskId) -> bool {
         | StateRow::Payload(_)
         | StateRow::PayloadUses(_)
         | StateRow::Usage(_)
+        | StateRow::Logouts(_)
         | StateRow::HistoryUse(_)
         | StateRow::Quota(_)
         | StateRow::Bulk(_)
@@ -182,9 +184,10 @@ fn tasks_of(request: &Request) -> Vec<TaskId> {
         Request::Detach(detach) => [Some(detach.id), Some(detach.stand_in)],
         Request::Trigger(trigger) | Request::TriggerOnce(trigger, _) => [Some(trigger.id), Some(trigger.copy)],
         Request::Backfill(backfill) => [Some(backfill.id), None],
-        Request::Replay(replay) => [Some(replay.letter.task), Some(replay.stand_in)],
+        Request::Replay(replay) | Request::ReplayWith(replay, _) => [Some(replay.letter.task), Some(replay.stand_in)],
         Request::Purge(purge) => [Some(purge.letter.task), None],
         Request::Administer(_)
+        | Request::LogOut(..)
         | Request::Seen(_)
         | Request::Bulk(..)
         | Request::Forget(_)
@@ -209,7 +212,8 @@ fn verb(request: &Request) -> &'static str {
         Request::Detach(_) => "detach",
         Request::Trigger(_) | Request::TriggerOnce(..) => "trigger",
         Request::Backfill(_) => "backfill",
-        Request::Replay(_) => "replay",
+        Request::Replay(_) | Request::ReplayWith(..) => "replay",
+        Request::LogOut(..) => "log out",
         Request::Purge(_) => "purge",
         Request::Administer(_) => "administer",
         Request::Seen(_) => "seen",

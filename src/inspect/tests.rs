@@ -15,6 +15,7 @@ use crate::shard::{
 use crate::store::codec::Stored;
 use crate::store::format::Format;
 use crate::store::keys::{Key, TagKind};
+use crate::store::logouts::LogoutsRow;
 use crate::store::overlay::Write as StateWrite;
 use crate::store::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkOrder, BulkProgress, BulkRow, BulkState,
@@ -148,6 +149,10 @@ fn every_request(format: Format) -> Vec<Request> {
     requests.extend(outcomes.map(|outcome| Request::Settle(settle(outcome))));
     if format >= Format::LETTERS_EXPIRE {
         requests.push(Request::Expire(vec![letter]));
+    }
+    if format >= Format::PANEL {
+        requests.push(Request::LogOut(owner.client, 5, 6));
+        requests.push(Request::ReplayWith(Replay { letter, reach, stand_in: id() }, Bytes::from_static(b"edited")));
     }
     if format >= Format::SLOTS_MOVE {
         let (slots, bytes) = (slot_move().slots, Bytes::from_static(b"row"));
@@ -386,6 +391,11 @@ pub fn fill_in(format: Format, store: &Store) {
     );
     let row = NamespaceRow { id: NamespaceId(3), note: String::new(), since_ms: 1, notices: is_counted.then(policy) };
     put_in(format, store, Key::namespace(&"shop".parse().unwrap()), &row);
+    if format >= Format::PANEL {
+        let mut logouts = LogoutsRow::default();
+        logouts.add(5, 6);
+        put_in(format, store, Key::logouts(owner.client), &logouts);
+    }
     if is_counted {
         put_in(format, store, Key::quota(owner), &QuotaRow(quota()));
         put_in(format, store, Key::bulk(owner), &bulk_changes());

@@ -266,8 +266,12 @@ impl Maker {
                 Ask::Detach { id, occurrence } => {
                     Request::Detach(Detach { id, occurrence, stand_in: self.new_id(now_ms, id.slot()) })
                 }
-                Ask::Replay { letter, reach, payload_bytes: _ } => {
-                    Request::Replay(Replay { letter, reach, stand_in: self.new_id(now_ms, letter.task.slot()) })
+                Ask::Replay { letter, reach, payload_bytes: _, edited } => {
+                    let replay = Replay { letter, reach, stand_in: self.new_id(now_ms, letter.task.slot()) };
+                    match edited {
+                        Some(payload) => Request::ReplayWith(replay, payload),
+                        None => Request::Replay(replay),
+                    }
                 }
                 Ask::Settle(settle) => Request::Settle(settle),
                 Ask::Plain(mut request) => {

@@ -153,6 +153,8 @@ pub enum Ask {
         reach: Reach,
         /// What every replica has to hold when it does this, about: the request itself only names the payload.
         payload_bytes: usize,
+        /// Delivered in place of the stored payload.
+        edited: Option<Bytes>,
     },
     Settle(Settle),
     /// A request that needs nothing from the leader.
@@ -199,6 +201,7 @@ impl Ask {
                 Ask::Plain(Request::Purge(_) | Request::Expire(_) | Request::Forget(_) | Request::Bulk(..)),
                 DiskState::Low(_),
             ) => None,
+            (Ask::Plain(Request::LogOut(..)), DiskState::Low(_)) => None,
             // Half way, nobody would have the slots.
             (Ask::Plain(Request::Move(asked)), DiskState::Low(_)) if asked.step != MoveStep::Ask => None,
             (Ask::Plain(Request::Map(asked)), DiskState::Low(_)) if !matches!(asked.step, MapStep::Begin(_)) => None,

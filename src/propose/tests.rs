@@ -137,7 +137,7 @@ fn dead_letters_are_played_again_as_many_at_a_time_as_their_payloads_allow() {
     let (line, places) = (Arc::new(Line::default()), Arc::new(Semaphore::new(10)));
     let replay = |payload_bytes| {
         let letter = DeadLetterId { died_ms: 1, task: TaskId::new(1, Slot(0), 1) };
-        let ask = Ask::Replay { letter, reach: Reach::Own(Owner::default()), payload_bytes };
+        let ask = Ask::Replay { letter, reach: Reach::Own(Owner::default()), payload_bytes, edited: None };
         let asked = Asked { ask, answer: Box::new(|_| {}), room: None };
         Waiting { asked, _place: (Line::join(&line, 0), places.clone().try_acquire_owned().unwrap()) }
     };

@@ -13,6 +13,7 @@ use super::access::tokens::TokenSettings;
 use super::guests::GuestLimits;
 use super::logs::LogSettings;
 use super::rest::RestSettings;
+use super::rest::panel_flags::PanelFlags;
 use super::tcp::TcpSettings;
 use super::tls::TlsSettings;
 use crate::certs::files::{PemFile, TlsFiles};
@@ -110,6 +111,8 @@ pub struct ServerFlags {
     pub cors_origins: Vec<String>,
     #[command(flatten)]
     pub tokens: TokenFlags,
+    #[command(flatten)]
+    pub panel: PanelFlags,
 }
 
 /// What this room runs with.
@@ -198,6 +201,8 @@ impl ServerFlags {
         let run_ms = duration_ms("--compat-jobs-timeout", self.compat_jobs_timeout.as_deref())?.unwrap_or(3_600_000);
         let run_ms = within("--compat-jobs-timeout", run_ms, 100, 30 * 24 * 3_600_000)?;
         let keyring = keyring(self.secrets_key_file, self.secrets_key.filter(|text| !text.is_empty()))?;
+        let tokens = self.tokens.check()?;
+        let panel = self.panel.check(tokens.as_ref())?;
         Ok(ServerSettings {
             admin_password,
             session_lifetime_ms,
@@ -206,9 +211,10 @@ impl ServerFlags {
             tcp,
             connections_are_given: self.connections_max.is_some(),
             tls,
-            tokens: self.tokens.check()?,
+            tokens,
             rest: RestSettings {
                 open: false,
+                panel,
                 original_web: self.compat_original_web,
                 compat_jobs_timeout_ms: self.compat_jobs.then_some(run_ms),
                 origins: self.cors_origins.iter().map(|text| origin(text)).collect::<Result<Vec<_>, _>>()?.into(),

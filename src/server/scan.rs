@@ -38,6 +38,16 @@ pub(super) struct Lane {
     pub until: Option<Place>,
 }
 
+impl Lane {
+    /// The first key behind it.
+    pub fn end(&self) -> Key {
+        match &self.until {
+            Some(place) => self.prefix.join(place),
+            None => Key::from_stored(after(self.prefix.as_ref()).expect("a prefix begins with the group's number")),
+        }
+    }
+}
+
 /// Where to look.
 pub(super) struct Range<'a> {
     /// Of all shards, and of each one or several. They are read as one.
@@ -53,6 +63,7 @@ pub(super) struct Range<'a> {
 pub(super) struct Scan<'a> {
     store: &'a Store,
     with_values: bool,
+    is_backwards: bool,
     /// The part of [`BYTES_AHEAD`] that each lane has.
     bytes_ahead: usize,
     lanes: Vec<Rows>,
@@ -72,15 +83,27 @@ struct Rows {
 
 impl<'a> Scan<'a> {
     pub fn new(store: &'a Store, range: Range<'_>) -> Result<Self, StoreError> {
+        Self::begin(store, range, false)
+    }
+
+    /// Of the places before `range.from`, the last one first; for indexes with small values. Places come [`mirrored`], so they
+    /// ascend, and parts are merged as any others are.
+    pub fn backwards(store: &'a Store, range: Range<'_>) -> Result<Self, StoreError> {
+        Self::begin(store, range, true)
+    }
+
+    fn begin(store: &'a Store, range: Range<'_>, is_backwards: bool) -> Result<Self, StoreError> {
         let Range { lanes, from: first, owners, with_values } = range;
         let bytes_ahead = BYTES_AHEAD / lanes.len().max(1);
-        let mut scan = Self { store, with_values, bytes_ahead, lanes: Vec::new(), heads: BinaryHeap::new() };
-        for Lane { group, prefix, from, until } in lanes {
-            let until = match until {
-                Some(place) => prefix.join(&place),
-                None => Key::from_stored(after(prefix.as_ref()).expect("a prefix begins with the group's number")),
+        let mut scan =
+            Self { store, with_values, is_backwards, bytes_ahead, lanes: Vec::new(), heads: BinaryHeap::new() };
+        for lane in lanes {
+            let end = lane.end();
+            let Lane { group, prefix, from, .. } = lane;
+            let (next, until) = match is_backwards {
+                true => (Some(prefix.join(&from)), end.min(prefix.join(&first))),
+                false => (Some(prefix.join((&from).max(&first))), end),
             };
-            let next = Some(prefix.join((&from).max(&first)));
             let prefix_bytes = prefix.as_ref().len();
             let owned = owners.map(|owners| owners.owned(group)).transpose()?;
             scan.lanes.push(Rows { group, owned, prefix_bytes, read: VecDeque::new(), next, until });
@@ -108,10 +131,24 @@ impl<'a> Scan<'a> {
             && from < lane.until
         {
             let Rows { owned, prefix_bytes, read, next, until, .. } = lane;
+            let is_owned = |place: &[u8]| {
+                owned.as_ref().is_none_or(|owned| slot_at(place).is_none_or(|slot| owned.contains(slot)))
+            };
+            if self.is_backwards {
+                let found = self.store.scan_state_back(&from, until, rows)?;
+                *next = (found.len() == rows).then_some(from);
+                for (key, value) in found {
+                    if is_owned(&key[*prefix_bytes..]) {
+                        read.push_back((mirrored(&key[*prefix_bytes..]), value));
+                    }
+                    *until = Key::from_stored(key);
+                }
+                continue;
+            }
             let mut bytes = 0;
             self.store.look_at_state(&from, until, |(key, value)| {
                 let place = &key[*prefix_bytes..];
-                if owned.as_ref().is_none_or(|owned| slot_at(place).is_none_or(|slot| owned.contains(slot))) {
+                if is_owned(place) {
                     let held = if self.with_values { value.to_vec() } else { Vec::new() };
                     read.push_back((place.to_vec(), held));
                 }
@@ -132,7 +169,7 @@ impl<'a> Scan<'a> {
 }
 
 /// The slot of the task whose id a place ends with.
-fn slot_at(place: &[u8]) -> Option<Slot> {
+pub(super) fn slot_at(place: &[u8]) -> Option<Slot> {
     place.last_chunk().map(|id| TaskId::from_stored(*id).slot())
 }
 
@@ -158,6 +195,11 @@ impl<T> Default for Part<T> {
 pub(super) struct Room {
     pub items: usize,
     pub bytes: usize,
+}
+
+impl Room {
+    /// For parts that are short by themselves.
+    pub const ANY: Self = Self { items: usize::MAX, bytes: usize::MAX };
 }
 
 /// Several parts as one. `size` is what an item takes of the room; the first one always fits.
@@ -190,6 +232,20 @@ pub(super) fn merge<T>(parts: Vec<Part<T>>, room: Room, size: impl Fn(&T) -> usi
         return Part { slots, more_behind: items.last().map(|(place, _)| place.clone()), items };
     }
     Part { slots, items, more_behind: known_up_to }
+}
+
+/// The place with all bits flipped. That reverses the order of places, since none is the beginning of another.
+pub(super) fn mirrored(place: &[u8]) -> Place {
+    place.iter().map(|byte| !byte).collect()
+}
+
+/// The place of the same length right before this one; the same if it is all zeros.
+pub(super) fn before(mut place: Place) -> Place {
+    if let Some(last) = place.iter().rposition(|byte| *byte > 0) {
+        place[last] -= 1;
+        place[last + 1..].fill(u8::MAX);
+    }
+    place
 }
 
 /// The first key behind this one.

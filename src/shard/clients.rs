@@ -1,10 +1,11 @@
 //! Who may use the cluster, and what was done about that. Only in group 0. Touches: client, api key, namespace, audit, access
-//! meta.
+//! meta, logouts.
 
 use super::command::{Act, Administer, PutApiKey, PutClient, Seen};
 use super::{Effect, Reply, Shard};
 use crate::store::StoreError;
 use crate::store::keys::Key;
+use crate::store::logouts::LogoutsRow;
 use crate::store::rows::{AccessMetaRow, ApiKeyRow, AuditRow, ClientRow, NamespaceRow, QuotaRow};
 use crate::task::{ClientId, ClientNumber, GroupId, InstantMs, NamespaceId, NamespaceName};
 
@@ -184,6 +185,13 @@ impl Shard<'_, '_> {
             }
         };
         self.rows.put(Key::namespace(name), &row);
+        Ok(Reply::Stored)
+    }
+
+    pub(super) fn log_out(&mut self, client: ClientNumber, began_ms: InstantMs, id: u64) -> Result<Reply, StoreError> {
+        let mut row: LogoutsRow = self.rows.get(&Key::logouts(client))?.unwrap_or_default();
+        row.add(began_ms, id);
+        self.rows.put(Key::logouts(client), &row);
         Ok(Reply::Stored)
     }
 

@@ -170,6 +170,10 @@ pub enum Request {
     Bulk(Owner, u64, Box<BulkStep>),
     /// Since [`Format::QUEUES`].
     Work(Box<WorkRequest>),
+    /// Ends the login of this client that began then and has this id. Since [`Format::PANEL`], as the next one.
+    LogOut(ClientNumber, InstantMs, u64),
+    /// A replay with another payload.
+    ReplayWith(Replay, Bytes),
 }
 
 /// An event in the life of a bulk change.

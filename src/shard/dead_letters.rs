@@ -1,5 +1,7 @@
 //! Dead letters, once they are there: played again, or thrown away. Touches: dead letter, task, timeline, policy.
 
+use bytes::Bytes;
+
 use super::{Purge, Replay, Reply, Shard};
 use crate::store::StoreError;
 use crate::store::keys::Key;
@@ -8,10 +10,11 @@ use crate::task::{DeadLetterId, Reach};
 
 impl Shard<'_, '_> {
     /// Due at once, with all its attempts; delivered in the name of the task that died.
-    pub(super) fn replay(&mut self, replay: Replay) -> Result<Reply, StoreError> {
+    pub(super) fn replay(&mut self, replay: Replay, edited: Option<Bytes>) -> Result<Reply, StoreError> {
         let Replay { letter, reach, stand_in } = replay;
         let Some(row) = self.take_letter(letter, Some(reach))? else { return Ok(Reply::NotFound) };
         let DeadLetterRow { owner, client, policy, payload, tags, headers, occurrence, due_ms, .. } = row;
+        let payload = edited.map_or(payload, |edited| self.lay(stand_in, 1, edited));
         let policy = self.bring(policy);
         let now_ms = self.meta.now_ms;
         let task = TaskRow {

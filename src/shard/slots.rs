@@ -107,11 +107,12 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         Request::Detach(detach) => of(detach.id.slot()),
         Request::Trigger(trigger) | Request::TriggerOnce(trigger, _) => of(trigger.id.slot()),
         Request::Backfill(backfill) => of(backfill.id.slot()),
-        Request::Replay(replay) => of(replay.letter.task.slot()),
+        Request::Replay(replay) | Request::ReplayWith(replay, _) => of(replay.letter.task.slot()),
         Request::Purge(purge) => of(purge.letter.task.slot()),
         Request::Work(request) => [request.slot(), None, None],
         // What looks after the shard finds rows by itself, and is told apart where it matters.
         Request::Administer(_)
+        | Request::LogOut(..)
         | Request::Seen(_)
         | Request::Bulk(..)
         | Request::Forget(_)

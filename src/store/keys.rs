@@ -57,6 +57,7 @@ const HISTORY: u8 = 7;
 const META: u8 = 8;
 const CLIENT: u8 = 9;
 const API_KEY: u8 = 10;
+const LOGOUTS: u8 = 70;
 const BY_CLIENT: u8 = 11;
 const BY_TAG: u8 = 12;
 const DEDUP_END: u8 = 13;
@@ -300,6 +301,11 @@ impl Key {
         Self::new(group.0, BY_CLIENT, &[&owner.to_bytes()])
     }
 
+    /// The prefix of the usage of all owners.
+    pub fn usage_prefix(group: GroupId) -> Self {
+        Self::new(group.0, USAGE, &[])
+    }
+
     /// Of everything that a client has, in whichever namespace: what follows begins with the namespace's number.
     pub fn by_client_everywhere_prefix(group: GroupId, client: ClientNumber) -> Self {
         Self::new(group.0, BY_CLIENT, &[&client.0.to_be_bytes()])
@@ -477,6 +483,10 @@ impl Key {
         Self::new(GroupId::CLUSTER.0, API_KEY, &[key_id.as_bytes()])
     }
 
+    pub fn logouts(client: ClientNumber) -> Self {
+        Self::new(GroupId::CLUSTER.0, LOGOUTS, &[&client.0.to_be_bytes()])
+    }
+
     pub fn api_key_range() -> (Self, Self) {
         (Self::new(GroupId::CLUSTER.0, API_KEY, &[]), Self::new(GroupId::CLUSTER.0, API_KEY + 1, &[]))
     }
@@ -556,6 +566,7 @@ pub enum Parsed {
     PayloadUses(PayloadId),
     Usage(Owner),
     HistoryUse(Owner),
+    Logouts(ClientNumber),
     Quota(Owner),
     Bulk(Owner),
     Work(WorkKey),
@@ -594,6 +605,7 @@ impl Parsed {
             | Self::Usage(_)
             | Self::LabelUse(..)
             | Self::HistoryUse(_)
+            | Self::Logouts(_)
             | Self::Quota(_)
             | Self::Bulk(_)
             | Self::NodeOpened => None,
@@ -693,6 +705,7 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         },
         CLIENT => Parsed::Client(text(rest)?),
         API_KEY => Parsed::ApiKey(text(rest)?),
+        LOGOUTS => Parsed::Logouts(ClientNumber(u64::from_be_bytes(rest.try_into().ok()?))),
         NAMESPACE => Parsed::Namespace(text(rest)?),
         AUDIT => Parsed::Audit(u64::from_be_bytes(rest.try_into().ok()?)),
         PAYLOAD => Parsed::Payload(payload(rest)?),

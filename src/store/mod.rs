@@ -15,6 +15,7 @@
 //! - [`engine`]: what keeps the rows, as a contract; kept in files by `rocks`, in a simulation by [`memory`]
 //! - [`keys`]: the order of everything stored; [`rows`]: what the values hold; [`codec`]: their bytes
 //! - [`work_keys`], [`work_rows`]: the same for queues, jobs and workers
+//! - [`logouts`]: the row that says which logins of a client have ended
 //! - [`overlay`]: the writes of one `apply`, readable before they are stored
 //! - [`writer`]: all writes of a node's groups, by one thread; [`syncer`]: one fsync for all of them
 //! - [`format`](mod@format): in which formats a node reads and writes, so that a cluster can be upgraded
@@ -31,6 +32,7 @@ pub mod flags;
 pub mod folder;
 pub mod format;
 pub mod keys;
+pub mod logouts;
 pub mod memory;
 pub mod overlay;
 mod rocks;

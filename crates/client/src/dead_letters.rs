@@ -82,6 +82,7 @@ impl DeadLetterFilter {
             task_id: self.task_id.map(|task_id| task_id.to_string()).unwrap_or_default(),
             failure_class: class.into(),
             name_prefix: self.name_prefix.clone(),
+            callback: String::new(),
         }
     }
 }
@@ -144,7 +145,13 @@ impl Client {
         token: &str,
     ) -> Result<ReplayPage, ClientError> {
         let (dead_letter_ids, filter) = choice.parts()?;
-        let request = proto::ReplayDeadLettersRequest { dead_letter_ids, filter, limit, next_token: token.to_owned() };
+        let request = proto::ReplayDeadLettersRequest {
+            dead_letter_ids,
+            filter,
+            limit,
+            next_token: token.to_owned(),
+            ..Default::default()
+        };
         match self.request(Payload::ReplayDeadLettersRequest(request)).await? {
             Payload::ReplayDeadLettersResponse(answer) => Ok(ReplayPage {
                 replayed: answer.replayed.into_iter().map(replayed).collect::<Result<_, _>>()?,

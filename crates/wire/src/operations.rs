@@ -65,6 +65,10 @@ macro_rules! for_each_operation {
             GetTaskRequest: GetTaskRequest => GetTaskResponse, reads, See, |ask, asker| asker.task(&ask.task_id, Access::Read);
             ListTasksRequest: ListTasksRequest => ListTasksResponse, reads, See, |_, _| Target::Page;
             ListLabelsRequest: ListLabelsRequest => ListLabelsResponse, reads, See, |_, _| Target::Page;
+            CountTasksRequest: CountTasksRequest => CountTasksResponse, reads, See, |_, _| Target::Page;
+            ActivityRequest: ActivityRequest => ActivityResponse, reads, See, |_, _| Target::Page;
+            GroupDeadLettersRequest: GroupDeadLettersRequest => GroupDeadLettersResponse, reads, See, |_, _| Target::Page;
+            LogOutRequest: LogOutRequest => LogOutResponse, settles, Connect, |_, _| Target::CLUSTER;
             ListEventsRequest: ListEventsRequest => ListEventsResponse, reads, See, |_, _| Target::Page;
             ListDeadLettersRequest: ListDeadLettersRequest => ListDeadLettersResponse, reads, See, |_, _| Target::Page;
             GetDeadLetterRequest: GetDeadLetterRequest => GetDeadLetterResponse, reads, See, |ask, asker| asker.dead_letter(&ask.dead_letter_id, Access::Read);

@@ -107,7 +107,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    fn registered(client: ClientId, row: ClientRow) -> Self {
+    pub(super) fn registered(client: ClientId, row: ClientRow) -> Self {
         let fingerprint = Some(Fingerprint::of(&row));
         let ClientRow { number, grants, policy, limits, .. } = row;
         Self { client, number, grants, policy, limits, fingerprint, key_id: None, ends_ms: InstantMs::MAX }
@@ -475,7 +475,7 @@ impl Auth {
     }
 
     /// What the nodes of the cluster sign tickets with; empty until there is an administrator.
-    fn secret(&self) -> Result<Vec<u8>, StoreError> {
+    pub(super) fn secret(&self) -> Result<Vec<u8>, StoreError> {
         let meta: Option<AccessMetaRow> = get_row(&self.store, &Key::access_meta())?;
         Ok(meta.unwrap_or_default().secret)
     }

@@ -1,12 +1,12 @@
-//! How somebody gets in: whoever comes with a password, a ticket, a key, a token or a certificate gets a session. The one place
-//! that makes a [`Caller`].
+//! How somebody gets in: whoever comes with a password, a ticket, a key, a token or a certificate gets a session. Besides
+//! logins by cookie, the one place that makes a [`Caller`].
 
 use super::Origin;
 use super::auth::{AuthError, Identity};
 use super::caller::Caller;
 use super::fingerprint::Fingerprint;
 use super::sessions::Opened;
-use super::tokens::{TokenIdentity, Tokens};
+use super::tokens::TokenIdentity;
 use crate::server::Service;
 use crate::server::problem::Problem;
 use crate::server::routing::forward;
@@ -40,6 +40,33 @@ pub(in crate::server) async fn authenticate(
     answer
 }
 
+/// Who has sent a handshake, and how far the node that knew it had applied group 0.
+pub(super) async fn identify(
+    service: &Service,
+    request: &proto::AuthHandshake,
+    from: &Origin,
+    now_ms: InstantMs,
+) -> Result<(Identity, u64), Problem> {
+    let certified = from.certified.as_ref().filter(|certified| comes_by_certificate(request, &certified.client));
+    let address = from.address.ip();
+    Ok(match &service.tokens {
+        // An API key has no dot in it.
+        Some(tokens) if request.token.contains('.') => {
+            (by_token(service, tokens.identify(&request.token, now_ms).await?)?, 0)
+        }
+        _ => {
+            // This node may not have heard yet of somebody who is new, so the leader is asked before anybody is turned away.
+            let is_behind = !service.router.is_alone() && service.router.leads(GroupId::CLUSTER).is_none();
+            let ask = |who| is_behind.then_some(async move { forward::stored(service, &who).await });
+            let identified = service.auth.identify(request, certified, address, now_ms, ask).await;
+            if let Err(AuthError::TooManyFailures(_)) = identified {
+                service.sightings.login_refused(address, &request.client_id, now_ms);
+            }
+            identified?
+        }
+    })
+}
+
 async fn let_in(
     service: &Service,
     request: proto::AuthHandshake,
@@ -47,22 +74,8 @@ async fn let_in(
 ) -> Result<proto::AuthResponse, Problem> {
     let extended = request.protocol >= PROTOCOL;
     let now_ms = service.clock.now_ms();
-    let certified = from.certified.as_ref().filter(|certified| comes_by_certificate(&request, &certified.client));
     let address = from.address.ip();
-    let (identity, known_up_to) = match &service.tokens {
-        // An API key has no dot in it.
-        Some(tokens) if request.token.contains('.') => (by_token(service, tokens, &request.token, now_ms).await?, 0),
-        _ => {
-            // This node may not have heard yet of somebody who is new, so the leader is asked before anybody is turned away.
-            let is_behind = !service.router.is_alone() && service.router.leads(GroupId::CLUSTER).is_none();
-            let ask = |who| is_behind.then_some(async move { forward::stored(service, &who).await });
-            let identified = service.auth.identify(&request, certified, address, now_ms, ask).await;
-            if let Err(AuthError::TooManyFailures(_)) = identified {
-                service.sightings.login_refused(address, &request.client_id, now_ms);
-            }
-            identified?
-        }
-    };
+    let (identity, known_up_to) = identify(service, &request, from, now_ms).await?;
     let namespace = namespace(service, &identity, &request.namespace)?;
     let policy = service.policy_over(
         identity.policy.as_ref(),
@@ -76,6 +89,7 @@ async fn let_in(
     let caller = Caller::new(identity.client.clone(), owner, &identity.grants, address);
     let is_told = service.router.holds(GroupId::CLUSTER);
     let opened = Opened {
+        grants: identity.grants.clone(),
         caller: caller.clone(),
         key_id: identity.key_id.clone(),
         policy,
@@ -127,8 +141,8 @@ fn for_later() -> Policy {
 }
 
 /// Somebody whom an issuer outside vouches for. Its roles in namespaces that are not there are for others.
-async fn by_token(service: &Service, tokens: &Tokens, token: &str, now_ms: InstantMs) -> Result<Identity, Problem> {
-    let TokenIdentity { subject, issuer, grants: roles, expires_ms } = tokens.identify(token, now_ms).await?;
+pub(super) fn by_token(service: &Service, token: TokenIdentity) -> Result<Identity, Problem> {
+    let TokenIdentity { subject, issuer, grants: roles, expires_ms } = token;
     let mut grants = Grants::default();
     for RoleIn { role, place } in roles {
         match place {
@@ -155,7 +169,7 @@ async fn by_token(service: &Service, tokens: &Tokens, token: &str, now_ms: Insta
 
 /// Where somebody works: where it says, and otherwise in the first namespace that it has a role in; that is the default one,
 /// if it is any.
-fn namespace(service: &Service, identity: &Identity, wanted: &str) -> Result<NamespaceId, Problem> {
+pub(super) fn namespace(service: &Service, identity: &Identity, wanted: &str) -> Result<NamespaceId, Problem> {
     let Identity { client, grants, .. } = identity;
     if wanted.is_empty() {
         let first = grants.by_namespace.keys().next().copied();

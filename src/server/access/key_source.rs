@@ -15,8 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, Limited};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{ACCEPT, USER_AGENT};
+use hyper::http::request::Builder;
 use hyper::{Request, StatusCode};
 use hyper_rustls::HttpsConnectorBuilder;
 use hyper_util::client::legacy::Client;
@@ -120,7 +121,7 @@ impl KeySource {
             }
             Self::Issuer(url) => {
                 let late = |_| format!("no whole answer within {} ms", within.as_millis());
-                timeout(within, get(url, trust)).await.map_err(late)?
+                timeout(within, fetch(Request::get(url.as_str()), Bytes::new(), trust)).await.map_err(late)?
             }
         }
     }
@@ -227,11 +228,11 @@ fn read_file(path: &Path) -> Result<Vec<u8>, String> {
 }
 
 /// A redirect is not followed: it may lead to where this node was not sent.
-async fn get(url: &Url, trust: &Trust) -> Result<Vec<u8>, String> {
+pub(super) async fn fetch(request: Builder, body: Bytes, trust: &Trust) -> Result<Vec<u8>, String> {
     let tls = HttpsConnectorBuilder::new().with_tls_config(trust.https()).https_or_http().enable_http1().build();
-    let client: Client<_, Empty<Bytes>> = Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(tls);
-    let request = Request::get(url.as_str()).header(USER_AGENT, USER_AGENT_TEXT).header(ACCEPT, "application/json");
-    let request = request.body(Empty::new()).map_err(|error| error.to_string())?;
+    let client: Client<_, Full<Bytes>> = Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(tls);
+    let request = request.header(USER_AGENT, USER_AGENT_TEXT).header(ACCEPT, "application/json");
+    let request = request.body(Full::new(body)).map_err(|error| error.to_string())?;
     let answer = client.request(request).await.map_err(|error| bottom(&error))?;
     if answer.status() != StatusCode::OK {
         return Err(format!("the answer is {}", answer.status()));

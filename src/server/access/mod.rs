@@ -4,6 +4,7 @@
 //!   in before
 //! - [`caller`]: what somebody may do; [`sessions`]: who is in; [`fingerprint`]: whether it has changed since
 //! - [`failures`]: how often somebody may be wrong; [`sightings`]: what of all that the cluster remembers
+//! - [`logins`]: who is in by a cookie, on every node; [`oidc`]: how an identity provider vouches for somebody
 //! - [`sealing_key`]: by what webhook secrets are sealed
 //! - [`tokens`]: JSON Web Tokens; [`key_set`]: by which keys they are checked; [`key_source`]: where those are; [`flags`]: the
 //!   settings for all that
@@ -15,9 +16,11 @@ mod fingerprint;
 pub mod flags;
 pub(super) mod handshake;
 #[cfg(test)]
-mod issuer;
+pub(super) mod issuer;
 mod key_set;
 pub mod key_source;
+pub(super) mod logins;
+pub(super) mod oidc;
 mod passwords;
 pub mod sealing_key;
 pub mod sessions;

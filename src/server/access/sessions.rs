@@ -23,7 +23,7 @@ use crate::store::keys::Key;
 use crate::store::overlay::get_row;
 use crate::store::rows::{AccessMetaRow, ApiKeyRow, ClientRow, ShardMetaRow};
 use crate::task::locks::RwLock;
-use crate::task::{ClientId, ClientLimits, ClientNumber, GroupId, InstantMs, Owner, Policy, Roles};
+use crate::task::{ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, Owner, Policy, Roles};
 
 const SWEEP_AGAIN_AFTER_MS: u64 = 1_000;
 /// 128 bits: not to be guessed.
@@ -41,6 +41,8 @@ pub struct Session {
     pub extended: bool,
     /// Wants to be told where else to go, rather than that this node goes there.
     pub redirects: bool,
+    /// Its roles in all namespaces; none in a session that was not opened on this node.
+    pub grants: Grants,
     /// Of the client's row that it was opened by; `None` is somebody who is not registered.
     fingerprint: Option<Fingerprint>,
     expires_at_ms: AtomicU64,
@@ -54,6 +56,7 @@ impl Session {
         Self {
             caller,
             key_id: None,
+            grants: Grants::default(),
             policy: policy.map(Arc::new),
             limits,
             extended: true,
@@ -80,6 +83,11 @@ impl Session {
         Self { redirects: false, ..Self::of_caller(caller, policy, limits) }
     }
 
+    /// Of a login by cookie, for one request.
+    pub(super) fn of_login(caller: Caller, grants: Grants, policy: Option<Policy>, limits: ClientLimits) -> Self {
+        Self { grants, ..Self::of_node(caller, policy, limits) }
+    }
+
     /// It ends then at the latest.
     fn end_by(&self, ends_ms: InstantMs) {
         self.ends_ms.fetch_min(ends_ms, Ordering::Relaxed);
@@ -90,6 +98,7 @@ impl Session {
 /// A session as it begins.
 #[derive(Debug)]
 pub struct Opened {
+    pub grants: Grants,
     pub caller: Caller,
     pub key_id: Option<String>,
     pub policy: Option<Policy>,
@@ -197,12 +206,18 @@ impl Sessions {
         Self { open: RwLock::default(), lifetime_ms, sessions_max }
     }
 
+    /// How long a session lasts without being refreshed, in milliseconds.
+    pub fn lifetime_ms(&self) -> u64 {
+        self.lifetime_ms
+    }
+
     /// Returns the session's id and when it ends.
     pub fn open(&self, opened: Opened, now_ms: InstantMs) -> Result<(String, InstantMs), SessionError> {
-        let Opened { caller, key_id, policy, limits, extended, redirects, fingerprint, ends_ms } = opened;
+        let Opened { caller, grants, key_id, policy, limits, extended, redirects, fingerprint, ends_ms } = opened;
         let expires_at_ms = (now_ms + self.lifetime_ms).min(ends_ms);
         let session = Session {
             caller,
+            grants,
             key_id,
             policy: policy.map(Arc::new),
             limits,
@@ -357,7 +372,7 @@ impl Observer for Ending {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::task::{Grants, NamespaceId, Role};
+    use crate::task::{NamespaceId, Role};
 
     fn client(name: &str) -> ClientId {
         name.parse().unwrap()
@@ -367,6 +382,7 @@ mod tests {
         let number = ClientNumber(name.as_bytes()[0].into());
         let owner = Owner { client: number, namespace: NamespaceId::DEFAULT };
         Opened {
+            grants: Grants::default(),
             caller: Caller::new(client(name), owner, &Grants::default(), [127, 0, 0, name.as_bytes()[0]].into()),
             key_id: None,
             policy: None,

@@ -96,6 +96,29 @@ impl Tokens {
 
     /// Who has come with this token. Waits only when it is signed with a key that is not known yet: up to six seconds.
     pub async fn identify(&self, token: &str, now_ms: InstantMs) -> Result<TokenIdentity, TokenError> {
+        self.settings.judge(&self.claims(token, now_ms).await?, now_ms)
+    }
+
+    /// The same for an ID token of OpenID Connect, which must be made for `client_id` and for the login with this `nonce`.
+    pub async fn identify_login(
+        &self,
+        token: &str,
+        client_id: &str,
+        nonce: &str,
+        now_ms: InstantMs,
+    ) -> Result<TokenIdentity, TokenError> {
+        let claims = self.claims(token, now_ms).await?;
+        if claim::<String>(&claims, "nonce")?.as_deref() != Some(nonce) {
+            return Err(refused("nonce", "the token is of another login"));
+        }
+        if claim::<String>(&claims, "azp")?.is_some_and(|party| party != client_id) {
+            return Err(refused("azp", "the token was given to somebody else"));
+        }
+        TokenSettings { audience: client_id.to_owned(), ..self.settings.clone() }.judge(&claims, now_ms)
+    }
+
+    /// The claims of a token whose signature is right.
+    async fn claims(&self, token: &str, now_ms: InstantMs) -> Result<Value, TokenError> {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(TokenError::TooLong(token.len()));
         }
@@ -111,7 +134,7 @@ impl Tokens {
             return Err(TokenError::WrongSignature);
         }
         let claims = BASE64URL.decode(claims).ok().and_then(|claims| serde_json::from_slice(&claims).ok());
-        self.settings.judge(&claims.ok_or(TokenError::NotSigned)?, now_ms)
+        claims.ok_or(TokenError::NotSigned)
     }
 }
 

@@ -10,7 +10,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use tokio::sync::Semaphore;
 
-use super::tasks::whose;
+use super::tasks::{since, whose};
 use crate::propose::Ask;
 use crate::server::Service;
 use crate::server::access::sessions::Session;
@@ -20,11 +20,12 @@ use crate::server::routing::pages::{InParts, gather, read_all};
 use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
 use crate::shard::{Reply, with_payload};
 use crate::store::StoreError;
+use crate::store::format::Format;
 use crate::store::keys::Key;
 use crate::store::overlay::get_row;
 use crate::store::rows::{CopyState, DeadLetterRow};
 use crate::task::{DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Reach, Right, TaskId};
-use crate::wire::convert::{callback_shown, failure_class_from, failure_to, headers_to, retry_to};
+use crate::wire::convert::{callback_shown, failure_class_from, failure_to, headers_to, retry_to, url_shown};
 use crate::wire::problems::Code;
 use crate::wire::proto::{DeadLetter, DeadLetterFilter};
 use crate::wire::routing::Access;
@@ -61,10 +62,10 @@ pub(super) trait Changes: InParts<Item = ()> {
     fn going_on(&self, next_token: String) -> Self;
 
     /// For one dead letter.
-    fn one(id: DeadLetterId) -> Self;
+    fn one(&self, id: DeadLetterId) -> Self;
 
     /// What the leader of its shard is asked for.
-    fn ask(service: &Service, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem>;
+    fn ask(&self, service: &Service, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem>;
 }
 
 /// What a request to replay or to purge names.
@@ -99,6 +100,10 @@ impl<'a> Choice<'a> {
 
     /// Those that are named one by one; `None` when there is a filter instead.
     fn named(self, service: &Service) -> Result<Option<Chosen>, Problem> {
+        if self.filter.is_some_and(|filter| !filter.callback.is_empty()) {
+            // Here as well: this node may lead no shard, and read no part.
+            since(service, Format::PANEL)?;
+        }
         let count = self.ids.len();
         if count == 0 {
             return Ok(None);
@@ -125,9 +130,9 @@ impl<'a> Choice<'a> {
 }
 
 /// What one request deals with.
-struct Chosen {
-    letters: Vec<DeadLetterId>,
-    next_token: String,
+pub(super) struct Chosen {
+    pub letters: Vec<DeadLetterId>,
+    pub next_token: String,
 }
 
 impl Chosen {
@@ -139,6 +144,20 @@ impl Chosen {
     }
 }
 
+/// The dead letters that `request` names, or those on this node that its filter chooses next.
+pub(super) async fn choose_here<C: Changes>(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: &C,
+) -> Result<Chosen, Problem> {
+    if let Some(chosen) = request.choice().named(service)? {
+        return Ok(chosen);
+    }
+    let (bound_ms, from) = request.choice().bound(service)?;
+    let request = request.going_on(format!("{bound_ms}-{from}"));
+    Chosen::by_filter(bound_ms, read_all(service, session.clone(), request).await?)
+}
+
 /// Does to each what `request` asks for, all at once, on this node. What was done before one of them was refused is done.
 /// Returns the replies, and the cursor to go on from.
 pub(super) async fn change_here<C: Changes>(
@@ -146,18 +165,11 @@ pub(super) async fn change_here<C: Changes>(
     session: &Arc<Session>,
     request: C,
 ) -> Result<(Vec<(DeadLetterId, Reply)>, String), Problem> {
-    let chosen = match request.choice().named(service)? {
-        Some(chosen) => chosen,
-        None => {
-            let (bound_ms, from) = request.choice().bound(service)?;
-            let request = request.going_on(format!("{bound_ms}-{from}"));
-            Chosen::by_filter(bound_ms, read_all(service, session.clone(), request).await?)?
-        }
-    };
+    let chosen = choose_here(service, session, &request).await?;
     let reach = session.caller.reach(Right::Change);
     let room = Semaphore::new(PAYLOADS_AT_ONCE_BYTES);
     let asked = chosen.letters.iter().map(async |letter| -> Result<_, Problem> {
-        let ask = C::ask(service, *letter, reach)?;
+        let ask = request.ask(service, *letter, reach)?;
         let bytes = u32::try_from(ask.payload_bytes().min(PAYLOADS_AT_ONCE_BYTES)).expect("a few MiB");
         let _room = room.acquire_many(bytes).await.expect("the semaphore is never closed");
         Ok((*letter, service.proposer.ask(service.slots().group_of(letter.task.slot()), ask).await?))
@@ -182,7 +194,7 @@ pub(super) async fn change_among_nodes<C: Changes>(
     };
     let asked = chosen.letters.iter().map(|letter| {
         let group = service.slots().group_of(letter.task.slot());
-        let (service, session, request) = (service.clone(), session.clone(), C::one(*letter));
+        let (service, session, request) = (service.clone(), session.clone(), request.one(*letter));
         async move { seek(&service, &session, request, group, Access::Write).await }
     });
     // Collected first: a stream over borrowed closures is not `Send`.
@@ -255,6 +267,7 @@ pub(super) struct Filter {
     task: Option<TaskId>,
     class: Option<FailureClass>,
     name_prefix: String,
+    callback: String,
 }
 
 impl Filter {
@@ -267,6 +280,10 @@ impl Filter {
     ) -> Result<Self, Problem> {
         let empty = DeadLetterFilter::default();
         let message = message.unwrap_or(&empty);
+        if !message.callback.is_empty() {
+            // Older nodes would overlook it, and choose everything.
+            since(service, Format::PANEL)?;
+        }
         Ok(Self {
             reach: whose(service, session, &message.client_id, right)?,
             from_ms: message.died_after_ms,
@@ -274,6 +291,7 @@ impl Filter {
             task: (!message.task_id.is_empty()).then(|| message.task_id.parse()).transpose()?,
             class: failure_class_from(message.failure_class)?,
             name_prefix: message.name_prefix.clone(),
+            callback: message.callback.clone(),
         })
     }
 
@@ -281,6 +299,7 @@ impl Filter {
         let name = || row.tags.as_ref().and_then(|tags| tags.name()).unwrap_or_default();
         self.reach.holds(row.owner)
             && self.task.is_none_or(|task| task == id.task)
+            && (self.callback.is_empty() || url_shown(&row.policy.callback) == self.callback)
             && self.class.is_none_or(|class| class == row.failure.class)
             && (self.name_prefix.is_empty() || name().starts_with(&self.name_prefix))
     }

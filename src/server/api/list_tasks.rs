@@ -6,6 +6,9 @@
 //! rows to find the ones asked for, or would not fit into a frame, ends early, with a cursor to go on from: so its cost is bounded by
 //! its size, however many tasks there are.
 //!
+//! A cursor is a gap between two places. With a small letter for its index it asks for the page behind the gap, with a capital one for
+//! the page before it.
+//!
 //! Tasks with a label from before [`Format::QUOTAS`] are not in that order, and come behind the others.
 
 use std::cell::RefCell;
@@ -22,7 +25,7 @@ use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::server::routing::leader::in_the_background;
 use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_bytes, read_all};
-use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, after, place_behind, token};
+use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, after, before, mirrored, place_behind, token};
 use crate::shard;
 use crate::store::format::Format;
 use crate::store::keys::{Key, Parsed, TagKind, parse_state};
@@ -82,7 +85,8 @@ impl InParts for ListTasksRequest {
             0 => TASKS_DEFAULT,
             limit => limit.min(TASKS_MAX),
         };
-        Room { items: items as usize, bytes: page_bytes(service) }
+        // The answer repeats the cursor, for the way back.
+        Room { items: items as usize, bytes: page_bytes(service).saturating_sub(self.next_token.len()) }
     }
 }
 
@@ -93,7 +97,8 @@ fn part(
     groups: &[GroupId],
 ) -> Result<Part<TaskDetails>, Problem> {
     let filter = Filter::new(service, session, request)?;
-    let from = match request.next_token.as_str() {
+    let (gap, is_backwards) = filter.order.gap(&request.next_token)?;
+    let from = match gap.as_str() {
         "" => Place::new(),
         token => place_behind(filter.order.index(), token)
             .ok_or_else(|| Invalid::new("next_token: is not one that an earlier page of this list answered with"))?,
@@ -103,7 +108,9 @@ fn part(
         lanes.extend(filter.lanes(service, *group)?);
     }
     let owners = Some(service.proposer.slots().as_ref());
-    let mut scan = Scan::new(&service.store, Range { lanes, from, owners, with_values: true })?;
+    let range = Range { lanes, from, owners, with_values: true };
+    let mut scan =
+        if is_backwards { Scan::backwards(&service.store, range)? } else { Scan::new(&service.store, range)? };
     let room = request.room(service);
     let mut part = Part::default();
     let mut bytes = 0;
@@ -111,7 +118,8 @@ fn part(
     while part.items.len() < room.items && looked_at < LOOKED_AT_MIN.max(LOOKED_AT_PER_TASK * room.items) {
         let Some((group, place, row)) = scan.next()? else { return Ok(Part { more_behind: None, ..part }) };
         looked_at += 1;
-        if let Some(task) = filter.take(service, group, &place, &row)? {
+        let stored_at = is_backwards.then(|| mirrored(&place));
+        if let Some(task) = filter.take(service, group, stored_at.as_ref().unwrap_or(&place), &row)? {
             bytes += ITEM_BYTES + task.encoded_len();
             if bytes > room.bytes && !part.items.is_empty() {
                 // The next page begins with it.
@@ -136,10 +144,20 @@ fn answer(
     request: &ListTasksRequest,
     part: Part<TaskDetails>,
 ) -> Result<ListTasksResponse, Problem> {
-    let index = Filter::new(service, session, request)?.order.index();
-    let next_token = part.more_behind.map_or_else(String::new, |place| token(index, &place));
-    let tasks = part.items.into_iter().map(|(_, task)| task).collect();
-    Ok(ListTasksResponse { tasks, next_token, ..Default::default() })
+    let order = Filter::new(service, session, request)?.order;
+    let (gap, is_backwards) = order.gap(&request.next_token)?;
+    let mut tasks: Vec<_> = part.items.into_iter().map(|(_, task)| task).collect();
+    let (mut previous_token, next_token) = if is_backwards {
+        tasks.reverse();
+        (part.more_behind.map_or_else(String::new, |place| token(order.index(), &before(mirrored(&place)))), gap)
+    } else {
+        (gap, part.more_behind.map_or_else(String::new, |place| token(order.index(), &place)))
+    };
+    match previous_token.get_mut(..1) {
+        Some(index) if session.extended && since(service, Format::PANEL).is_ok() => index.make_ascii_uppercase(),
+        _ => previous_token.clear(),
+    }
+    Ok(ListTasksResponse { tasks, next_token, previous_token, ..Default::default() })
 }
 
 /// Which index a list goes along.
@@ -155,6 +173,18 @@ enum Order {
 }
 
 impl Order {
+    /// The gap that a cursor names, as the cursor of the page behind it; and whether the page before it is asked for.
+    fn gap(&self, cursor: &str) -> Result<(String, bool), Invalid> {
+        let Some(due_ms) = cursor.strip_prefix('@').and_then(|due| due.parse::<InstantMs>().ok()) else {
+            return Ok((cursor.to_ascii_lowercase(), cursor.starts_with(self.index().to_ascii_uppercase())));
+        };
+        if matches!(self, Order::Text(..)) {
+            return Err(Invalid::new("next_token: a list in the order of names or labels cannot begin at an instant"));
+        }
+        let first = [&due_ms.to_be_bytes()[..], &[0; TaskId::LEN]].concat();
+        Ok((token(self.index(), &before(first)), false))
+    }
+
     fn index(&self) -> char {
         match self {
             Order::Timeline => 't',
@@ -179,7 +209,8 @@ pub(super) fn owners(store: &Store, all: &Key, reach: Reach) -> Result<Vec<Owner
             break;
         }
         let Some((key, _)) = store.scan_state(&from, &until, 1)?.pop() else { return Ok(owners) };
-        let Some((_, Parsed::ByTag(owner, _) | Parsed::LabelUse(owner, _))) = parse_state(&key) else {
+        let Some((_, Parsed::ByTag(owner, _) | Parsed::Usage(owner) | Parsed::LabelUse(owner, _))) = parse_state(&key)
+        else {
             return Err(StoreError::damaged("an index of tasks", "a key is not one of ours").into());
         };
         if reach.holds(owner) {
@@ -210,7 +241,7 @@ fn rarest<'a>(
     Ok(rarest.map(|(_, label)| label))
 }
 
-struct Filter {
+pub(super) struct Filter {
     order: Order,
     reach: Reach,
     recurring: Option<bool>,
@@ -227,7 +258,7 @@ struct Filter {
 }
 
 impl Filter {
-    fn new(service: &Service, session: &Session, request: &ListTasksRequest) -> Result<Self, Problem> {
+    pub fn new(service: &Service, session: &Session, request: &ListTasksRequest) -> Result<Self, Problem> {
         let reach = whose(service, session, &request.client_id, Right::See)?;
         let state = TaskState::try_from(request.state)
             .map_err(|_| Invalid::new(format!("state: {} is unknown", request.state)))?;
@@ -276,6 +307,31 @@ impl Filter {
             callback_prefix: request.callback_prefix.clone(),
             policies: RefCell::default(),
         })
+    }
+
+    /// Like [`Self::lanes`], but without the tasks of other namespaces, unless there are too many clients to go through.
+    pub fn narrow_lanes(&self, service: &Service, group: GroupId) -> Result<Vec<Lane>, Problem> {
+        let lanes = self.lanes(service, group)?;
+        let (Order::Timeline, Some(all)) = (&self.order, lanes.first()) else { return Ok(lanes) };
+        // By their usage: a search in their timelines would walk over all that has fired lately.
+        let Ok(owners) = owners(&service.store, &Key::usage_prefix(group), self.reach) else {
+            return Ok(lanes);
+        };
+        let lane = |owner| Lane {
+            group,
+            prefix: Key::by_client_prefix(group, owner),
+            from: all.from.clone(),
+            until: all.until.clone(),
+        };
+        Ok(owners.into_iter().map(lane).collect())
+    }
+
+    /// Whether places begin with the due instant, and [`Self::may_take`] is all there is to check, but for attempts that are out.
+    pub fn is_decided_by_index(&self) -> bool {
+        matches!(self.order, Order::Timeline | Order::OfClient(_))
+            && self.callback_prefix.is_empty()
+            && self.is_schedule.is_none()
+            && self.state != TaskState::Out
     }
 
     /// Where to look in a shard.
@@ -333,20 +389,13 @@ impl Filter {
         (place(from_ms), until_ms.map(place))
     }
 
-    fn take(
-        &self,
-        service: &Service,
-        group: GroupId,
-        place: &[u8],
-        row: &[u8],
-    ) -> Result<Option<TaskDetails>, Problem> {
-        let id = place.last_chunk::<16>().copied().map(TaskId::from_stored);
-        let id = id.ok_or_else(|| StoreError::damaged("an index of tasks", "a key is too short"))?;
+    /// False if the row of the index is enough to leave the task out. Does not read from the store.
+    pub fn may_take(&self, place: &[u8], row: &[u8]) -> Result<bool, StoreError> {
         // The name is in the place, so most are passed over without reading the task.
         if matches!(self.order, Order::Text(_, TagKind::Name, _))
-            && !String::from_utf8_lossy(&place[..place.len() - TaskId::LEN]).contains(&self.name_part)
+            && !String::from_utf8_lossy(&place[..place.len().saturating_sub(TaskId::LEN)]).contains(&self.name_part)
         {
-            return Ok(None);
+            return Ok(false);
         }
         // In an index of texts, rows say nothing but their format.
         if row.len() > 1 {
@@ -357,9 +406,21 @@ impl Filter {
                 || (self.state == TaskState::Retrying && row.attempt == 1)
                 || (self.state == TaskState::Scheduled && row.attempt > 1)
             {
-                return Ok(None);
+                return Ok(false);
             }
         }
+        Ok(true)
+    }
+
+    /// The task at this place, without its payload, if the filter takes it.
+    pub fn find(
+        &self,
+        service: &Service,
+        group: GroupId,
+        place: &[u8],
+    ) -> Result<Option<(TaskId, TaskRow, CursorRow)>, Problem> {
+        let id = place.last_chunk::<16>().copied().map(TaskId::from_stored);
+        let id = id.ok_or_else(|| StoreError::damaged("an index of tasks", "a key is too short"))?;
         // It may have fired since its row was read.
         let has_state =
             |at: &CursorRow| self.state == TaskState::Unspecified || state(service, group, id, at) == self.state;
@@ -368,7 +429,21 @@ impl Filter {
         if !self.goes_there(service, group, found.0.policy)? {
             return Ok(None);
         }
-        let Some(found) = shard::read_payload(&service.store, group, id, found)? else { return Ok(None) };
+        Ok(Some((id, found.0, found.1)))
+    }
+
+    fn take(
+        &self,
+        service: &Service,
+        group: GroupId,
+        place: &[u8],
+        row: &[u8],
+    ) -> Result<Option<TaskDetails>, Problem> {
+        if !self.may_take(place, row)? {
+            return Ok(None);
+        }
+        let Some((id, task, at)) = self.find(service, group, place)? else { return Ok(None) };
+        let Some(found) = shard::read_payload(&service.store, group, id, (task, at))? else { return Ok(None) };
         details(service, group, id, found).map(Some)
     }
 

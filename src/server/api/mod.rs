@@ -8,6 +8,7 @@
 //!   [`trigger_task`], [`backfill_task`], [`get_task`], [`list_tasks`]; what they share: [`tasks`], [`gathered`]
 //! - all tasks that a filter names: [`start_bulk`], [`list_bulk`], [`stop_bulk`]; what they share: [`bulk_changes`]
 //! - the logs of jobs: [`append_log`], [`read_log`]
+//! - for an overview: [`count_tasks`], [`activity`], [`group_dead_letters`]; for browsers: [`log_out`]
 //! - [`list_labels`]: how many tasks have which
 //! - [`list_events`]: what has happened lately; which labels are meant there and in lists: [`labels`]
 //! - dead letters: [`list_dead_letters`], [`get_dead_letter`], [`replay_dead_letters`], [`purge_dead_letters`]; what they
@@ -19,6 +20,7 @@
 //!   [`drain_worker`]; between nodes: [`partition`]; what they share: [`super::work`]
 //! - [`usage`]: how much somebody has; [`shard_map`]: who leads what
 
+mod activity;
 mod administration;
 mod append_log;
 mod backfill_task;
@@ -27,6 +29,7 @@ mod cancel_job;
 mod cancel_task;
 mod cancel_tasks;
 pub(super) mod cluster;
+mod count_tasks;
 mod create_key;
 mod dead_letters;
 mod drain_worker;
@@ -35,6 +38,7 @@ mod gathered;
 mod get_dead_letter;
 mod get_job;
 mod get_task;
+mod group_dead_letters;
 mod heartbeat;
 mod labels;
 mod list_audit;
@@ -49,6 +53,7 @@ mod list_namespaces;
 mod list_queues;
 mod list_tasks;
 mod list_workers;
+mod log_out;
 pub(super) mod operation;
 mod partition;
 mod pause_task;

@@ -14,7 +14,7 @@ use crate::server::work::queues::{self, Queue};
 use crate::server::work::state::{behind, change, read, scan};
 use crate::server::work::{matcher, submit};
 use crate::shard::work::{WorkReply, WorkRequest};
-use crate::store::keys::Key;
+use crate::store::keys::{Key, Parsed, parse_state};
 use crate::store::work_keys::{WorkKey, WorkPrefix};
 use crate::store::work_rows::PartitionRow;
 use crate::task::{GroupId, JobState, Partition};
@@ -69,6 +69,15 @@ async fn answer(
             let row: Option<PartitionRow> = read(&service.store, group, &WorkKey::Partition(queue.partition(number)))?;
             let [waiting, running, succeeded, failed, cancelled] = row.map_or([0; 5], |row| row.counts);
             answer.counts = Some(QueueCounts { waiting, running, succeeded, failed, cancelled });
+            if waiting > 0 {
+                let (from, until) =
+                    Key::work_range(group, WorkPrefix::ByState(queue.partition(number), JobState::Waiting));
+                // The newest lie first.
+                let last = blocking::in_place(|| service.store.scan_state_back(&from, &until, 1))?.pop();
+                if let Some((_, Parsed::Work(WorkKey::ByState(.., id)))) = last.and_then(|(key, _)| parse_state(&key)) {
+                    answer.oldest_ms = Some(id.made_at());
+                }
+            }
         }
         Ask::Purge(asked) => {
             let (queue, group, number) = find().await?;

@@ -61,11 +61,11 @@ impl Changes for PurgeDeadLettersRequest {
         Self { next_token, ..self.clone() }
     }
 
-    fn one(id: DeadLetterId) -> Self {
+    fn one(&self, id: DeadLetterId) -> Self {
         Self { dead_letter_ids: vec![id.to_string()], ..Default::default() }
     }
 
-    fn ask(_: &Service, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem> {
+    fn ask(&self, _: &Service, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem> {
         Ok(Ask::Plain(Request::Purge(Purge { letter, reach })))
     }
 }

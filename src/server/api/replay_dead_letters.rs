@@ -1,26 +1,39 @@
 //! Registers dead letters again: those that are named, or some of those that a filter chooses.
 //!
 //! No quota refuses it: it stores nothing that was not stored before, and is how a client gets below its quota of dead letters.
+//! Only what an edited payload has more than the stored one needs room.
 
 use std::sync::Arc;
 
-use super::dead_letters::{Changes, Choice, change_among_nodes, change_here};
-use super::operation::{Operation, PartRead, Respond};
+use super::dead_letters::{Changes, Choice, change_among_nodes, change_here, choose_here, group_of};
+use super::operation::{Attended, Operation, PartRead, Respond};
+use super::tasks::since;
 use crate::blocking;
 use crate::propose::Ask;
 use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
+use crate::server::quotas;
 use crate::server::routing::leader::in_the_background;
 use crate::server::routing::pages::{self, InParts};
 use crate::server::scan::{Part, Room};
 use crate::shard::Reply;
+use crate::store::format::Format;
 use crate::store::keys::Key;
-use crate::task::{DeadLetterId, GroupId, Reach};
+use crate::store::overlay::get_row;
+use crate::store::rows::DeadLetterRow;
+use crate::task::{DeadLetterId, GroupId, Reach, Right};
 use crate::wire::proto::{ReplayDeadLettersRequest, ReplayDeadLettersResponse, Replayed};
 
 impl Operation for ReplayDeadLettersRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        if self.dry_run {
+            return respond(Box::pin(dry_run(service, &session, &self)).await);
+        }
+        let _room = match Box::pin(room_for_edit(service, &session, &self)).await {
+            Ok(room) => room,
+            Err(problem) => return respond(Err(problem)),
+        };
         let replayed = |(id, reply): (DeadLetterId, Reply)| {
             let task_id = match reply {
                 Reply::Replayed { id } => id.to_string(),
@@ -49,9 +62,67 @@ impl Operation for ReplayDeadLettersRequest {
         pages::encoded(service, session, self, groups)
     }
 
+    /// Only to refuse wrong options, before the request may go on to a leader of an older release.
+    fn attended(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
+        match check_options(service, session, &self) {
+            Ok(()) => Err(self),
+            Err(problem) => Ok(Box::pin(std::future::ready(Err(problem)))),
+        }
+    }
+
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
         frame_bytes_max
     }
+}
+
+fn check_options(service: &Service, session: &Session, request: &ReplayDeadLettersRequest) -> Result<(), Problem> {
+    if request.dry_run || request.payload.is_some() {
+        // Older nodes would overlook both, and replay what is stored.
+        since(service, Format::PANEL)?;
+    }
+    if let Some(payload) = &request.payload {
+        if request.dead_letter_ids.len() != 1 {
+            return Err(Problem::invalid("payload: goes with exactly one id"));
+        }
+        service.limits.with(session.limits).check_payload(payload.len())?;
+    }
+    Ok(())
+}
+
+/// A dead letter, if it is there and the session may replay it.
+fn within_reach(service: &Service, session: &Session, id: DeadLetterId) -> Result<Option<DeadLetterRow>, Problem> {
+    let key = Key::dead_letter(service.slots().group_of(id.task.slot()), id);
+    let row: Option<DeadLetterRow> = blocking::in_place(|| get_row(&service.store, &key))?;
+    Ok(row.filter(|row| session.caller.reach(Right::Change).holds(row.owner)))
+}
+
+async fn dry_run(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: &ReplayDeadLettersRequest,
+) -> Result<ReplayDeadLettersResponse, Problem> {
+    let chosen = choose_here(service, session, request).await?;
+    let mut replayed = Vec::new();
+    for id in chosen.letters {
+        if within_reach(service, session, id)?.is_some() {
+            replayed.push(Replayed { dead_letter_id: id.to_string(), task_id: String::new() });
+        }
+    }
+    Ok(ReplayDeadLettersResponse { replayed, next_token: chosen.next_token, ..Default::default() })
+}
+
+async fn room_for_edit(
+    service: &Service,
+    session: &Session,
+    request: &ReplayDeadLettersRequest,
+) -> Result<Option<quotas::Room>, Problem> {
+    let (Some(payload), [id]) = (&request.payload, request.dead_letter_ids.as_slice()) else { return Ok(None) };
+    let Some(row) = within_reach(service, session, group_of(service, id)?.0)? else { return Ok(None) };
+    let more = payload.len().saturating_sub(row.payload.size());
+    if more == 0 || service.quotas.are_none() {
+        return Ok(None);
+    }
+    Ok(Some(service.quotas.room(service, row.owner, 0, more).await.whole()?))
 }
 
 impl InParts for ReplayDeadLettersRequest {
@@ -68,7 +139,7 @@ impl InParts for ReplayDeadLettersRequest {
 
 impl Changes for ReplayDeadLettersRequest {
     fn choice(&self) -> Choice<'_> {
-        let Self { dead_letter_ids: ids, filter, limit, next_token } = self;
+        let Self { dead_letter_ids: ids, filter, limit, next_token, .. } = self;
         Choice { ids, filter: filter.as_ref(), limit: *limit, next_token }
     }
 
@@ -76,14 +147,15 @@ impl Changes for ReplayDeadLettersRequest {
         Self { next_token, ..self.clone() }
     }
 
-    fn one(id: DeadLetterId) -> Self {
-        Self { dead_letter_ids: vec![id.to_string()], ..Default::default() }
+    fn one(&self, id: DeadLetterId) -> Self {
+        Self { dead_letter_ids: vec![id.to_string()], dry_run: self.dry_run, ..Default::default() }
     }
 
-    fn ask(service: &Service, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem> {
+    fn ask(&self, service: &Service, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem> {
         let key = Key::dead_letter(service.slots().group_of(letter.task.slot()), letter);
         let row = blocking::in_place(|| service.store.get_state(&key))?;
-        Ok(Ask::Replay { letter, reach, payload_bytes: row.map_or(0, |row| row.len()) })
+        let payload_bytes = row.map_or(0, |row| row.len()) + self.payload.as_ref().map_or(0, |edited| edited.len());
+        Ok(Ask::Replay { letter, reach, payload_bytes, edited: self.payload.clone() })
     }
 }
 
@@ -91,7 +163,6 @@ impl Changes for ReplayDeadLettersRequest {
 mod tests {
     use super::super::rig::{DISK, ELSEWHERE, Receivers, Rig, check, in_an_hour, nobodys};
     use super::*;
-    use crate::task::Right;
     use crate::wire::problems::Code;
     use crate::wire::proto::DeadLetterFilter;
 
@@ -145,7 +216,7 @@ mod tests {
         let rig = Rig::start().await;
         let letter = rig.bury().await.parse().unwrap();
         let reach = rig.admin().caller.reach(Right::Change);
-        let ask = ReplayDeadLettersRequest::ask(&rig.service, letter, reach).unwrap();
+        let ask = replay(&[]).ask(&rig.service, letter, reach).unwrap();
         assert!(ask.payload_bytes() >= in_an_hour().payload.len(), "{} bytes", ask.payload_bytes());
     }
 

@@ -40,6 +40,7 @@ use crate::server::access::auth::{Auth, AuthError, Identity};
 use crate::server::access::caller::Caller;
 use crate::server::access::sessions::{Ending, Session, Sessions};
 use crate::server::access::sightings::Sightings;
+use crate::server::access::tokens::Tokens;
 use crate::server::logs::LogSettings;
 use crate::server::logs::local::Logs;
 use crate::server::notices::Notices;
@@ -283,6 +284,10 @@ impl Rig {
     }
 
     pub async fn start_with(written: Format, firing: FiringSettings) -> Self {
+        Self::start_with_tokens(written, firing, None).await
+    }
+
+    pub async fn start_with_tokens(written: Format, firing: FiringSettings, tokens: Option<Tokens>) -> Self {
         let store = MemoryDisk::default().open().with_formats(Formats::new(Format::NEWEST, written, None));
         let (dialed, wires) = mpsc::unbounded_channel();
         let (writer, rounds) = Writer::by_hand(store.clone());
@@ -343,7 +348,7 @@ impl Rig {
             auth: Auth::new(store.clone(), tokio::runtime::Handle::current(), false),
             sightings: Sightings::default(),
             keyring,
-            tokens: None,
+            tokens,
             metrics,
             limits: Limits::default(),
             quotas,

@@ -1,5 +1,5 @@
 //! Who asks: every request shows it anew, by `Authorization: Basic` with client and password, or `Bearer` with an API key or a JSON
-//! Web Token. Whoever comes by a certificate, or to a node that is open to all, need not.
+//! Web Token. Whoever comes by a certificate, or to a node that is open to all, need not. A browser may show the cookie of a login instead.
 //!
 //! To check a password costs a processor a tenth of a second, so the session that it opened is remembered by a keyed hash of what was
 //! shown, and used until it ends.
@@ -22,11 +22,13 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use utoipa::IntoParams;
 
 use super::Rest;
+use super::cookies::{Jar, check_own_page};
 use super::failure::Failure;
 use super::watchers::Watchers;
 use crate::server::Service;
 use crate::server::access::Origin;
 use crate::server::access::handshake::authenticate;
+use crate::server::access::logins::Login;
 use crate::server::access::sessions::Session;
 use crate::server::api;
 use crate::server::api::operation::Operation;
@@ -175,11 +177,19 @@ pub(super) struct Where {
 pub(super) struct Asker {
     service: Arc<Service>,
     session: Arc<Session>,
-    session_id: String,
+    proof: Proof,
     watchers: Arc<Watchers>,
     closing: CancellationToken,
     /// What was asked for, without the node's address, by somebody who would rather ask the node that leads what it is about.
     redirected: Option<Redirected>,
+}
+
+/// By what an asker stays known.
+#[derive(Clone)]
+enum Proof {
+    /// The id of a session on this node.
+    Session(String),
+    Login(Arc<Login>),
 }
 
 #[derive(Clone)]
@@ -205,15 +215,47 @@ impl Asker {
     async fn shown(rest: &Rest, connected: &Connected, shown: &[u8], namespace: String) -> Result<Self, Failure> {
         let session = rest.askers.session(&rest.service, &connected.from, shown, namespace).await;
         let (session_id, session) = session.map_err(Failure::of_asker)?;
+        Ok(Self::new(rest, connected, session, Proof::Session(session_id)))
+    }
+
+    /// By the header `Authorization`, or else by the cookie of a login.
+    async fn of_request(rest: &Rest, connected: &Connected, parts: &Parts) -> Result<Self, Failure> {
+        let shown = parts.headers.get(AUTHORIZATION).map_or(&[][..], |value| value.as_bytes());
+        let takes_cookie = shown.is_empty() && !rest.askers.is_open && !rest.panel.is_off;
+        if takes_cookie && let Some(login) = Jar::new(rest, connected.scheme, parts).get::<Login>()? {
+            check_own_page(rest, parts)?;
+            let session = login.session(&rest.service, &namespace(parts)?, connected.from.address.ip())?;
+            return Ok(Self::new(rest, connected, Arc::new(session), Proof::Login(Arc::new(login))));
+        }
+        if !parts.method.is_safe() && is_of_a_foreign_page(parts, &rest.origins) {
+            let text = "a page of another site has sent this, with credentials that the browser knows";
+            return Err(Problem::unauthorized(text).into());
+        }
+        Self::shown(rest, connected, shown, namespace(parts)?).await
+    }
+
+    fn new(rest: &Rest, connected: &Connected, session: Arc<Session>, proof: Proof) -> Self {
         connected.known.send_if_modified(|known| known.replace(session.caller.owner.client).is_none());
-        Ok(Self {
+        Self {
             service: rest.service.clone(),
             session,
-            session_id,
+            proof,
             watchers: rest.watchers.clone(),
             closing: connected.closing.clone(),
             redirected: None,
-        })
+        }
+    }
+
+    pub fn session(&self) -> &Session {
+        &self.session
+    }
+
+    /// The login whose cookie it has shown.
+    pub fn login(&self) -> Option<&Login> {
+        match &self.proof {
+            Proof::Login(login) => Some(login),
+            Proof::Session(_) => None,
+        }
     }
 
     /// For what no single node leads: it is done by all of them, whatever is preferred.
@@ -226,8 +268,13 @@ impl Asker {
 
     /// Refuses whoever was known when it began to ask, and is not any more. Whoever is stays so.
     pub fn is_still_known(&self) -> Result<(), Failure> {
-        let found = self.service.sessions.refresh(&self.session_id, self.service.clock.now_ms());
-        found.map(|_| ()).map_err(|error| Failure::of_asker(error.into()))
+        let found = match &self.proof {
+            Proof::Session(id) => {
+                self.service.sessions.refresh(id, self.service.clock.now_ms()).map(drop).map_err(Problem::from)
+            }
+            Proof::Login(login) => login.identity(&self.service).map(drop),
+        };
+        found.map_err(Failure::of_asker)
     }
 
     pub fn client(&self) -> ClientNumber {
@@ -315,12 +362,7 @@ impl FromRequestParts<Rest> for Asker {
 
     async fn from_request_parts(parts: &mut Parts, rest: &Rest) -> Result<Self, Failure> {
         let connected = parts.extensions.get::<Connected>().expect("whoever hears the connection says so").clone();
-        if !parts.method.is_safe() && is_of_a_foreign_page(parts, &rest.origins) {
-            let text = "a page of another site has sent this, with credentials that the browser knows";
-            return Err(Problem::unauthorized(text).into());
-        }
-        let shown = parts.headers.get(AUTHORIZATION).map_or(&[][..], |value| value.as_bytes());
-        let asker = Self::shown(rest, &connected, shown, namespace(parts)?).await?;
+        let asker = Self::of_request(rest, &connected, parts).await?;
         let redirected = Redirected::wanted(parts, connected.scheme, &asker.session);
         let Some(redirected) = redirected else { return Ok(asker) };
         // Others have the same session, and are forwarded.

@@ -73,7 +73,7 @@ impl From<ClusterNode> for Node {
     }
 }
 
-async fn asked(asker: &Asker, ask: cluster_request::Ask) -> Result<cluster_response::Answer, Failure> {
+pub(super) async fn asked(asker: &Asker, ask: cluster_request::Ask) -> Result<cluster_response::Answer, Failure> {
     let answer = asker.ask(ClusterRequest { ask: Some(ask) }).await?.answer;
     Ok(answer.ok_or_else(|| Problem::new(Code::Failed, "the node says nothing of the cluster"))?)
 }
@@ -165,6 +165,10 @@ struct Replica {
     id: u64,
     node: u64,
     voter: bool,
+    /// It is to join the group, and has not yet
+    coming: bool,
+    /// It is a member still, and is to go
+    leaving: bool,
     /// Entries that its node has not stored yet; absent when nobody knows
     #[serde(skip_serializing_if = "Option::is_none")]
     lag: Option<u64>,
@@ -176,6 +180,8 @@ impl From<ClusterGroup> for Group {
             id: replica.replica,
             node: replica.node_id,
             voter: replica.voter,
+            coming: replica.coming,
+            leaving: replica.leaving,
             lag: replica.lag,
         });
         Self {

@@ -62,10 +62,15 @@ impl Paged for proto::ListJobsRequest {
 }
 
 impl Asker {
+    /// What all cursors of this request's filter begin with.
+    pub fn cursor_prefix(&self, request: &impl Paged) -> String {
+        let digest = Sha256::new().chain_update(self.namespace().0.to_be_bytes()).chain_update(request.filter());
+        HEXLOWER.encode(&digest.finalize()[..HASH_BYTES])
+    }
+
     /// Like [`Asker::ask`], with cursors in place of the tokens of request and answer.
     pub async fn ask_for_page<P: Paged>(&self, mut request: P) -> Result<P::Answer, Failure> {
-        let digest = Sha256::new().chain_update(self.namespace().0.to_be_bytes()).chain_update(request.filter());
-        let hash = HEXLOWER.encode(&digest.finalize()[..HASH_BYTES]);
+        let hash = self.cursor_prefix(&request);
         let cursor = request.token();
         if !cursor.is_empty() {
             let foreign = || Failure::invalid("cursor: is not one that an earlier page with this filter answered with");

@@ -9,7 +9,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::asker::{Asker, Where};
 use super::failure::{Failure, Refusals};
-use super::json::{Json, Path, Query, object_if_any, ok};
+use super::json::{Json, Path, Query, object_if_any, ok, text_or_base64};
 use super::policy::{Callback, FailureShown, Retry};
 use super::task::Payload;
 use super::tasks::{next_of, page_limit};
@@ -17,8 +17,8 @@ use super::times::Instant;
 use crate::server::problem::Problem;
 use crate::wire::problems::Code;
 use crate::wire::proto::{
-    self, DeadLetterFilter, GetDeadLetterRequest, ListDeadLettersRequest, PurgeDeadLettersRequest,
-    ReplayDeadLettersRequest,
+    self, DeadLetterFilter, GetDeadLetterRequest, GroupDeadLettersRequest, ListDeadLettersRequest,
+    PurgeDeadLettersRequest, ReplayDeadLettersRequest,
 };
 
 /// An occurrence whose every attempt has failed
@@ -95,6 +95,8 @@ pub(super) struct Filter {
     class: Option<String>,
     /// Whose names begin so
     name: Option<String>,
+    /// Whose callback has exactly this URL, as a group shows it
+    callback: Option<String>,
     /// On a page, or by one request
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
@@ -105,9 +107,13 @@ pub(super) struct Filter {
 impl Filter {
     fn message(&self) -> Result<DeadLetterFilter, Failure> {
         // A variable that is not set must not mean everybody's.
-        for (name, text) in
-            [("client", &self.client), ("task", &self.task), ("name", &self.name), ("class", &self.class)]
-        {
+        for (name, text) in [
+            ("client", &self.client),
+            ("task", &self.task),
+            ("name", &self.name),
+            ("class", &self.class),
+            ("callback", &self.callback),
+        ] {
             if text.as_deref() == Some("") {
                 return Err(Failure::invalid(format!("{name}: is empty; leave it out for any")));
             }
@@ -128,6 +134,7 @@ impl Filter {
             task_id: self.task.clone().unwrap_or_default(),
             failure_class: class.into(),
             name_prefix: self.name.clone().unwrap_or_default(),
+            callback: self.callback.clone().unwrap_or_default(),
         })
     }
 }
@@ -157,6 +164,55 @@ pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<R
     let page = asker.ask_for_page(request).await?;
     let dead_letters = page.dead_letters.into_iter().map(DeadLetter::from).collect();
     Ok(ok(&DeadLetters { dead_letters, next: next_of(page.next_token) }))
+}
+
+/// Dead letters by how they failed and where they were to go
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct DeadLetterGroups {
+    /// The largest first; at most 100
+    groups: Vec<DeadLetterGroup>,
+    count: u64,
+    /// False if there were too many letters or groups: then the numbers are lower bounds
+    complete: bool,
+}
+
+/// Those that a filter with this `class` and `callback` names
+#[derive(Debug, Serialize, ToSchema)]
+struct DeadLetterGroup {
+    class: String,
+    callback: String,
+    count: u64,
+    first_died: Instant,
+    last_died: Instant,
+    /// The id of one of them
+    example: String,
+    /// How that one failed
+    error: String,
+}
+
+/// Count dead letters by error and destination
+///
+/// Each node looks at its oldest 10,000. There are no pages, so `limit` and `cursor` have no effect.
+#[utoipa::path(
+    get, path = "/v1/dead-letters/groups", tag = "dead letters", operation_id = "group_dead_letters", params(Filter),
+    responses((status = 200, description = "The groups", body = DeadLetterGroups), Refusals)
+)]
+pub(super) async fn groups(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
+    page_limit(filter.limit)?;
+    let found = asker.ask(GroupDeadLettersRequest { filter: Some(filter.message()?) }).await?;
+    let shown = found.groups.into_iter().map(|group| {
+        let FailureShown { class, text: error, .. } = FailureShown::from(group.failure.unwrap_or_default());
+        DeadLetterGroup {
+            class,
+            callback: group.callback,
+            count: group.count,
+            first_died: Instant(group.first_died_ms),
+            last_died: Instant(group.last_died_ms),
+            example: group.example_id,
+            error,
+        }
+    });
+    Ok(ok(&DeadLetterGroups { groups: shown.collect(), count: found.count, complete: found.complete }))
 }
 
 /// Show a dead letter
@@ -202,6 +258,8 @@ struct Filtered {
     class: Option<String>,
     /// Whose names begin so
     name: Option<String>,
+    /// Whose callback has exactly this URL, as a group shows it
+    callback: Option<String>,
     /// By one request
     #[schema(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
@@ -211,8 +269,8 @@ struct Filtered {
 
 impl From<Filtered> for Filter {
     fn from(filtered: Filtered) -> Self {
-        let Filtered { client, task, died_after, died_before, class, name, limit, cursor } = filtered;
-        Self { _namespace: None, client, task, died_after, died_before, class, name, limit, cursor }
+        let Filtered { client, task, died_after, died_before, class, name, callback, limit, cursor } = filtered;
+        Self { _namespace: None, client, task, died_after, died_before, class, name, callback, limit, cursor }
     }
 }
 
@@ -241,6 +299,23 @@ impl Choice {
     }
 }
 
+/// These, or all that a filter names; and how they are played again
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"filter": {"class": "timeout"}}))]
+pub(super) struct ReplayChoice {
+    #[schema(max_items = 1000)]
+    ids: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "object_if_any")]
+    filter: Option<Filtered>,
+    /// Changes nothing, and answers with those that would be played again
+    dry_run: Option<bool>,
+    /// Delivered in place of the stored payload; only with exactly one id
+    payload: Option<String>,
+    /// The same for bytes that are no text
+    payload_base64: Option<String>,
+}
+
 /// What was played again
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct ReplayedLetters {
@@ -253,7 +328,7 @@ pub(super) struct ReplayedLetters {
 #[derive(Debug, Serialize, ToSchema)]
 struct ReplayedLetter {
     id: String,
-    /// The task that delivers it; absent when the dead letter was not there any more
+    /// The task that delivers it; absent when the dead letter was not there any more, and in a dry run
     #[serde(skip_serializing_if = "Option::is_none")]
     task: Option<String>,
 }
@@ -263,12 +338,14 @@ struct ReplayedLetter {
 /// Each is due at once, with all its attempts.
 #[utoipa::path(
     post, path = "/v1/dead-letters/replay", tag = "dead letters", operation_id = "replay_dead_letters",
-    params(Where), request_body = Choice,
+    params(Where), request_body = ReplayChoice,
     responses((status = 200, description = "What was played again", body = ReplayedLetters), Refusals)
 )]
-pub(super) async fn replay(asker: Asker, Json(choice): Json<Choice>) -> Result<Response, Failure> {
-    let (dead_letter_ids, filter) = choice.taken()?;
+pub(super) async fn replay(asker: Asker, Json(choice): Json<ReplayChoice>) -> Result<Response, Failure> {
+    let (dead_letter_ids, filter) = Choice { ids: choice.ids, filter: choice.filter }.taken()?;
     let request = ReplayDeadLettersRequest {
+        dry_run: choice.dry_run.unwrap_or_default(),
+        payload: text_or_base64("payload", choice.payload, choice.payload_base64)?,
         dead_letter_ids,
         filter: Some(filter.message()?),
         limit: page_limit(filter.limit)?,

@@ -28,18 +28,20 @@ use crate::wire::problems::Code;
 use crate::wire::proto::v1::boomerang_server::{Boomerang, BoomerangServer};
 use crate::wire::proto::v1::workers_server::{Workers, WorkersServer};
 use crate::wire::proto::{
-    self, ApiKeyRequest, ApiKeyResponse, ApiKeyRevocation, ApiKeyRevocationResponse, BackfillTaskRequest,
-    BackfillTaskResponse, CancellationBatch, CancellationBatchResponse, CancellationRequest, CancellationResponse,
-    ClientDeregistrationRequest, ClientDeregistrationResponse, ClientRegistrationRequest, ClientRegistrationResponse,
-    ClusterRequest, ClusterResponse, Event, GetDeadLetterRequest, GetDeadLetterResponse, GetTaskRequest,
-    GetTaskResponse, ListApiKeysRequest, ListApiKeysResponse, ListAuditRequest, ListAuditResponse, ListBulkRequest,
-    ListBulkResponse, ListClientsRequest, ListClientsResponse, ListDeadLettersRequest, ListDeadLettersResponse,
-    ListEventsRequest, ListEventsResponse, ListLabelsRequest, ListLabelsResponse, ListNamespacesRequest,
-    ListNamespacesResponse, ListTasksRequest, ListTasksResponse, NamespaceRequest, NamespaceResponse, PauseTaskRequest,
-    PauseTaskResponse, PurgeDeadLettersRequest, PurgeDeadLettersResponse, QuotaRequest, QuotaResponse,
-    RegistrationBatch, RegistrationBatchResponse, RegistrationResponse, ReplayDeadLettersRequest,
-    ReplayDeadLettersResponse, StartBulkRequest, StartBulkResponse, StopBulkRequest, StopBulkResponse, Task,
-    TriggerTaskRequest, TriggerTaskResponse, UpdateTaskRequest, UpdateTaskResponse, UsageRequest, UsageResponse,
+    self, ActivityRequest, ActivityResponse, ApiKeyRequest, ApiKeyResponse, ApiKeyRevocation, ApiKeyRevocationResponse,
+    BackfillTaskRequest, BackfillTaskResponse, CancellationBatch, CancellationBatchResponse, CancellationRequest,
+    CancellationResponse, ClientDeregistrationRequest, ClientDeregistrationResponse, ClientRegistrationRequest,
+    ClientRegistrationResponse, ClusterRequest, ClusterResponse, CountTasksRequest, CountTasksResponse, Event,
+    GetDeadLetterRequest, GetDeadLetterResponse, GetTaskRequest, GetTaskResponse, GroupDeadLettersRequest,
+    GroupDeadLettersResponse, ListApiKeysRequest, ListApiKeysResponse, ListAuditRequest, ListAuditResponse,
+    ListBulkRequest, ListBulkResponse, ListClientsRequest, ListClientsResponse, ListDeadLettersRequest,
+    ListDeadLettersResponse, ListEventsRequest, ListEventsResponse, ListLabelsRequest, ListLabelsResponse,
+    ListNamespacesRequest, ListNamespacesResponse, ListTasksRequest, ListTasksResponse, NamespaceRequest,
+    NamespaceResponse, PauseTaskRequest, PauseTaskResponse, PurgeDeadLettersRequest, PurgeDeadLettersResponse,
+    QuotaRequest, QuotaResponse, RegistrationBatch, RegistrationBatchResponse, RegistrationResponse,
+    ReplayDeadLettersRequest, ReplayDeadLettersResponse, StartBulkRequest, StartBulkResponse, StopBulkRequest,
+    StopBulkResponse, Task, TriggerTaskRequest, TriggerTaskResponse, UpdateTaskRequest, UpdateTaskResponse,
+    UsageRequest, UsageResponse,
 };
 
 /// Tasks of one stream that are on their way at a time.
@@ -199,6 +201,9 @@ serve! {
     get_task: GetTaskRequest => GetTaskResponse;
     list_tasks: ListTasksRequest => ListTasksResponse;
     list_labels: ListLabelsRequest => ListLabelsResponse;
+    count_tasks: CountTasksRequest => CountTasksResponse;
+    activity: ActivityRequest => ActivityResponse;
+    group_dead_letters: GroupDeadLettersRequest => GroupDeadLettersResponse;
     update_task: UpdateTaskRequest => UpdateTaskResponse;
     pause_task: PauseTaskRequest => PauseTaskResponse;
     trigger_task: TriggerTaskRequest => TriggerTaskResponse;

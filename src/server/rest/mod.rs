@@ -8,6 +8,8 @@
 //!
 //! - [`asker`]: who asks, by the header `Authorization`; [`failure`]: what is answered when something is wrong
 //! - [`layers`]: what all of it has around it; [`reader`]: the description as a page
+//! - [`panel`]: its files; [`panel_flags`]: its settings; [`session`] with [`cookies`]: how a browser logs in
+//! - [`overview`], [`alarms`]: how things stand; [`steering`]: changes to the cluster
 //! - [`json`]: bodies and queries; [`times`]: spans and instants as people write them; [`cursors`]: from page to page
 //! - [`tasks`], [`new_task`], [`task`], [`labels`], [`bulk`], [`occurrences`], [`schedules`], [`publish`], [`policy`], [`dead_letters`],
 //!   [`events`] with [`watchers`], [`administration`], [`roles`], [`quotas`], [`cluster`]: what there is
@@ -16,10 +18,12 @@
 //! Each handler carries its description, from which `docs/openapi.json` is made; a node shows it at `/v1/openapi.json`.
 
 mod administration;
+mod alarms;
 pub(super) mod asker;
 mod bulk;
 mod cluster;
 mod compat_jobs;
+mod cookies;
 mod cursors;
 mod dead_letters;
 mod events;
@@ -36,6 +40,9 @@ mod new_job;
 mod new_task;
 mod occurrences;
 mod original_web;
+mod overview;
+mod panel;
+pub mod panel_flags;
 mod policy;
 mod publish;
 mod queues;
@@ -43,6 +50,8 @@ mod quotas;
 mod reader;
 mod roles;
 mod schedules;
+mod session;
+mod steering;
 mod task;
 mod tasks;
 #[cfg(test)]
@@ -66,10 +75,12 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::Service;
+use super::access::oidc::Provider;
 use super::problem::Problem;
 use crate::wire::problems::Code;
 use asker::Askers;
 use failure::Failure;
+use panel_flags::PanelSettings;
 use watchers::Watchers;
 
 /// Who may ask, and in what words.
@@ -83,6 +94,7 @@ pub struct RestSettings {
     pub compat_jobs_timeout_ms: Option<u64>,
     /// Of pages that may ask from a browser.
     pub origins: Arc<[HeaderValue]>,
+    pub panel: PanelSettings,
 }
 
 /// What every handler has.
@@ -92,6 +104,8 @@ pub(super) struct Rest {
     askers: Arc<Askers>,
     origins: Arc<[HeaderValue]>,
     watchers: Arc<Watchers>,
+    panel: Arc<PanelSettings>,
+    provider: Option<Arc<Provider>>,
 }
 
 #[derive(OpenApi)]
@@ -113,6 +127,8 @@ pub(super) struct Rest {
         (name = "leases", description = "What a worker does with a job, from the claim to the end of the run"),
         (name = "workers", description = "Who takes jobs, and whether they are alive"),
         (name = "events", description = "What has happened lately, for those who watch"),
+        (name = "overview", description = "How things stand right now"),
+        (name = "session", description = "Who asks, and how a browser logs in"),
         (name = "access", description = "Who may do what; for administrators"),
         (name = "cluster", description = "Nodes, and what they hold; for administrators of all namespaces"),
     ),
@@ -191,6 +207,21 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(cluster::nodes))
         .routes(routes!(cluster::groups))
         .routes(routes!(cluster::settings))
+        .routes(routes!(steering::drain))
+        .routes(routes!(steering::undrain))
+        .routes(routes!(steering::forget))
+        .routes(routes!(steering::move_replica))
+        .routes(routes!(steering::verify))
+        .routes(routes!(steering::rebalance))
+        .routes(routes!(overview::activity))
+        .routes(routes!(overview::count))
+        .routes(routes!(alarms::list))
+        .routes(routes!(dead_letters::groups))
+        .routes(routes!(session::ways))
+        .routes(routes!(session::show, session::log_in, session::log_out))
+        .routes(routes!(session::refresh))
+        .routes(routes!(session::to_provider))
+        .routes(routes!(session::from_provider))
 }
 
 /// The description, as it is committed and shown.
@@ -223,19 +254,28 @@ pub(super) async fn nothing(uri: Uri) -> Response {
 
 /// All of `/v1`, what tells about it, and the same over gRPC.
 pub(super) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
-    let RestSettings { open, original_web, compat_jobs_timeout_ms, origins } = settings;
+    let RestSettings { open, original_web, compat_jobs_timeout_ms, origins, panel } = settings;
     let (routes, _) = described().split_for_parts();
     let description = Bytes::from(description());
     let shown = move || {
         let text = description.clone();
         async move { ([(header::CONTENT_TYPE, "application/json")], text).into_response() }
     };
-    let routes = layers::compressed(routes);
+    let routes = layers::compressed(layers::for_browsers(routes));
     // What strangers may see is not compressed for each of them.
     let routes = routes.route("/v1/openapi.json", get(shown)).route("/docs/errors/{code}", get(error_page));
     let routes = layers::open_to(routes, &origins).merge(reader::routes());
     let routes = if original_web { routes.merge(original_web::routes()) } else { routes };
     let routes = routes.merge(compat_jobs_timeout_ms.map(compat_jobs::routes).unwrap_or_default());
-    let rest = Rest { service, askers: Arc::new(Askers::new(open)), origins, watchers: Arc::default() };
+    let routes = if panel.is_off { routes } else { routes.merge(panel::routes(&panel)) };
+    let provider = panel.oidc.clone().map(|settings| Arc::new(Provider::new(settings)));
+    let rest = Rest {
+        service,
+        askers: Arc::new(Askers::new(open)),
+        origins,
+        watchers: Arc::default(),
+        panel: Arc::new(panel),
+        provider,
+    };
     routes.with_state(rest.clone()).merge(grpc::routes(rest))
 }

@@ -8,7 +8,7 @@ use super::asker::{Asker, Where};
 use super::failure::{Failure, Refusals};
 use super::json::{Json, Path, Query, object_if_any, ok};
 use super::policy::Retry;
-use super::times::Span;
+use super::times::{Instant, Span};
 use crate::wire::proto::{self, ListQueuesRequest, PurgeQueueRequest, PutQueueRequest};
 
 /// The queue that a path names.
@@ -101,6 +101,9 @@ pub(super) struct Queue {
     name: String,
     settings: QueueSettings,
     counts: QueueCounts,
+    /// When the oldest job that waits was submitted; absent if none waits
+    #[serde(skip_serializing_if = "Option::is_none")]
+    oldest: Option<Instant>,
 }
 
 /// Jobs by their state; of those that have ended, the ones that are still kept
@@ -118,6 +121,7 @@ impl From<proto::Queue> for Queue {
         let proto::QueueCounts { waiting, running, succeeded, failed, cancelled } = queue.counts.unwrap_or_default();
         Self {
             name: queue.name,
+            oldest: queue.oldest_ms.map(Instant),
             settings: QueueSettings::of(&queue.settings.unwrap_or_default()),
             counts: QueueCounts { waiting, running, succeeded, failed, cancelled },
         }

@@ -35,19 +35,25 @@ struct Role {
 /// Which tasks, jobs and dead letters: none, those of the client itself, or all in the namespace
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-enum Extent {
+pub(super) enum Extent {
     None,
     Own,
     All,
 }
 
+impl From<Option<task::Extent>> for Extent {
+    fn from(given: Option<task::Extent>) -> Self {
+        match given {
+            None => Self::None,
+            Some(task::Extent::Own) => Self::Own,
+            Some(task::Extent::All) => Self::All,
+        }
+    }
+}
+
 impl From<task::Role> for Role {
     fn from(role: task::Role) -> Self {
-        let extent = |right| match role.gives(right) {
-            None => Extent::None,
-            Some(task::Extent::Own) => Extent::Own,
-            Some(task::Extent::All) => Extent::All,
-        };
+        let extent = |right| Extent::from(role.gives(right));
         Self {
             name: role.name().to_owned(),
             register: role.gives(Right::Register).is_some(),

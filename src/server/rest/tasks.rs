@@ -179,14 +179,19 @@ pub(super) struct Filter {
     /// Tasks on a page; 100 unless it is said
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
-    /// `next` of the page before, with the same filter
+    /// `next` or `previous` of another page, with the same filter
     cursor: Option<String>,
+    /// Without a cursor, the page begins with what is due then; not for lists in the order of names
+    at: Option<Instant>,
 }
 
 /// A page of tasks
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Tasks {
     tasks: Vec<Task>,
+    /// The `cursor` of the page before; absent on the first one. That page may turn out to be empty
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous: Option<String>,
     /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
@@ -205,7 +210,7 @@ pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<R
 
 /// `schedules`: only those, or only others.
 pub(super) async fn page(asker: &Asker, filter: Filter, schedules: Option<bool>) -> Result<Response, Failure> {
-    let request = ListTasksRequest {
+    let mut request = ListTasksRequest {
         client_id: filter.client.unwrap_or_default(),
         scheduled_after: filter.due_after.map_or(0, |due| due.0),
         scheduled_before: due_before(filter.due_before),
@@ -220,8 +225,13 @@ pub(super) async fn page(asker: &Asker, filter: Filter, schedules: Option<bool>)
         is_schedule: schedules,
         callback_prefix: filter.callback.unwrap_or_default(),
     };
+    let prefix = asker.cursor_prefix(&request);
+    if let Some(Instant(at_ms)) = filter.at.filter(|_| request.next_token.is_empty()) {
+        request.next_token = format!("{prefix}@{at_ms}");
+    }
     let page = asker.ask_for_page(request).await?;
-    Ok(ok(&Tasks { tasks: page.tasks.into_iter().map(Task::from).collect(), next: next_of(page.next_token) }))
+    let previous = next_of(page.previous_token).map(|token| format!("{prefix}{token}"));
+    Ok(ok(&Tasks { previous, tasks: page.tasks.into_iter().map(Task::from).collect(), next: next_of(page.next_token) }))
 }
 
 /// 0 would be no limit.

@@ -1,5 +1,8 @@
 //! The whole of `/v1` on the memory store, without sockets.
 
+mod logins;
+mod overview;
+
 use std::path::Path;
 
 use axum::body::{Body, to_bytes};
@@ -15,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::asker::Connected;
 use super::failure::page;
 use super::layers::numbered;
+use super::panel_flags::PanelSettings;
 use super::{RestSettings, description, routes};
 use crate::server::access::Origin;
 use crate::server::api::rig::Rig;
@@ -53,7 +57,11 @@ struct World {
 
 impl World {
     async fn start() -> Self {
-        let rig = Rig::start().await.with_all_shards().await;
+        Self::on(Rig::start().await, PanelSettings::default()).await
+    }
+
+    async fn on(rig: Rig, panel: PanelSettings) -> Self {
+        let rig = rig.with_all_shards().await;
         for (name, role) in [("keeper", "admin@*"), ("shop", "producer"), ("visitor", "viewer")] {
             let request = ClientRegistrationRequest {
                 client_id: name.into(),
@@ -64,7 +72,7 @@ impl World {
             rig.ask(&rig.admin(), request).await.unwrap();
         }
         let origins = [HeaderValue::from_static("https://panel.example")].into();
-        let settings = RestSettings { original_web: true, origins, ..RestSettings::default() };
+        let settings = RestSettings { original_web: true, origins, panel, ..RestSettings::default() };
         let routes = TowerToHyperService::new(numbered(routes(rig.service.clone(), settings)));
         Self { rig, routes, closing: CancellationToken::new() }
     }

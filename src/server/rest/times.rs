@@ -95,7 +95,7 @@ fn text_or_number(text: ObjectBuilder, ms_min: u64) -> RefOr<Schema> {
 /// Less looks like seconds.
 const MS_MIN: u64 = 100_000_000_000;
 /// The last instant that RFC 3339 can name.
-const MS_MAX: u64 = 253_402_300_799_999;
+pub(super) const MS_MAX: u64 = 253_402_300_799_999;
 
 impl PartialSchema for Span {
     fn schema() -> RefOr<Schema> {

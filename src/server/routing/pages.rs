@@ -10,10 +10,11 @@ use futures::stream::FuturesUnordered;
 use prost::Message;
 
 use super::forward::{self, Forwarded};
+use super::leader::in_the_background;
 use super::router::{Patience, Route, shown};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
-use crate::server::api::operation::{Operation, PartRead};
+use crate::server::api::operation::{Operation, PartRead, Respond};
 use crate::server::problem::Problem;
 use crate::server::scan::{Part, Room, merge};
 use crate::store::format::Format;
@@ -199,4 +200,29 @@ async fn parts<R: InParts>(
             return Err(problem);
         }
     }
+}
+
+/// The part that is one item for all of `groups`, such as a sum. Its place keeps it apart from those of other nodes.
+pub(in crate::server) fn sum_of<T>(groups: &[GroupId], item: T) -> Part<T> {
+    let place = groups.iter().flat_map(|group| group.0.to_be_bytes()).collect();
+    Part { items: vec![(place, item)], ..Part::default() }
+}
+
+/// Answers with what `sum` makes of the items of all shards, on a node that is alone as in a cluster.
+pub(in crate::server) async fn summed<R: InParts>(
+    service: &Arc<Service>,
+    session: Arc<Session>,
+    request: R,
+    respond: Respond<R>,
+    sum: fn(&Service, Vec<R::Item>) -> R::Answer,
+) {
+    let node = service.clone();
+    let work = async move {
+        let part = match node.router.is_alone() {
+            true => read_all(&node, session, request).await?,
+            false => gather(&node, &session, &request).await?,
+        };
+        Ok(sum(&node, part.items.into_iter().map(|(_, item)| item).collect()))
+    };
+    in_the_background(service, respond, work).await;
 }

@@ -206,8 +206,8 @@ impl Queue {
     /// With the counts of all partitions, whose leaders know these settings afterwards.
     pub async fn shown(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<proto::Queue, Problem> {
         let mut all = proto::QueueCounts::default();
-        for counts in self.ask_all(service, session, Ask::Count(true)).await?.into_iter().filter_map(|part| part.counts)
-        {
+        let parts = self.ask_all(service, session, Ask::Count(true)).await?;
+        for counts in parts.iter().filter_map(|part| part.counts) {
             all.waiting += counts.waiting;
             all.running += counts.running;
             all.succeeded += counts.succeeded;
@@ -218,6 +218,7 @@ impl Queue {
             name: self.name.to_string(),
             settings: Some(shown_settings(&self.settings)),
             counts: Some(all),
+            oldest_ms: parts.iter().filter_map(|part| part.oldest_ms).min(),
         })
     }
 }

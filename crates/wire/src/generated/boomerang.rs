@@ -492,7 +492,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 102, 103, 104, 105, 106, 107, 108, 109"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -636,6 +636,22 @@ pub mod boomerang_envelope {
         ListLabelsRequest(super::ListLabelsRequest),
         #[prost(message, tag = "69")]
         ListLabelsResponse(super::ListLabelsResponse),
+        #[prost(message, tag = "170")]
+        CountTasksRequest(super::CountTasksRequest),
+        #[prost(message, tag = "171")]
+        CountTasksResponse(super::CountTasksResponse),
+        #[prost(message, tag = "172")]
+        ActivityRequest(super::ActivityRequest),
+        #[prost(message, tag = "173")]
+        ActivityResponse(super::ActivityResponse),
+        #[prost(message, tag = "174")]
+        GroupDeadLettersRequest(super::GroupDeadLettersRequest),
+        #[prost(message, tag = "175")]
+        GroupDeadLettersResponse(super::GroupDeadLettersResponse),
+        #[prost(message, tag = "176")]
+        LogOutRequest(super::LogOutRequest),
+        #[prost(message, tag = "177")]
+        LogOutResponse(super::LogOutResponse),
         #[prost(message, tag = "70")]
         StartBulkRequest(super::StartBulkRequest),
         #[prost(message, tag = "71")]
@@ -2133,6 +2149,10 @@ pub struct ListTasksResponse {
     pub next_token: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
+    /// As a request's `next_token`, it gives the page before this one; empty on the first page. In a list that is ordered by due
+    /// instant, `@` and Unix milliseconds is a token too: that of the page which begins there.
+    #[prost(string, tag = "21")]
+    pub previous_token: ::prost::alloc::string::String,
 }
 /// Which labels tasks have, in the order of their texts, and how many tasks have each. Costs the same however many these are. Tasks
 /// that were registered before the cluster wrote format 14 are not counted; while slots move, some may be counted twice.
@@ -2162,6 +2182,176 @@ pub struct ListLabelsResponse {
     pub labels: ::prost::alloc::vec::Vec<LabelCount>,
     #[prost(string, tag = "4")]
     pub next_token: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// How many tasks a list would have, and when they are due. Its cost is bounded, so large numbers are estimates.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CountTasksRequest {
+    /// Its limit and token are ignored.
+    #[prost(message, optional, tag = "1")]
+    pub filter: ::core::option::Option<ListTasksRequest>,
+    /// With buckets, at most 200, only what is due within them counts. The first begins at the filter's `scheduled_after`.
+    #[prost(uint32, tag = "2")]
+    pub buckets: u32,
+    #[prost(uint64, tag = "3")]
+    pub bucket_ms: u64,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CountTasksResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub count: u64,
+    #[prost(uint64, repeated, tag = "4")]
+    pub buckets: ::prost::alloc::vec::Vec<u64>,
+    #[prost(enumeration = "count_tasks_response::Accuracy", tag = "5")]
+    pub accuracy: i32,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// Nested message and enum types in `CountTasksResponse`.
+pub mod count_tasks_response {
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Accuracy {
+        Exact = 0,
+        /// Scaled up from a sample.
+        Estimated = 1,
+        /// Even one shard has too many to go through: the end of the list is missing.
+        AtLeast = 2,
+    }
+    impl Accuracy {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Exact => "EXACT",
+                Self::Estimated => "ESTIMATED",
+                Self::AtLeast => "AT_LEAST",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "EXACT" => Some(Self::Exact),
+                "ESTIMATED" => Some(Self::Estimated),
+                "AT_LEAST" => Some(Self::AtLeast),
+                _ => None,
+            }
+        }
+    }
+}
+/// What happened within the last minute to the tasks and jobs that the client may see, on the nodes that lead shards now.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ActivityRequest {}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ActivityResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    /// The last 60 whole seconds, oldest first.
+    #[prost(message, repeated, tag = "3")]
+    pub seconds: ::prost::alloc::vec::Vec<ActivitySecond>,
+    /// Numbers of attempts by their lateness in microseconds, which is rounded up by an eighth at most.
+    #[prost(map = "uint64, uint64", tag = "4")]
+    pub lateness_us: ::std::collections::HashMap<u64, u64>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ActivitySecond {
+    #[prost(uint64, tag = "1")]
+    pub at_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub registered: u64,
+    #[prost(uint64, tag = "3")]
+    pub fired: u64,
+    #[prost(uint64, tag = "4")]
+    pub retried: u64,
+    #[prost(uint64, tag = "5")]
+    pub dead: u64,
+}
+/// Numbers of dead letters by class of failure and callback.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupDeadLettersRequest {
+    #[prost(message, optional, tag = "1")]
+    pub filter: ::core::option::Option<DeadLetterFilter>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GroupDeadLettersResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    /// The largest first; at most 100.
+    #[prost(message, repeated, tag = "3")]
+    pub groups: ::prost::alloc::vec::Vec<DeadLetterGroup>,
+    /// Including those of groups that are not shown.
+    #[prost(uint64, tag = "4")]
+    pub count: u64,
+    /// False if there were too many letters or groups: then the numbers are lower bounds.
+    #[prost(bool, tag = "5")]
+    pub complete: bool,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeadLetterGroup {
+    #[prost(string, tag = "1")]
+    pub callback: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+    #[prost(uint64, tag = "3")]
+    pub first_died_ms: u64,
+    #[prost(uint64, tag = "4")]
+    pub last_died_ms: u64,
+    /// One of its letters, and how that one failed.
+    #[prost(string, tag = "5")]
+    pub example_id: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "6")]
+    pub failure: ::core::option::Option<Failure>,
+}
+/// Ends one of the client's own logins by cookie, on all nodes. A node sends it for `DELETE /v1/session`.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogOutRequest {
+    #[prost(uint64, tag = "1")]
+    pub began_ms: u64,
+    #[prost(uint64, tag = "2")]
+    pub login_id: u64,
+}
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogOutResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
@@ -2582,6 +2772,9 @@ pub struct DeadLetterFilter {
     pub failure_class: i32,
     #[prost(string, tag = "6")]
     pub name_prefix: ::prost::alloc::string::String,
+    /// The whole URL of the callback, as a DeadLetterGroup shows it.
+    #[prost(string, tag = "7")]
+    pub callback: ::prost::alloc::string::String,
 }
 /// The oldest first.
 #[allow(clippy::all)]
@@ -2641,6 +2834,12 @@ pub struct ReplayDeadLettersRequest {
     pub limit: u32,
     #[prost(string, tag = "4")]
     pub next_token: ::prost::alloc::string::String,
+    /// Changes nothing, and answers with those that would be replayed.
+    #[prost(bool, tag = "5")]
+    pub dry_run: bool,
+    /// Delivered in place of the stored payload; only with exactly one id.
+    #[prost(bytes = "bytes", optional, tag = "6")]
+    pub payload: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3958,6 +4157,9 @@ pub struct Queue {
     pub settings: ::core::option::Option<QueueSettings>,
     #[prost(message, optional, tag = "3")]
     pub counts: ::core::option::Option<QueueCounts>,
+    /// When the oldest job that waits was submitted; absent if none waits.
+    #[prost(uint64, optional, tag = "4")]
+    pub oldest_ms: ::core::option::Option<u64>,
 }
 /// Makes a queue or changes it. It is answered once all partitions go by the new settings.
 #[allow(clippy::all)]
@@ -4289,6 +4491,9 @@ pub struct PartitionResponse {
     /// The latest version of any queue's settings in the namespace.
     #[prost(uint64, tag = "9")]
     pub version: u64,
+    /// As in Queue.
+    #[prost(uint64, optional, tag = "10")]
+    pub oldest_ms: ::core::option::Option<u64>,
 }
 #[allow(clippy::all)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -1,0 +1,192 @@
+//! Logging in at an identity provider: the code flow of OpenID Connect, with PKCE.
+//!
+//! What has to be remembered between the way there and the way back lies in a signed cookie ([`Flow`]). So strangers make a node hold
+//! nothing, and the browser may come back to another node. The ID token is judged as any token is, and then dropped.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD as BASE64URL};
+use hyper::Request;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
+use hyper::http::request::Builder;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use tokio::sync::{OnceCell, Semaphore};
+use url::{Url, form_urlencoded};
+
+use super::auth::{Identity, random_hex};
+use super::handshake::by_token;
+use super::key_source::{KeySource, fetch};
+use super::logins::{Login, Signed};
+use crate::callback::trust::Trust;
+use crate::server::Service;
+use crate::server::problem::Problem;
+use crate::task::InstantMs;
+use crate::wire::problems::Code;
+
+/// Time for a person to log in at the provider.
+const FLOW_MS: u64 = 10 * 60_000;
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// Requests to the provider at a time.
+const REQUESTS_MAX: usize = 8;
+
+/// How this cluster is registered at the provider.
+#[derive(Clone)]
+pub struct OidcSettings {
+    pub issuer: String,
+    pub client_id: String,
+    /// `None` for a public client.
+    pub client_secret: Option<String>,
+    pub scopes: String,
+    pub redirect_uri: String,
+}
+
+impl fmt::Debug for OidcSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {}", self.client_id, self.issuer)
+    }
+}
+
+/// A login that is under way.
+#[derive(Serialize, Deserialize)]
+pub(in crate::server) struct Flow {
+    /// Ties the way back to the browser that set out.
+    pub state: String,
+    /// The panel's route to end at.
+    pub to: String,
+    nonce: String,
+    verifier: String,
+    expires_ms: InstantMs,
+}
+
+impl Signed for Flow {
+    const KIND: &'static str = "oidc";
+
+    fn expires_ms(&self) -> InstantMs {
+        self.expires_ms
+    }
+}
+
+pub(in crate::server) struct Provider {
+    settings: OidcSettings,
+    trust: Trust,
+    /// Discovered at the first login: a provider that is away must not keep a node from starting.
+    endpoints: OnceCell<Endpoints>,
+    requests: Semaphore,
+}
+
+struct Endpoints {
+    authorization: Url,
+    token: Url,
+}
+
+/// A URL with `https`, or with `http` on loopback.
+pub(in crate::server) fn safe_url(text: &str) -> Option<Url> {
+    match text.parse::<KeySource>() {
+        Ok(KeySource::Issuer(url)) => Some(url),
+        _ => None,
+    }
+}
+
+fn failed(why: impl fmt::Display) -> Problem {
+    Problem::new(Code::Failed, format!("the identity provider: {why}"))
+}
+
+impl Provider {
+    pub fn new(settings: OidcSettings) -> Self {
+        Self { settings, trust: Trust::default(), endpoints: OnceCell::new(), requests: Semaphore::new(REQUESTS_MAX) }
+    }
+
+    async fn ask<T: DeserializeOwned>(&self, request: Builder, body: String) -> Result<T, Problem> {
+        let _room = self.requests.try_acquire().map_err(|_| failed("too many logins wait for it"))?;
+        let answer = tokio::time::timeout(ANSWER_WITHIN, fetch(request, body.into(), &self.trust)).await;
+        serde_json::from_slice(&answer.map_err(failed)?.map_err(failed)?).map_err(failed)
+    }
+
+    async fn endpoints(&self) -> Result<&Endpoints, Problem> {
+        #[derive(Deserialize)]
+        struct Discovered {
+            issuer: String,
+            authorization_endpoint: String,
+            token_endpoint: String,
+        }
+        if let Some(known) = self.endpoints.get() {
+            return Ok(known);
+        }
+        let url = format!("{}/.well-known/openid-configuration", self.settings.issuer.trim_end_matches('/'));
+        let found: Discovered = self.ask(Request::get(url), String::new()).await?;
+        if found.issuer != self.settings.issuer {
+            return Err(failed("it names another issuer than --jwt-issuer"));
+        }
+        let both = safe_url(&found.authorization_endpoint).zip(safe_url(&found.token_endpoint));
+        let (authorization, token) = both.ok_or_else(|| failed("its endpoints must begin with https://"))?;
+        Ok(self.endpoints.get_or_init(|| std::future::ready(Endpoints { authorization, token })).await)
+    }
+
+    /// Where to send the browser, and what it has to bring back.
+    pub async fn begin(&self, to: String, now_ms: InstantMs) -> Result<(Url, Flow), Problem> {
+        let mut url = self.endpoints().await?.authorization.clone();
+        let flow = Flow {
+            state: random_hex(16),
+            to,
+            nonce: random_hex(16),
+            verifier: random_hex(32),
+            expires_ms: now_ms + FLOW_MS,
+        };
+        url.query_pairs_mut()
+            .append_pair("response_type", "code")
+            .append_pair("client_id", &self.settings.client_id)
+            .append_pair("redirect_uri", &self.settings.redirect_uri)
+            .append_pair("scope", &self.settings.scopes)
+            .append_pair("state", &flow.state)
+            .append_pair("nonce", &flow.nonce)
+            .append_pair("code_challenge", &BASE64URL.encode(&Sha256::digest(&flow.verifier)[..]))
+            .append_pair("code_challenge_method", "S256");
+        Ok((url, flow))
+    }
+
+    /// The login that a code is worth. A wrong code counts against its address as a wrong password does.
+    pub async fn finish(&self, service: &Service, flow: &Flow, code: &str, from: IpAddr) -> Result<Login, Problem> {
+        let now_ms = service.clock.now_ms();
+        service.auth.throttled(from, now_ms, || true)?;
+        self.redeem(service, flow, code).await.inspect_err(|problem| {
+            tracing::warn!(why = %problem.text, "a login by OpenID Connect has failed");
+            let _ = service.auth.throttled(from, now_ms, || false);
+            service.sightings.login_refused(from, "", now_ms);
+        })
+    }
+
+    async fn redeem(&self, service: &Service, flow: &Flow, code: &str) -> Result<Login, Problem> {
+        #[derive(Deserialize)]
+        struct Redeemed {
+            id_token: String,
+        }
+        let OidcSettings { client_id, client_secret, redirect_uri, .. } = &self.settings;
+        let tokens = service.tokens.as_ref().ok_or_else(|| failed("this node takes no tokens"))?;
+        let endpoint = self.endpoints().await?.token.as_str();
+        let mut request = Request::post(endpoint).header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        let mut form = vec![
+            ("grant_type", "authorization_code"),
+            ("code", code),
+            ("redirect_uri", redirect_uri.as_str()),
+            ("code_verifier", flow.verifier.as_str()),
+        ];
+        match client_secret {
+            Some(secret) => {
+                let pair = [client_id, secret]
+                    .map(|text| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>());
+                request = request.header(AUTHORIZATION, format!("Basic {}", BASE64.encode(pair.join(":"))));
+            }
+            None => form.push(("client_id", client_id.as_str())),
+        }
+        let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(form).finish();
+        let redeemed: Redeemed = self.ask(request, body).await?;
+        let token = tokens.identify_login(&redeemed.id_token, client_id, &flow.nonce, service.clock.now_ms()).await?;
+        // The expiry of an ID token is that of the proof, often minutes, and not that of the login.
+        Login::of(service, Identity { ends_ms: InstantMs::MAX, ..by_token(service, token)? })
+    }
+}

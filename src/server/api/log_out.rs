@@ -1,0 +1,33 @@
+//! Ends one of the caller's own logins by cookie, on all nodes.
+
+use std::sync::Arc;
+
+use super::operation::{Operation, Respond};
+use super::tasks::since;
+use crate::propose::Ask;
+use crate::server::Service;
+use crate::server::access::sessions::Session;
+use crate::server::problem::Problem;
+use crate::shard::Request;
+use crate::store::format::Format;
+use crate::task::GroupId;
+use crate::wire::proto::{LogOutRequest, LogOutResponse};
+
+/// How far another node's clock may be ahead. Without a bound, whoever once had a client's key could end all its future logins.
+const AHEAD_MS_MAX: u64 = 60_000;
+
+impl Operation for LogOutRequest {
+    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(log_out(service, &session, self).await);
+    }
+}
+
+async fn log_out(service: &Service, session: &Session, request: LogOutRequest) -> Result<LogOutResponse, Problem> {
+    since(service, Format::PANEL)?;
+    if request.began_ms == 0 || request.began_ms > service.clock.now_ms() + AHEAD_MS_MAX {
+        return Err(Problem::invalid("began_ms: no login has begun then"));
+    }
+    let request = Request::LogOut(session.caller.owner.client, request.began_ms, request.login_id);
+    service.proposer.ask(GroupId::CLUSTER, Ask::Plain(request)).await?;
+    Ok(LogOutResponse::default())
+}

@@ -1,0 +1,78 @@
+//! The cookies of logins, and which requests may use them.
+
+use axum::http::HeaderName;
+use axum::http::header::{COOKIE, SET_COOKIE};
+use axum::http::request::Parts;
+
+use super::Rest;
+use crate::server::Service;
+use crate::server::access::logins::Signed;
+use crate::server::problem::Problem;
+
+/// The cookies of one request.
+pub(super) struct Jar<'a> {
+    service: &'a Service,
+    parts: &'a Parts,
+    /// Browsers come by TLS, to this node or to a proxy before it.
+    is_secure: bool,
+}
+
+impl<'a> Jar<'a> {
+    pub fn new(rest: &'a Rest, scheme: &str, parts: &'a Parts) -> Self {
+        let is_secure = scheme == "https" || rest.panel.url.as_ref().is_some_and(|url| url.scheme() == "https");
+        Self { service: &rest.service, parts, is_secure }
+    }
+
+    /// With `__Host-` no sibling domain can plant one. The name of the cluster keeps several on one host apart.
+    fn name<T: Signed>(&self) -> String {
+        let cluster =
+            self.service.cluster.network().cluster().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+        format!("{}{cluster}-{}", if self.is_secure { "__Host-" } else { "" }, T::KIND)
+    }
+
+    /// `None` if there is none, or it is forged or has expired.
+    pub fn get<T: Signed>(&self) -> Result<Option<T>, Problem> {
+        let start = format!("{}=", self.name::<T>());
+        // As bytes: other cookies of the same host need not be ASCII.
+        let headers = self.parts.headers.get_all(COOKIE).into_iter();
+        let mut cookies = headers.flat_map(|header| header.as_bytes().split(|byte| *byte == b';'));
+        let found = cookies.find_map(|cookie| cookie.trim_ascii().strip_prefix(start.as_bytes()));
+        found.map_or(Ok(None), |value| T::verified(self.service, &String::from_utf8_lossy(value)))
+    }
+
+    pub fn set<T: Signed>(&self, value: &T) -> Result<(HeaderName, String), Problem> {
+        let seconds = value.expires_ms().saturating_sub(self.service.clock.now_ms()).div_ceil(1_000);
+        Ok(self.header::<T>(&value.signed(self.service)?, seconds))
+    }
+
+    pub fn remove<T: Signed>(&self) -> (HeaderName, String) {
+        self.header::<T>("", 0)
+    }
+
+    fn header<T: Signed>(&self, value: &str, seconds: u64) -> (HeaderName, String) {
+        let is_secure = self.is_secure || text(self.parts, "origin").is_some_and(|page| page.starts_with("https://"));
+        let (name, secure) = (self.name::<T>(), if is_secure { "; Secure" } else { "" });
+        (SET_COOKIE, format!("{name}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}"))
+    }
+}
+
+fn text<'a>(parts: &'a Parts, name: &str) -> Option<&'a str> {
+    parts.headers.get(name).map(|value| value.to_str().unwrap_or("?"))
+}
+
+/// Refuses what another origin has sent, be it a sibling domain or one of `--cors-origins`, and any change that does not say where
+/// it comes from.
+pub(super) fn check_own_page(rest: &Rest, parts: &Parts) -> Result<(), Problem> {
+    let host = parts.uri.authority().map(|authority| authority.as_str()).or_else(|| text(parts, "host"));
+    let is_own = match (text(parts, "sec-fetch-site"), text(parts, "origin")) {
+        (Some("same-origin"), _) => true,
+        (Some("none") | None, None) => parts.method.is_safe(),
+        (Some(_), _) => false,
+        (None, Some(origin)) => match &rest.panel.url {
+            Some(url) => url.origin().ascii_serialization() == origin,
+            None => origin.split_once("://").is_some_and(|(_, page)| Some(page) == host),
+        },
+    };
+    let why = "only the panel's own pages may use a login, and Origin names none; behind a proxy, set --panel-url";
+    if is_own { Ok(()) } else { Err(Problem::unauthorized(why)) }
+}

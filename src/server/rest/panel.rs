@@ -1,0 +1,128 @@
+//! The files of the panel, at `/` and `/assets`. Its routes are in the fragment and its URLs are relative, so it works under any prefix
+//! that a proxy strips.
+
+use std::collections::HashMap;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::header::{ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
+use axum::http::{HeaderMap, HeaderName, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use data_encoding::HEXLOWER;
+use flate2::read::GzDecoder;
+use sha2::{Digest, Sha256};
+
+use super::panel_flags::PanelSettings;
+
+const INDEX: &str = "index.html";
+const POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; object-src 'none'; \
+    base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
+const HEADERS: [(&str, &str); 7] = [
+    ("content-security-policy", POLICY),
+    ("x-content-type-options", "nosniff"),
+    ("x-frame-options", "DENY"),
+    // With `no-referrer`, the panel's own requests could not be told by their `Origin`.
+    ("referrer-policy", "same-origin"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("vary", "accept-encoding"),
+];
+
+struct File {
+    stored: Bytes,
+    is_gzipped: bool,
+    /// Unpacked once, for the first client that takes no gzip; `None` if it is damaged.
+    plain: OnceLock<Option<Bytes>>,
+    etag: String,
+}
+
+impl File {
+    fn new(stored: Bytes, is_gzipped: bool) -> Arc<Self> {
+        let etag = format!("\"{}\"", HEXLOWER.encode(&Sha256::digest(&stored)[..12]));
+        Arc::new(Self { stored, is_gzipped, plain: OnceLock::new(), etag })
+    }
+
+    fn read(folder: &Path, name: &str) -> Option<Arc<Self>> {
+        let read = |ending: &str| std::fs::read(folder.join(format!("{name}{ending}"))).ok().map(Bytes::from);
+        read("").map(|plain| Self::new(plain, false)).or_else(|| read(".gz").map(|packed| Self::new(packed, true)))
+    }
+
+    fn body(&self, takes_gzip: bool) -> Response {
+        if !self.is_gzipped {
+            return self.stored.clone().into_response();
+        }
+        if takes_gzip {
+            return ([(CONTENT_ENCODING, "gzip")], self.stored.clone()).into_response();
+        }
+        let plain = self.plain.get_or_init(|| {
+            let mut plain = Vec::new();
+            GzDecoder::new(&self.stored[..]).read_to_end(&mut plain).ok()?;
+            Some(plain.into())
+        });
+        plain.clone().ok_or(StatusCode::INTERNAL_SERVER_ERROR).into_response()
+    }
+}
+
+struct Files {
+    built_in: HashMap<&'static str, Arc<File>>,
+    folder: Option<PathBuf>,
+}
+
+impl Files {
+    async fn get(&self, name: &str) -> Option<Arc<File>> {
+        let Some(folder) = self.folder.clone() else { return self.built_in.get(name).cloned() };
+        // The name is one segment under `assets` and is not decoded, so it leads to no file outside.
+        let name = name.to_owned();
+        tokio::task::spawn_blocking(move || File::read(&folder, &name)).await.ok()?
+    }
+}
+
+fn content_type(name: &str) -> &'static str {
+    match name.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        Some("png") => "image/png",
+        Some("woff2") => "font/woff2",
+        _ => "application/octet-stream",
+    }
+}
+
+/// The items of a header that is a list.
+fn items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).map(str::trim)
+}
+
+fn takes_gzip(headers: &HeaderMap) -> bool {
+    items(headers, ACCEPT_ENCODING).any(|item| {
+        let (coding, weight) = item.split_once(';').unwrap_or((item, "1"));
+        let weight = weight.trim().trim_start_matches("q=").parse::<f32>();
+        coding.trim().eq_ignore_ascii_case("gzip") && weight.is_ok_and(|weight| weight > 0.0)
+    })
+}
+
+async fn serve(State(files): State<Arc<Files>>, uri: Uri, headers: HeaderMap) -> Response {
+    let name = if uri.path() == "/" { INDEX } else { uri.path().trim_start_matches('/') };
+    let Some(file) = files.get(name).await else { return StatusCode::NOT_FOUND.into_response() };
+    let may_change = name == INDEX || files.folder.is_some();
+    let cache = if may_change { "no-cache" } else { "public, max-age=31536000, immutable" };
+    // Weak, because it is the same for both encodings.
+    let about = [(ETAG, format!("W/{}", file.etag)), (CACHE_CONTROL, cache.to_owned())];
+    if items(&headers, IF_NONE_MATCH).any(|tag| tag.trim_start_matches("W/") == file.etag) {
+        return (StatusCode::NOT_MODIFIED, HEADERS, about).into_response();
+    }
+    (HEADERS, about, [(CONTENT_TYPE, content_type(name))], file.body(takes_gzip(&headers))).into_response()
+}
+
+pub(super) fn routes<S: Clone + Send + Sync + 'static>(settings: &PanelSettings) -> Router<S> {
+    let built_in = settings.files.iter().map(|&(name, packed)| (name, File::new(Bytes::from_static(packed), true)));
+    let files = Files { built_in: built_in.collect(), folder: settings.folder.clone() };
+    Router::new().route("/", get(serve)).route("/assets/{name}", get(serve)).with_state(Arc::new(files))
+}

@@ -1,0 +1,277 @@
+//! Who asks and with which rights; logging a browser in and out.
+
+use axum::extract::{Extension, FromRequest, Request, State};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
+use serde::{Deserialize, Serialize};
+use url::Url;
+use utoipa::{IntoParams, ToSchema};
+
+use super::Rest;
+use super::asker::{Asker, Connected, Where};
+use super::cookies::{Jar, check_own_page};
+use super::failure::{Failure, Refusals};
+use super::json::{Json, Query, ok, whole};
+use super::roles::Extent;
+use super::times::Instant;
+use crate::server::access::logins::{Login, Signed};
+use crate::server::access::oidc::{Flow, Provider};
+use crate::server::access::sessions;
+use crate::server::api::tasks::since;
+use crate::server::problem::Problem;
+use crate::store::format::Format;
+use crate::task::Right;
+use crate::wire::problems::Code;
+use crate::wire::proto::{AuthHandshake, LogOutRequest};
+
+/// The body of a login, which any stranger may send.
+const CREDENTIALS_BYTES_MAX: usize = 16 * 1024;
+/// A longer route might not fit into a cookie.
+const ROUTE_BYTES_MAX: usize = 1024;
+
+/// How to get in
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct LoginWays {
+    /// The node lets everybody in, as `boomerang dev` does
+    open: bool,
+    /// People can log in at an identity provider
+    oidc: bool,
+}
+
+/// Show how to log in
+#[utoipa::path(
+    get, path = "/v1/login", tag = "session", operation_id = "get_login_ways", security(()),
+    responses((status = 200, description = "Besides passwords and keys", body = LoginWays))
+)]
+pub(super) async fn ways(State(rest): State<Rest>) -> Response {
+    ok(&LoginWays { open: rest.service.auth.is_open(), oidc: provider(&rest).is_ok() })
+}
+
+/// Who asks
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct Session {
+    client: String,
+    /// The one that `roles` and `rights` are about
+    namespace: String,
+    /// All in which it has a role
+    namespaces: Vec<String>,
+    roles: Vec<String>,
+    rights: Rights,
+    /// With a cookie: when the login ends unless it is refreshed
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires: Option<Instant>,
+}
+
+/// What all its roles allow together; see `GET /v1/roles`
+#[derive(Debug, Serialize, ToSchema)]
+struct Rights {
+    register: bool,
+    see: Extent,
+    change: Extent,
+    work: bool,
+    operate: bool,
+    administer: bool,
+    /// It may look at the cluster and change it
+    steer: bool,
+}
+
+fn shown(rest: &Rest, session: &sessions::Session, login: Option<&Login>) -> Result<Response, Problem> {
+    let caller = &session.caller;
+    let mut namespaces = rest.service.auth.namespaces()?;
+    namespaces.retain(|_, row| !session.grants.roles_in(row.id).is_empty());
+    let here = namespaces.iter().find(|(_, row)| row.id == caller.owner.namespace);
+    let may = |right| caller.check(right).is_ok();
+    Ok(ok(&Session {
+        client: caller.client.to_string(),
+        namespace: here.map(|(name, _)| name.to_string()).unwrap_or_default(),
+        namespaces: namespaces.keys().map(ToString::to_string).collect(),
+        roles: caller.roles.iter().map(|role| role.to_string()).collect(),
+        rights: Rights {
+            register: may(Right::Register),
+            see: caller.roles.give(Right::See).into(),
+            change: caller.roles.give(Right::Change).into(),
+            work: may(Right::Work),
+            operate: may(Right::Operate),
+            administer: may(Right::Administer),
+            steer: may(Right::Steer),
+        },
+        expires: login.map(|login| Instant(login.expires_ms())),
+    }))
+}
+
+/// Show who asks, and with which rights
+#[utoipa::path(
+    get, path = "/v1/session", tag = "session", operation_id = "get_session", params(Where),
+    responses((status = 200, description = "Whatever it has shown itself by", body = Session), Refusals)
+)]
+pub(super) async fn show(State(rest): State<Rest>, asker: Asker) -> Result<Response, Failure> {
+    let asker = asker.of_many();
+    Ok(shown(&rest, asker.session(), asker.login())?)
+}
+
+/// A client with its password, or a key
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"client": "orders", "password": "a password"}))]
+pub(super) struct Credentials {
+    client: Option<String>,
+    password: Option<String>,
+    /// An API key or a JSON Web Token
+    key: Option<String>,
+}
+
+fn check_takes_logins(rest: &Rest) -> Result<(), Problem> {
+    if rest.panel.is_off || rest.service.auth.is_open() {
+        return Err(Problem::new(Code::NotFound, "this node takes no logins: it is open to all, or has --panel off"));
+    }
+    since(&rest.service, Format::PANEL)
+}
+
+/// Log a browser in
+///
+/// The cookie takes the place of the header `Authorization`, on every node. This request, and every change that uses the cookie, must
+/// come with the node's own `Origin`.
+#[utoipa::path(
+    post, path = "/v1/session", tag = "session", operation_id = "log_in", security(()), request_body = Credentials,
+    responses((status = 200, description = "With the cookie", body = Session), Refusals)
+)]
+pub(super) async fn log_in(
+    State(rest): State<Rest>,
+    Extension(connected): Extension<Connected>,
+    request: Request,
+) -> Result<Response, Failure> {
+    let (parts, body) = request.into_parts();
+    check_takes_logins(&rest)?;
+    check_own_page(&rest, &parts)?;
+    let body = whole(body, CREDENTIALS_BYTES_MAX).await?;
+    let Json(given) = Json::<Credentials>::from_request(Request::from_parts(parts.clone(), body.into()), &rest).await?;
+    let handshake = match (given.client, given.password, given.key) {
+        (Some(client_id), Some(password), None) => AuthHandshake { client_id, password, ..Default::default() },
+        (None, None, Some(token)) if !token.is_empty() => AuthHandshake { token, ..Default::default() },
+        _ => return Err(Failure::invalid("client, password, key: give the first two, or the last")),
+    };
+    let login = Login::by_handshake(&rest.service, &handshake, &connected.from).await.map_err(Failure::of_asker)?;
+    let cookie = Jar::new(&rest, connected.scheme, &parts).set(&login)?;
+    let session = login.session(&rest.service, "", connected.from.address.ip())?;
+    Ok(([cookie], shown(&rest, &session, Some(&login))?).into_response())
+}
+
+/// Prolong a login
+///
+/// By `--session-timeout`, up to 12 hours in all. No other request does, so a page that only polls is logged out.
+#[utoipa::path(
+    post, path = "/v1/session/refresh", tag = "session", operation_id = "refresh_session", params(Where),
+    responses((status = 200, description = "With a new cookie, if one was shown", body = Session), Refusals)
+)]
+pub(super) async fn refresh(
+    State(rest): State<Rest>,
+    Extension(connected): Extension<Connected>,
+    asker: Asker,
+    parts: Parts,
+) -> Result<Response, Failure> {
+    let login = asker.login().map(|login| login.refreshed(&rest.service));
+    let cookie = login.as_ref().map(|login| Jar::new(&rest, connected.scheme, &parts).set(login)).transpose()?;
+    let answer = shown(&rest, asker.of_many().session(), login.as_ref())?;
+    Ok((AppendHeaders(cookie), answer).into_response())
+}
+
+/// Log a browser out
+///
+/// Copies of the cookie are worthless afterwards. If the cluster cannot store that, the answer is an error that still removes the cookie.
+#[utoipa::path(
+    delete, path = "/v1/session", tag = "session", operation_id = "log_out", params(Where),
+    responses((status = 204, description = "The login has ended, if there was one"), Refusals)
+)]
+pub(super) async fn log_out(
+    State(rest): State<Rest>,
+    Extension(connected): Extension<Connected>,
+    asker: Asker,
+    parts: Parts,
+) -> Response {
+    let asker = asker.of_many();
+    let Some(login) = asker.login() else { return StatusCode::NO_CONTENT.into_response() };
+    let stored = asker.ask(LogOutRequest { began_ms: login.began_ms, login_id: login.id }).await;
+    let cookie = Jar::new(&rest, connected.scheme, &parts).remove::<Login>();
+    ([cookie], stored.map(|_| StatusCode::NO_CONTENT)).into_response()
+}
+
+/// The identity provider, and the address of the panel.
+fn provider(rest: &Rest) -> Result<(&Provider, Url), Problem> {
+    check_takes_logins(rest)?;
+    let both = rest.provider.as_deref().zip(rest.panel.url.clone());
+    both.ok_or_else(|| Problem::new(Code::NotFound, "this node knows no identity provider: --oidc-client-id"))
+}
+
+fn back_with_error(panel: &Url, error: &str) -> Response {
+    Redirect::to(&format!("{panel}?login_error={error}")).into_response()
+}
+
+/// Where a login ends
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Departure {
+    /// The fragment of the panel's address to come back to; ignored beyond 1,024 bytes
+    to: Option<String>,
+}
+
+/// Send a browser to the identity provider
+#[utoipa::path(
+    get, path = "/v1/login/oidc", tag = "session", operation_id = "begin_oidc_login", security(()), params(Departure),
+    responses((status = 303, description = "To the provider, or to the panel with `login_error=provider`"), Refusals)
+)]
+pub(super) async fn to_provider(
+    State(rest): State<Rest>,
+    Extension(connected): Extension<Connected>,
+    Query(departure): Query<Departure>,
+    parts: Parts,
+) -> Result<Response, Failure> {
+    let (provider, panel) = provider(&rest)?;
+    let to = departure.to.filter(|to| to.len() <= ROUTE_BYTES_MAX).unwrap_or_default();
+    match provider.begin(to, rest.service.clock.now_ms()).await {
+        Ok((url, flow)) => {
+            let cookie = Jar::new(&rest, connected.scheme, &parts).set(&flow)?;
+            Ok(([cookie], Redirect::to(url.as_str())).into_response())
+        }
+        Err(problem) => {
+            tracing::warn!(why = %problem.text, "a login by OpenID Connect cannot begin");
+            Ok(back_with_error(&panel, "provider"))
+        }
+    }
+}
+
+/// What the provider sends back
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Arrival {
+    /// Absent if the provider has refused
+    code: Option<String>,
+    state: Option<String>,
+}
+
+/// Take a browser back from the identity provider
+#[utoipa::path(
+    get, path = "/v1/login/oidc/callback", tag = "session", operation_id = "finish_oidc_login", security(()), params(Arrival),
+    responses((status = 303, description = "To the panel: with the cookie, or with a `login_error` of `expired`, `refused` or `provider`"), Refusals)
+)]
+pub(super) async fn from_provider(
+    State(rest): State<Rest>,
+    Extension(connected): Extension<Connected>,
+    Query(arrival): Query<Arrival>,
+    parts: Parts,
+) -> Result<Response, Failure> {
+    let (provider, mut panel) = provider(&rest)?;
+    let jar = Jar::new(&rest, connected.scheme, &parts);
+    let Some(flow) = jar.get::<Flow>()?.filter(|flow| arrival.state.as_ref() == Some(&flow.state)) else {
+        return Ok(back_with_error(&panel, "expired"));
+    };
+    let Some(code) = arrival.code else { return Ok(back_with_error(&panel, "refused")) };
+    match provider.finish(&rest.service, &flow, &code, connected.from.address.ip()).await {
+        Ok(login) => {
+            // As a fragment, no route leads away from the panel.
+            panel.set_fragment(Some(&flow.to));
+            Ok((AppendHeaders([jar.set(&login)?, jar.remove::<Flow>()]), Redirect::to(panel.as_str())).into_response())
+        }
+        Err(problem) => Ok(back_with_error(&panel, if problem.code == Code::Failed { "provider" } else { "refused" })),
+    }
+}

@@ -1,0 +1,4 @@
+// Written by pack.mjs.
+&[
+    ("index.html", include_bytes!("index.html.gz")),
+]
