@@ -179,6 +179,10 @@ pub enum Request {
     Run(Box<RunRequest>),
     /// A task of a run that is not delivered has come due.
     Wake(TaskId),
+    /// Ends the login of this client that began then and has this id. Since [`Format::PANEL`], as the next one.
+    LogOut(ClientNumber, InstantMs, u64),
+    /// A replay with another payload.
+    ReplayWith(Replay, Bytes),
 }
 
 /// An event in the life of a bulk change.

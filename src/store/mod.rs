@@ -16,6 +16,7 @@
 //! - [`keys`]: the order of everything stored; [`rows`]: what the values hold; [`codec`]: their bytes
 //! - [`work_keys`], [`work_rows`]: the same for queues, jobs and workers
 //! - [`calendar_keys`], [`timetable_rows`]: the same for timetables, zones and date lists
+//! - [`logouts`]: the row that says which logins of a client have ended
 //! - [`overlay`]: the writes of one `apply`, readable before they are stored
 //! - [`writer`]: all writes of a node's groups, by one thread; [`syncer`]: one fsync for all of them
 //! - [`format`](mod@format): in which formats a node reads and writes, so that a cluster can be upgraded
@@ -34,6 +35,7 @@ pub mod folder;
 pub mod format;
 mod freeing;
 pub mod keys;
+pub mod logouts;
 pub mod memory;
 pub mod overlay;
 mod rocks;

@@ -10,6 +10,7 @@
 //!   [`history`]
 //! - all tasks that a filter names: [`start_bulk`], [`list_bulk`], [`stop_bulk`]; what they share: [`bulk_changes`]
 //! - the logs of jobs: [`append_log`], [`read_log`]
+//! - for an overview: [`count_tasks`], [`activity`], [`group_dead_letters`]; for browsers: [`log_out`]
 //! - [`list_labels`]: how many tasks have which
 //! - [`list_events`]: what has happened lately; which labels are meant there and in lists: [`labels`]
 //! - dead letters: [`list_dead_letters`], [`get_dead_letter`], [`replay_dead_letters`], [`purge_dead_letters`]; what they
@@ -22,6 +23,7 @@
 //! - [`workflows`] and their runs, with [`list_runs`]
 //! - [`usage`]: how much somebody has; [`shard_map`]: who leads what
 
+mod activity;
 mod administration;
 mod append_log;
 mod backfill_task;
@@ -30,6 +32,7 @@ mod cancel_job;
 mod cancel_task;
 mod cancel_tasks;
 pub(super) mod cluster;
+mod count_tasks;
 mod create_key;
 mod date_lists;
 mod dead_letters;
@@ -39,6 +42,7 @@ mod gathered;
 mod get_dead_letter;
 mod get_job;
 mod get_task;
+mod group_dead_letters;
 mod heartbeat;
 mod history;
 mod labels;
@@ -56,6 +60,7 @@ mod list_runs;
 mod list_tasks;
 mod list_workers;
 mod list_zone_changes;
+mod log_out;
 pub(super) mod operation;
 mod partition;
 mod pause_task;
