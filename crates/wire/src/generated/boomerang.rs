@@ -3068,6 +3068,9 @@ pub struct Event {
     /// Which worker is up or dead.
     #[prost(string, tag = "16")]
     pub worker_id: ::prost::alloc::string::String,
+    /// Correlation id of the job that the event is about.
+    #[prost(string, tag = "17")]
+    pub correlation_id: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Event`.
 pub mod event {
