@@ -9,6 +9,7 @@ use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::routing::leader::in_the_background;
 use crate::server::workflows::{definitions, show, start, steer};
+use crate::store::format::Format;
 use crate::wire::proto;
 
 /// Operations whose answer may fill a frame. The next request of the connection waits for it, so changes keep their order.
@@ -17,6 +18,10 @@ macro_rules! in_turn {
         impl Operation for proto::$request {
             async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
                 respond($answer(service, &session, self).boxed().await);
+            }
+
+            fn least_format(&self) -> Option<Format> {
+                Some(Format::WORKFLOWS)
             }
 
             fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -46,6 +51,10 @@ macro_rules! by_readers {
                 let service = service.clone();
                 let read = move |service: &Service, session: &Session| $answer(service, session, &self);
                 tokio::spawn(async move { respond(service.read_page(session, read).await) }.boxed());
+            }
+
+            fn least_format(&self) -> Option<Format> {
+                Some(Format::WORKFLOWS)
             }
 
             fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -90,6 +99,10 @@ impl Operation for proto::GetWorkflowRunRequest {
         }
         let (service, session) = (service.clone(), session.clone());
         Ok(Box::pin(async move { show::get(&service, &session, self).await }))
+    }
+
+    fn least_format(&self) -> Option<Format> {
+        Some(Format::WORKFLOWS)
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
