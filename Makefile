@@ -111,6 +111,11 @@ release: setup ## Build what is shipped (not jepsen, whose simulation wants anot
 bench: release ## Measure: scripts/bench.sh, release build, results as JSON lines
 	@BIN=$(BENCH_BIN) scripts/bench.sh
 
+.PHONY: panel-e2e
+panel-e2e: $(if $(PANEL_BIN),,release build) ## Drive the panel in Chromium against three nodes with a million tasks: docs/PANEL.md
+	@[ -d web/node_modules ] || (cd web && npm ci)
+	@BIN=$(or $(PANEL_BIN),$(BENCH_BIN)) LAUNCHER=$(or $(PANEL_BIN),$(BIN))/cluster node --test-reporter=spec web/e2e/all.mjs
+
 overload: release ## Three nodes, offered twice what they carry for ten minutes: exit code 1 if a promise is broken
 	@$(BENCH_BIN)/boomtool bench overload $(ARGS)
 

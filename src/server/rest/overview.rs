@@ -142,7 +142,7 @@ struct DueBucket {
 /// Count tasks
 ///
 /// With the filters of `GET /v1/tasks`. The cost is bounded, so large numbers are estimates. Tasks with an attempt out may also count
-/// as scheduled or retrying, and copies of dead letters that are under way as tasks. A client whose tasks are all too old for
+/// as scheduled or retrying, and the node's own, like copies of dead letters, as tasks. A client whose tasks are all too old for
 /// `GET /v1/stats` is counted only when `client` names it.
 #[utoipa::path(
     get, path = "/v1/tasks/count", tag = "tasks", operation_id = "count_tasks", params(Counted),

@@ -1,0 +1,129 @@
+// The panel's promises about time and memory. Each figure is printed, whether it holds or not.
+import assert from "node:assert/strict";
+import { setTimeout } from "node:timers/promises";
+import { story } from "./browser.mjs";
+import { api } from "./cluster.mjs";
+import { addClient, callback, largeRun, LISTS, loudJob, PAGES, registerAll, times } from "./seed.mjs";
+
+const HEAP_SECONDS = Number(process.env.HEAP_SECONDS ?? 120);
+const EVENTS_A_SECOND = Number(process.env.EVENTS_A_SECOND ?? 5000);
+
+const median = (values) => values.toSorted((a, b) => a - b)[values.length >> 1];
+const medianOfThree = async (measure) => median([await measure(), await measure(), await measure()]);
+
+function atMost(test, limit, unit, figures) {
+  const shown = Object.entries(figures).map(([name, figure]) => `${name} ${Number(figure.toPrecision(3))}`);
+  test.diagnostic(`${unit}, at most ${limit}: ${shown.join(", ")}`);
+  assert.deepEqual(
+    Object.entries(figures).filter(([, figure]) => !(figure <= limit)),
+    [],
+  );
+}
+
+/** Runs in the browser: scrolls through an element in 120 frames, and returns the 95th percentile of their milliseconds. */
+async function frameTime(element) {
+  const frames = [];
+  for (let step = 0; step < 120; step++) {
+    const began = performance.now();
+    element.scrollTo((element.scrollWidth * step) / 120, (element.scrollHeight * step) / 120);
+    await new Promise(requestAnimationFrame);
+    frames.push(performance.now() - began);
+  }
+  return frames.sort((a, b) => a - b)[113];
+}
+
+export function speed() {
+  story("the first page is small and soon complete", async ({ page, open }, test) => {
+    const tools = await page.context().newCDPSession(page);
+    const cold = await medianOfThree(async () => {
+      await page.goto("about:blank");
+      await tools.send("Network.clearBrowserCache");
+      return open("");
+    });
+    const bytes = await page.evaluate(() =>
+      performance.getEntries().reduce((sum, entry) => sum + (entry.encodedBodySize ?? 0), 0),
+    );
+    atMost(test, 600, "KB", { overview: bytes / 1000 });
+    atMost(test, 1500, "ms", { cold });
+  });
+
+  story("lists come quickly", async ({ page, open, loaded }, test) => {
+    const figures = {};
+    const filters = [
+      "label=team%3Dshop",
+      "name=report-5",
+      "state=retrying",
+      `at=${new Date(Date.now() + 3e8).toISOString()}`,
+    ];
+    for (const route of [...LISTS, ...filters.map((filter) => `tasks?${filter}`)]) {
+      figures[route] = await medianOfThree(async () => {
+        // From a fresh page, which remembers no answers.
+        await page.goto("about:blank");
+        await open("nowhere");
+        const began = await page.evaluate(
+          (route) =>
+            new Promise((resolve) => {
+              const now = performance.now();
+              addEventListener("hashchange", () => resolve(now));
+              location.hash = `#/${route}`;
+            }),
+          route,
+        );
+        return (await loaded()) - began;
+      });
+    }
+    atMost(test, 200, "ms", figures);
+  });
+
+  story("the layout holds still while a page loads", async ({ page, open, connection }, test) => {
+    await page.addInitScript(() => {
+      window.shifted = 0;
+      const add = (list) => list.getEntries().forEach(({ value }) => (window.shifted += value));
+      new PerformanceObserver(add).observe({ type: "layout-shift", buffered: true });
+    });
+    const figures = {};
+    for (const [name, route] of Object.entries(PAGES)) {
+      await page.goto("about:blank");
+      await open(route);
+      await connection("live");
+      figures[name] = await page.evaluate(() => window.shifted);
+    }
+    atMost(test, 0.05, "layout shift", figures);
+  });
+
+  story("a huge log and a huge graph scroll smoothly", async ({ page, open }, test) => {
+    await open(loudJob.path);
+    const log = await page.getByRole("log").evaluate(frameTime);
+    await open(largeRun);
+    const graph = await page.getByRole("group", { name: "Graph" }).evaluate(frameTime);
+    atMost(test, 50, "ms a frame", { log, graph });
+  });
+
+  story("the heap stays flat under a flood of events", async ({ page, open, connection }, test) => {
+    // Two events for each delivery; many clients, because a node sums up the events of one beyond 200 a second.
+    for (const client of times(10, (n) => `flood-${n}`)) {
+      await addClient(client, "producer");
+      test.after(async () => {
+        while ((await api(`DELETE clients/${client}?tasks=cancel`)).more);
+      });
+      await registerAll(
+        times(EVENTS_A_SECOND / 20, (n) => ({ payload: "flood", delay: 1 + 4 * n, every: "1s", callback })),
+        client,
+      );
+    }
+    await open("");
+    const tools = await page.context().newCDPSession(page);
+    const [heap, rates] = [[], []];
+    while (heap.length < 12) {
+      await setTimeout((HEAP_SECONDS * 1000) / 12);
+      await tools.send("HeapProfiler.collectGarbage");
+      heap.push((await tools.send("Runtime.getHeapUsage")).usedSize);
+      rates.push(2 * (await api("GET activity")).per_second.fired);
+    }
+    await connection("live");
+    test.diagnostic(`${median(rates)} events a second for ${HEAP_SECONDS} s; KB: ${heap.map((bytes) => bytes >> 10)}`);
+    assert(median(rates) >= 0.9 * EVENTS_A_SECOND, "the cluster did not reach the rate");
+    // The first quarter is for the compiler to warm up.
+    atMost(test, 10, "% growth", { heap: 100 * (median(heap.slice(9)) / median(heap.slice(3, 6)) - 1) });
+  });
+}
