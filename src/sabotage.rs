@@ -70,9 +70,9 @@ pub enum Fault {
     TrustLog,
     /// A schedule that was replaced goes on beside the one that took its place (`shard::tests`).
     KeepReplaced,
-    /// A plan passes over a due instant without a record (`schedules`).
+    /// A plan passes over a due instant without a record (`ledger`).
     DropInstant,
-    /// A due instant is planned twice, under two numbers (`schedules`).
+    /// A due instant is planned twice, under two numbers (`instants`).
     DoubleInstant,
     /// A plan is stored whatever it was made for (`shard::tests`).
     AcceptStalePlan,

@@ -182,8 +182,12 @@ fn work(dispatcher: &mut Dispatcher, parts: &Arc<FiringParts>) -> Result<Vec<Set
                     standing.go_on(parts.clock.now_ms());
                 }
                 let shared = parts.clone();
-                let ask = move || way.ask().with(plan(&standing, &shared));
-                parts.deliveries.spawn_on(go_on(group, term, id, ask, parts.clone()), &parts.work);
+                let moved = async move {
+                    let _alarm = shared.groups.alarm("who moves a task on");
+                    let rider = plan(&standing, &shared).await;
+                    go_on(group, term, id, move || way.ask().with(rider.as_deref().cloned()), shared.clone()).await;
+                };
+                parts.deliveries.spawn_on(moved, &parts.work);
             }
             Done::Moves(id, way) => {
                 parts.deliveries.spawn(go_on(group, term, id, move || way.ask(), parts.clone()));
@@ -193,8 +197,10 @@ fn work(dispatcher: &mut Dispatcher, parts: &Arc<FiringParts>) -> Result<Vec<Set
     Ok(failed)
 }
 
-fn plan(standing: &Standing, parts: &FiringParts) -> Option<Rider> {
-    standing.plan(parts.proposer.calendar(), parts.clock.now_ms()).map(Rider::Plan)
+/// Boxed, so that settling an ordinary task keeps no room for it.
+async fn plan(standing: &Standing, parts: &FiringParts) -> Option<Box<Rider>> {
+    let plan = Box::pin(standing.plan(parts.proposer.calendar(), parts.clock.now_ms())).await?;
+    Some(Box::new(Rider::Plan(plan)))
 }
 
 /// Moves a task on in the state instead of delivering it, and gives it back if it has moved by itself.
@@ -293,13 +299,15 @@ pub(super) async fn attempt(
 
 /// Stores how an attempt ended, however long that takes: until then the task counts as out. If the lead was given away meanwhile, whoever
 /// has it now is told.
-async fn settle(parts: &FiringParts, group: GroupId, term: u64, settle: Settle, mut standing: Option<Box<Standing>>) {
+async fn settle(parts: &FiringParts, group: GroupId, term: u64, settle: Settle, standing: Option<Box<Standing>>) {
     let Settle { id, occurrence, attempt, .. } = settle;
-    if let Some(standing) = &mut standing {
+    let mut rider = None;
+    if let Some(mut standing) = standing {
         standing.timing.fire(settle.dispatched_ms);
         standing.go_on(parts.clock.now_ms());
+        rider = plan(&standing, parts).await;
     }
-    let ask = || Ask::Settle(settle.clone()).with(standing.as_deref().and_then(|standing| plan(standing, parts)));
+    let ask = || Ask::Settle(settle.clone()).with(rider.as_deref().cloned());
     let stored = propose_until_stored(parts, group, term, id, ask).await;
     if stored.is_none()
         && let Some(within) = parts.ledger.awaited_for(group, OutAttempt { id, occurrence, attempt })

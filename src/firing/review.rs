@@ -47,17 +47,21 @@ fn next_step(group: GroupId, parts: &FiringParts) -> Result<Option<Review>, Stor
     }
     let known: ReviewRow = get_row(&parts.store, &Key::calendar(group, &CalendarKey::Review))?.unwrap_or_default();
     let turn = get_row::<OwnedRow>(&parts.store, &Key::owned(group))?.map_or(0, |owned| owned.turn);
-    let is_begun = (revision, turn) == (known.revision, known.turn);
-    if revision < known.revision || (is_begun && known.is_done) {
-        return Ok(None);
+    match wanted(known, revision, turn) {
+        Some(progress) if progress == known => blocking::in_place(|| page(group, parts, known)).map(Some),
+        begun => Ok(begun.map(|progress| Review { plans: Vec::new(), progress })),
     }
-    if !is_begun {
-        return Ok(Some(Review {
-            plans: Vec::new(),
-            progress: ReviewRow { revision, turn, behind: None, is_done: false },
-        }));
+}
+
+/// The review to go on with or to begin. One is finished before the next begins, or frequent changes would keep it from the last tasks.
+fn wanted(known: ReviewRow, revision: u64, turn: u64) -> Option<ReviewRow> {
+    if revision < known.revision {
+        return None;
     }
-    blocking::in_place(|| page(group, parts, known)).map(Some)
+    if known.revision > 0 && !known.is_done {
+        return Some(known);
+    }
+    ((revision, turn) != (known.revision, known.turn)).then_some(ReviewRow { revision, turn, ..ReviewRow::default() })
 }
 
 fn page(group: GroupId, parts: &FiringParts, mut progress: ReviewRow) -> Result<Review, StoreError> {
@@ -110,4 +114,22 @@ fn changed(
     let moved =
         new_zones.zip(timing.due_ms()).map(|(revision, old_due_ms)| MovedRow { revision, old_due_ms, new_due_ms });
     Ok(Some((standing.plan_to(Some(next), revision), moved)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_review_is_finished_before_the_next_begins() {
+        let begun = |revision, turn| ReviewRow { revision, turn, ..ReviewRow::default() };
+        let done = ReviewRow { is_done: true, ..begun(2, 0) };
+        assert_eq!(wanted(ReviewRow::default(), 1, 0), Some(begun(1, 0)));
+        assert_eq!(wanted(begun(2, 0), 3, 1), Some(begun(2, 0)));
+        assert_eq!(wanted(begun(2, 0), 1, 0), None, "this node's group 0 lags");
+        assert_eq!(
+            [wanted(done, 2, 0), wanted(done, 3, 0), wanted(done, 2, 1)],
+            [None, Some(begun(3, 0)), Some(begun(2, 1))]
+        );
+    }
 }

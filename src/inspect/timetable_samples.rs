@@ -24,10 +24,11 @@ pub fn fill_in(format: Format, store: &Store) {
     let timetable = Timetable { every, overlap: Overlap::BufferAll { max: 3 }, ..Timetable::cron("H 2 * * *") };
     let own = Anchored { timetable, seed: 1, anchor_ms: 2 };
     let timed = Box::new(Timed { excluded: vec![("other".into(), own.clone())], own, backfills: Some(id()) });
-    let (next, revision) = (Next::At { due_ms: 5, spread_ms: 1, missed_ms: 8 }, Some(2));
+    let (next, revision) = (Next::At { due_ms: 5, spread_ms: 1, missed_ms: 8, wall: 6 }, Some(2));
     let timing = Timing {
         next,
         done_ms: 4,
+        wall_done: Some(3),
         revision,
         busy: Some((1, 2)),
         resumed_ms: 3,

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
+use crate::blocking;
 use crate::store::calendar_keys::CalendarKey;
 use crate::store::codec::Stored;
 use crate::store::keys::Key;
@@ -34,6 +35,8 @@ pub struct Calendar {
     dates: Kept<(NamespaceId, String), Dates>,
     /// Held by whoever has the first zones stored, so that they are proposed once.
     pub seeding: tokio::sync::Mutex<()>,
+    /// Held during a costly evaluation.
+    pub(super) costly: tokio::sync::Mutex<()>,
 }
 
 /// Values with the revision at which they were read.
@@ -60,7 +63,16 @@ impl<K: Eq + Hash, V: Clone> Kept<K, V> {
 
 impl Calendar {
     pub fn new(store: Store) -> Self {
-        Self { store, zones: Kept::new(), dates: Kept::new(), seeding: tokio::sync::Mutex::new(()) }
+        Self { store, zones: Kept::new(), dates: Kept::new(), seeding: Default::default(), costly: Default::default() }
+    }
+
+    /// Does costly work one at a time and beside the runtime, so that hostile timetables take one core at most and hold up no shard.
+    pub async fn in_turn<T>(&self, is_costly: bool, work: impl FnOnce() -> T) -> T {
+        if !is_costly {
+            return work();
+        }
+        let _turn = self.costly.lock().await;
+        blocking::in_place(work)
     }
 
     pub fn row<T: Stored>(&self, key: &CalendarKey) -> Result<Option<T>, StoreError> {

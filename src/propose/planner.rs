@@ -17,6 +17,8 @@ const GRACE_MS_MIN: u64 = 1_000;
 const GRACE_MS_USUAL: u64 = 60_000;
 /// Instants within one window of the spread that are looked at one by one.
 const SPREAD_STEPS_MAX: usize = 8;
+/// Most late instants that a simple timetable keeps; they are found one by one.
+const SIMPLE_KEPT_MAX: u32 = 100;
 
 /// What a plan is made from.
 #[derive(Debug, Clone)]
@@ -44,15 +46,20 @@ impl Standing {
     /// `None` while this node lacks what the timetable needs.
     pub fn compile(&self, calendar: &Calendar) -> Option<(Compiled, Option<u64>)> {
         let compiled = calendar.compile(self.namespace, &self.timed);
-        compiled.inspect_err(|error| tracing::warn!(%error, "a timetable cannot be evaluated yet")).ok()
+        let (compiled, revision) =
+            compiled.inspect_err(|error| tracing::warn!(%error, "a timetable cannot be evaluated yet")).ok()?;
+        Some((compiled.with_wall_done(self.timing.wall_done), revision))
     }
 
     /// `None` while this node lacks what the timetable needs.
-    pub fn plan(&self, calendar: &Calendar, now_ms: InstantMs) -> Option<Plan> {
+    pub async fn plan(&self, calendar: &Calendar, now_ms: InstantMs) -> Option<Plan> {
         let (compiled, revision) = self.compile(calendar)?;
+        let has_passed = |due_ms: Option<InstantMs>| due_ms.is_some_and(|due_ms| due_ms <= now_ms);
+        let is_costly = !is_simple(&self.timed.own.timetable)
+            && compiled.next_after(self.timing.before_ms()).ok().is_none_or(has_passed);
         let (left, done_ms) = (self.timed.left_from(self.occurrence), self.timing.done_ms);
         let mut walk = Walk { of: self, compiled, left, done_ms, left_out: Vec::new() };
-        let next = match walk.run(now_ms) {
+        let next = match calendar.in_turn(is_costly, || walk.run(now_ms)).await {
             Ok(due_ms) => Some(planned(&self.timed.own.timetable, &walk.compiled, due_ms, now_ms)),
             Err(Stop::Unfinished(reached_ms)) => Some(Next::After(reached_ms)),
             Err(Stop::End) => None,
@@ -67,6 +74,14 @@ impl Standing {
     }
 }
 
+/// Whether its past is cheap to go through. That of others can take a tenth of a second and more.
+fn is_simple(timetable: &Timetable) -> bool {
+    let Timetable { every, cron, at_ms, except_cron, except_schedules, missed, overlap, .. } = timetable;
+    every.len() + cron.len() + at_ms.len() + except_cron.len() + except_schedules.len() == 1
+        && !matches!(missed, Missed::All { max } if *max > SIMPLE_KEPT_MAX)
+        && !matches!(overlap, Overlap::BufferAll { max } if *max > SIMPLE_KEPT_MAX)
+}
+
 /// The occurrence at this due instant, with its spread and the end of its grace.
 pub fn planned(timetable: &Timetable, compiled: &Compiled, due_ms: InstantMs, now_ms: InstantMs) -> Next {
     let spread_ms = compiled.spread_of(due_ms);
@@ -75,7 +90,7 @@ pub fn planned(timetable: &Timetable, compiled: &Compiled, due_ms: InstantMs, no
         // Or a busy node would plan it again and again, and never start it.
         missed_ms = missed_ms.max(now_ms.saturating_add(GRACE_MS_USUAL));
     }
-    Next::At { due_ms, spread_ms, missed_ms }
+    Next::At { due_ms, spread_ms, missed_ms, wall: compiled.wall(due_ms) }
 }
 
 /// How long after a due instant it is missed: the window of the spread, and the grace.
@@ -189,13 +204,15 @@ impl Walk<'_> {
         mut until_ms: InstantMs,
         Rule(keep, ended, reason): Rule,
     ) -> Result<InstantMs, Stop> {
+        if keep > 0 && self.left <= u64::from(keep) {
+            return Ok(first);
+        }
         // Apart from the others, `first` counts even if a new calendar no longer names it.
         let others = self.compiled.count(first, until_ms);
-        let is_cut = others.count + 1 >= self.left;
-        if is_cut {
+        if others.count + 1 >= self.left {
             until_ms = self.last_allowed(first, others.reached_ms);
         }
-        if (is_cut || others.reached_ms == until_ms) && (others.count + 1).min(self.left) <= u64::from(keep) {
+        if others.reached_ms == until_ms && others.count < u64::from(keep) {
             return Ok(first);
         }
         if keep > 0 {
@@ -232,6 +249,8 @@ impl Walk<'_> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
     use crate::store::memory::MemoryDisk;
     use crate::store::timetable_rows::Anchored;
@@ -240,13 +259,16 @@ mod tests {
     /// A full hour.
     const ZERO: InstantMs = 1_800_000_000_000;
 
-    /// The plan at ten and a half minutes, with instants as minutes.
-    fn plan(timetable: Timetable, timing: &Timing) -> String {
+    fn standing(timetable: Timetable, timing: &Timing) -> Standing {
         let timed =
             Timed { own: Anchored { timetable, seed: 1, anchor_ms: ZERO }, excluded: Vec::new(), backfills: None };
-        let standing =
-            Standing { namespace: NamespaceId::DEFAULT, version: 1, timed, occurrence: 0, timing: timing.clone() };
-        let plan = standing.plan(&Calendar::new(MemoryDisk::default().open()), ZERO + 630_000).unwrap();
+        Standing { namespace: NamespaceId::DEFAULT, version: 1, timed, occurrence: 0, timing: timing.clone() }
+    }
+
+    /// The plan at ten and a half minutes, with instants as minutes.
+    async fn plan(timetable: Timetable, timing: &Timing) -> String {
+        let calendar = Calendar::new(MemoryDisk::default().open());
+        let plan = standing(timetable, timing).plan(&calendar, ZERO + 630_000).await.unwrap();
         let minute = |ms: InstantMs| ms.saturating_sub(ZERO) / MINUTE;
         let mut words = Vec::new();
         for LeftOut { count, first_ms, last_ms, ended, reason } in plan.left_out {
@@ -260,8 +282,20 @@ mod tests {
         words.join(", ")
     }
 
-    #[test]
-    fn instants_that_have_passed_meet_their_rule() {
+    #[tokio::test]
+    async fn only_the_past_of_an_intricate_timetable_waits_its_turn() {
+        let calendar = Calendar::new(MemoryDisk::default().open());
+        let _turn = calendar.costly.lock().await;
+        let waits = |missed, now_ms| {
+            let standing = standing(Timetable { missed, ..Timetable::cron("* * * * *") }, &Timing::after(ZERO));
+            standing.plan(&calendar, now_ms).now_or_never().is_none()
+        };
+        let (all, late_ms) = (Missed::All { max: Missed::MAX_MAX }, ZERO + 9 * MINUTE);
+        assert_eq!([waits(all, late_ms), waits(all, ZERO), waits(Missed::Once, late_ms)], [true, false, false]);
+    }
+
+    #[tokio::test]
+    async fn instants_that_have_passed_meet_their_rule() {
         let line = || Timetable::cron("* * * * *");
         let (missed, overlap) = (|missed| Timetable { missed, ..line() }, |overlap| Timetable { overlap, ..line() });
         let down = Timing::after(ZERO);
@@ -282,7 +316,7 @@ mod tests {
             (overlap(Overlap::BufferAll { max: 4 }), &busy, "1-6 Skipped OverCap, 7"),
             (missed(Missed::Once), &resumed, "1-4 Skipped Paused, 5-9 Merged Missed, 10"),
         ] {
-            assert_eq!(plan(timetable.clone(), timing), expected, "{timetable:?} from {timing:?}");
+            assert_eq!(plan(timetable.clone(), timing).await, expected, "{timetable:?} from {timing:?}");
         }
     }
 }

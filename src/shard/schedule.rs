@@ -85,7 +85,11 @@ impl Shard<'_, '_> {
         };
         let goes_on = task.timed().is_some_and(|old| old.has_rhythm_of(timed));
         let done_ms = run_ms.max(if goes_on { stops_ms.min(timing.done_ms) } else { timing.done_ms });
-        if !(timing.done_ms..=timing.before_ms()).contains(&done_ms) {
+        if let Some(old) = timing_of(task, at).filter(|_| goes_on) {
+            timing.wall_done = old.wall_done.max(old.wall().filter(|_| self.is_under_way(before)));
+        }
+        let may_repeat = timing.wall_done.is_some() && timing.wall() <= timing.wall_done;
+        if may_repeat || !(timing.done_ms..=timing.before_ms()).contains(&done_ms) {
             timing.next = Next::After(done_ms);
         }
         timing.done_ms = done_ms;

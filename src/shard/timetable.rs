@@ -12,8 +12,8 @@ use crate::store::StoreError;
 use crate::store::calendar_keys::CalendarKey;
 use crate::store::keys::Key;
 use crate::store::rows::{CursorRow, Ended, HistoryRow, NEVER, Role, StandInsRow, TaskRow};
-use crate::store::timetable_rows::{BACKFILLED, Next, Reason, Recorded, ReviewRow, Timed, Timing};
-use crate::task::timetable::Overlap;
+use crate::store::timetable_rows::{Next, Reason, Recorded, ReviewRow, Timed, Timing};
+use crate::task::timetable::{BACKFILLED, Overlap};
 use crate::task::{InstantMs, Invalid, TaskId};
 
 /// Wait of a task whose leader does not have the calendar yet.
@@ -110,9 +110,10 @@ impl Shard<'_, '_> {
         if task.timed().is_none_or(|timed| timed.left_from(occurrence) == 0) {
             return self.remove(id, task, at);
         }
+        // What passes during a pause is accounted for after the resume, of which a plan knows nothing if its attempt left before.
+        let met_pause = at.is_paused() || timing.resumed_ms >= timing.fired_ms.max(timing.start_ms());
         let timing = timing.following(self.meta.now_ms);
-        // What passes during a pause is accounted for at the resume.
-        match self.take_plan(task, occurrence, &timing)?.filter(|_| !at.is_paused()) {
+        match self.take_plan(task, occurrence, &timing)?.filter(|_| !met_pause) {
             Some(plan) => self.follow(id, task, at, timing, plan, false).map(drop),
             None => self.advance(id, task, at, self.timed_cursor(occurrence, timing, at.is_paused())),
         }

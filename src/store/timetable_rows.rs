@@ -10,8 +10,6 @@ use crate::task::{InstantMs, TaskId};
 
 /// The one zone that needs no data.
 pub const UTC: &str = "UTC";
-/// The number of a backfilled occurrence less its due instant: above all regular numbers, and the sum is exact in JSON.
-pub const BACKFILLED: u64 = 1 << 52;
 
 /// A timetable with what was fixed at its registration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,7 +50,7 @@ impl Timed {
     /// Whether both name the same instants, exclusions and bounds aside.
     pub fn has_rhythm_of(&self, other: &Self) -> bool {
         let (a, b) = (&self.own.timetable, &other.own.timetable);
-        (&a.every, &a.cron, &a.at_ms, &a.zone) == (&b.every, &b.cron, &b.at_ms, &b.zone)
+        (&a.every, &a.cron, &a.at_ms, a.zone_name()) == (&b.every, &b.cron, &b.at_ms, b.zone_name())
     }
 
     /// Due instants from this occurrence on that its count allows.
@@ -66,8 +64,9 @@ impl Timed {
 pub enum Next {
     /// To be planned: the first due instant after this one.
     After(InstantMs),
-    /// It starts `spread_ms` after `due_ms`, and is planned again if it has not by `missed_ms`.
-    At { due_ms: InstantMs, spread_ms: u64, missed_ms: InstantMs },
+    /// It starts `spread_ms` after `due_ms`, and is planned again if it has not by `missed_ms`. `wall` is `due_ms` on the
+    /// zone's clock, in seconds.
+    At { due_ms: InstantMs, spread_ms: u64, missed_ms: InstantMs, wall: i64 },
 }
 
 /// Where a task stands in its timetable; part of its cursor, and of those of its stand-ins.
@@ -76,6 +75,8 @@ pub struct Timing {
     pub next: Next,
     /// The instant up to which everything due has its number, whatever becomes of the calendar.
     pub done_ms: InstantMs,
+    /// The latest `wall` of an occurrence that has run, so that new zone data does not bring it again.
+    pub wall_done: Option<i64>,
     /// The revision of the calendar that the last plan was made with; `None` if it needs none.
     pub revision: Option<u64>,
     /// The span in which occurrences were under way without a break: what was to start in it overlaps.
@@ -92,7 +93,16 @@ impl Timing {
     /// The timing of a task that is to be planned from this instant on.
     pub fn after(done_ms: InstantMs) -> Self {
         let next = Next::After(done_ms);
-        Self { next, done_ms, revision: None, busy: None, resumed_ms: 0, fired_ms: 0, supersedes: Vec::new() }
+        Self {
+            next,
+            done_ms,
+            wall_done: None,
+            revision: None,
+            busy: None,
+            resumed_ms: 0,
+            fired_ms: 0,
+            supersedes: Vec::new(),
+        }
     }
 
     /// The nominal instant, once it is planned.
@@ -101,6 +111,11 @@ impl Timing {
             Next::After(_) => None,
             Next::At { due_ms, .. } => Some(due_ms),
         }
+    }
+
+    /// The same on the zone's clock, in seconds.
+    pub fn wall(&self) -> Option<i64> {
+        if let Next::At { wall, .. } = self.next { Some(wall) } else { None }
     }
 
     /// The instant after which the occurrence is due.
@@ -140,6 +155,7 @@ impl Timing {
     pub fn following(&self, now_ms: InstantMs) -> Self {
         let since_ms = self.busy_at(self.start_ms()).map_or(self.fired_ms, |(from_ms, _)| from_ms);
         Self {
+            wall_done: self.wall_done.max(self.wall()),
             revision: self.revision,
             busy: (since_ms > 0).then_some((since_ms, now_ms)),
             resumed_ms: self.resumed_ms,

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use boomerang_client::{Client, Credentials, Dedup, Due, Options, Registration, TaskFilter};
+use boomerang_task::timetable::{Timetable, bundled_zones};
 use boomerang_task::{Callback, Protocol, TaskId};
+use boomerang_wire::proto::{ListZoneChangesRequest, UpdateZonesRequest, ZoneData};
 use bytes::Bytes;
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::tasks::register_all;
-use crate::common::until;
+use crate::common::{now_ms, until};
 
 const BEFORE: u16 = 3;
 const AFTER: u16 = 24;
@@ -84,4 +86,37 @@ async fn what_a_node_holds_is_spread_over_more_shards_and_none_of_it_is_missing(
         (node.metric("boomerang_pending") as usize == left).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn timetables_follow_new_zones_during_and_after_a_move() {
+    const HOUR_MS: u64 = 3_600_000;
+    let node = NodeProcess::start(&["--shards", "1"]);
+    let client = admin(&node).await;
+    let start_ms = (now_ms() + HOUR_MS).next_multiple_of(24 * HOUR_MS);
+    let noon = Timetable { start_ms: Some(start_ms), ..Timetable::cron("CRON_TZ=Etc/GMT+1 0 12 * * *") };
+    let task = |number| Registration {
+        timetable: Some(Box::new(noon.clone())),
+        due: Registration::default().due,
+        ..in_an_hour(number)
+    };
+    let tasks = register_all(&client, (0..20).map(task).collect()).await;
+    client.rebalance(2).await.unwrap();
+    for hours in [2, 3] {
+        let version = format!("Etc/GMT+{hours}");
+        let (_, tzif) = bundled_zones().find(|(name, _)| *name == version).unwrap();
+        let zones = vec![ZoneData { name: "Etc/GMT+1".into(), tzif: tzif.into() }];
+        client.call(UpdateZonesRequest { zones, version, dry_run: false }).await.unwrap();
+        until("the slots have moved", async || client.slots().await.unwrap().next_move(2).is_none().then_some(()))
+            .await;
+        let due_ms = start_ms + (12 + hours) * HOUR_MS;
+        until("each is listed once", async || {
+            let changes = client.call(ListZoneChangesRequest::default()).await.unwrap().changes;
+            (changes.len() == tasks.len() && changes.iter().all(|change| change.new_due_ms == due_ms)).then_some(())
+        })
+        .await;
+        for task in &tasks {
+            assert_eq!(client.get(task.task_id).await.unwrap().unwrap().due_ms, due_ms);
+        }
+    }
 }

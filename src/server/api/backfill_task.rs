@@ -60,7 +60,7 @@ async fn wanted(
         return Err(Invalid::new("until_ms: is before from_ms").into());
     }
     let wanted = Wanted::of(service, session, &request.task_id).await?;
-    if let Some(plan) = backfill_plan(service, &wanted, request.from_ms, request.until_ms)? {
+    if let Some(plan) = Box::pin(backfill_plan(service, &wanted, request.from_ms, request.until_ms)).await? {
         let room = room_for(service, &wanted, |task| (1, task.payload.size())).await?;
         return Ok((wanted, room, Some(plan)));
     }

@@ -59,7 +59,7 @@ async fn wanted(
 ) -> Result<(Wanted, Option<Rider>), Problem> {
     let wanted = Wanted::of(service, session, &request.task_id).await?;
     let rider = match request.note.len() {
-        _ if !request.paused => resume_plan(service, &wanted)?,
+        _ if !request.paused => Box::pin(resume_plan(service, &wanted)).await?,
         0 => None,
         1..=NOTE_BYTES_MAX => {
             since(service, Format::TIMETABLES)?;

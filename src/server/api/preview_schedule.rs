@@ -9,9 +9,9 @@ use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::shard;
-use crate::store::timetable_rows::{Anchored, Timed};
+use crate::store::timetable_rows::{Anchored, Timed, Timing};
+use crate::task::Right;
 use crate::task::timetable::bundled_version;
-use crate::task::{InstantMs, Right};
 use crate::wire::convert::{preview_count, preview_to, timetable_from};
 use crate::wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
 
@@ -42,9 +42,13 @@ async fn preview(
         let calendar = service.proposer.calendar();
         let version = calendar.version()?;
         let (compiled, _) = calendar.compile(session.caller.owner.namespace, &timed)?;
+        let wall_done =
+            stands.as_ref().filter(|(_, timing)| after_ms >= timing.done_ms).and_then(|(_, timing)| timing.wall_done);
+        let compiled = compiled.with_wall_done(wall_done);
         let viewer = (!viewer_zone.is_empty()).then(|| calendar.zone(&viewer_zone, &version)).transpose()?;
         let Anchored { timetable, seed, .. } = &timed.own;
-        let used = stands.filter(|_| timetable.count.is_some()).map_or(0, |(occurrence, before_ms)| {
+        let used = stands.as_ref().filter(|_| timetable.count.is_some()).map_or(0, |(occurrence, timing)| {
+            let before_ms = timing.before_ms();
             occurrence.saturating_add(compiled.count(before_ms, after_ms.max(before_ms)).count)
         });
         let count = count.min(usize::try_from(timed.left_from(used)).unwrap_or(usize::MAX));
@@ -59,21 +63,17 @@ async fn preview(
     service.read_page(session, compute).await
 }
 
-/// A task's timetable, the occurrence that it stands at, and the instant after which that is due.
-async fn of_task(
-    service: &Service,
-    session: &Session,
-    task: &str,
-) -> Result<(Timed, Option<(u64, InstantMs)>), Problem> {
+/// A task's timetable, the occurrence that it stands at, and its timing.
+async fn of_task(service: &Service, session: &Session, task: &str) -> Result<(Timed, Option<(u64, Timing)>), Problem> {
     let (id, group) = named(service, session, task).await?;
     let found = shard::read_task(&service.store, group, id)?;
     service.still_owns(group, id.slot())?;
     let (task, at) =
         found.filter(|(task, _)| session.caller.reach(Right::See).holds(task.owner)).ok_or_else(|| not_found(id))?;
     if let (Some(timed), Some(timing)) = (task.timed(), &at.timing) {
-        return Ok((timed.clone(), Some((at.occurrence, timing.before_ms()))));
+        return Ok((timed.clone(), Some((at.occurrence, Timing::clone(timing)))));
     }
-    let stands = (at.occurrence, shard::shown_due(&task, &at).saturating_sub(1));
+    let stands = (at.occurrence, Timing::after(shard::shown_due(&task, &at).saturating_sub(1)));
     let timetable = timetable_shown(&details(service, group, id, (task, at, bytes::Bytes::new()))?)?;
     Ok((
         Timed { own: Anchored { timetable, seed: 0, anchor_ms: 0 }, excluded: Vec::new(), backfills: None },

@@ -7,8 +7,7 @@ use tokio::time::sleep;
 use super::rig::{HOUR_MS, Rig, check};
 use crate::firing::FiringSettings;
 use crate::store::format::Format;
-use crate::store::timetable_rows::BACKFILLED;
-use crate::task::timetable::{Overlap, Timetable, bundled_zones};
+use crate::task::timetable::{BACKFILLED, Context, Overlap, Timetable, Zone, bundled_zones, seed};
 use crate::wire::convert::{task_of_job, timetable_to};
 use crate::wire::problems::Code;
 use crate::wire::proto::occurrence::{Outcome, Reason};
@@ -28,6 +27,13 @@ async fn details(rig: &Rig) -> TaskDetails {
 
 async fn reached(rig: &Rig, occurrence: u64) {
     rig.until("it goes on", async || (details(rig).await.occurrence >= occurrence).then_some(())).await;
+}
+
+async fn move_berlin_to_london(rig: &Rig) {
+    let (_, london) = bundled_zones().find(|(name, _)| *name == "Europe/London").unwrap();
+    let zones = vec![proto::ZoneData { name: "Europe/Berlin".into(), tzif: london.into() }];
+    let update = proto::UpdateZonesRequest { zones, version: "test".into(), dry_run: false };
+    assert_eq!(rig.ask(&rig.admin(), update).await.unwrap().changed_zones, ["Europe/Berlin"]);
 }
 
 /// All pages, the oldest entry first.
@@ -92,10 +98,7 @@ async fn new_zones_and_dates_move_the_next_instant() {
     let first_ms = rig.ask(&rig.client(), schedule(&noon)).await.unwrap().scheduled_time_ms;
     let is_later = async |hours: u64| (details(&rig).await.expiration_ms == first_ms + hours * HOUR_MS).then_some(());
 
-    let (_, london) = bundled_zones().find(|(name, _)| *name == "Europe/London").unwrap();
-    let zones = vec![proto::ZoneData { name: "Europe/Berlin".into(), tzif: london.into() }];
-    let update = proto::UpdateZonesRequest { zones, version: "test".into(), dry_run: false };
-    assert_eq!(rig.ask(&rig.admin(), update).await.unwrap().changed_zones, ["Europe/Berlin"]);
+    move_berlin_to_london(&rig).await;
     rig.until("it follows the zone", async || is_later(1).await).await;
     let changes = rig.ask(&rig.client(), proto::ListZoneChangesRequest::default()).await.unwrap().changes;
     let moves: Vec<_> = changes.iter().map(|change| (change.old_due_ms, change.new_due_ms)).collect();
@@ -147,4 +150,47 @@ async fn an_occurrence_cancels_the_job_of_the_one_before() {
 async fn an_older_format_takes_no_timetable() {
     let rig = Rig::start_in(Format::QUEUES).await;
     check("format 15", &rig.refusal(&rig.client(), schedule(&each_second())).await, Code::Conflict, "upgrade");
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_has_run_is_not_brought_again_by_new_zones() {
+    let rig = Rig::start().await.with_all_shards().await;
+    let daily = schedule(&Timetable::cron("CRON_TZ=Europe/Berlin 20 0 9 * * *"));
+    let ran_ms = rig.ask(&rig.client(), daily.clone()).await.unwrap().scheduled_time_ms;
+    reached(&rig, 1).await;
+    move_berlin_to_london(&rig).await;
+    let is_tomorrow = async || (details(&rig).await.expiration_ms == ran_ms + 25 * HOUR_MS).then_some(());
+    rig.until("it is due tomorrow", &is_tomorrow).await;
+    let preview = proto::PreviewScheduleRequest { task_id: "@s".into(), count: 1, ..Default::default() };
+    assert_eq!(rig.ask(&rig.client(), preview).await.unwrap().instants[0].due_ms, ran_ms + 25 * HOUR_MS);
+    assert!(rig.ask(&rig.client(), Task { payload: "new".into(), ..daily }).await.unwrap().replaced);
+    rig.until("so is the one in its place", &is_tomorrow).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_occurrence_cancels_the_run_of_the_one_before() {
+    let rig = Rig::start().await.with_all_shards().await;
+    let text = r#"{"steps": [{"id": "a", "signal": "go"}]}"#.into();
+    rig.ask(&rig.client(), proto::PutWorkflowRequest { name: "w".into(), text, ..Default::default() }).await.unwrap();
+    let protocol = proto::callback_config::Protocol::Workflow.into();
+    let callback = Some(proto::CallbackConfig { protocol, endpoint: "w".into(), ..Default::default() });
+    let timetable = Timetable { overlap: Overlap::CancelPrevious, count: Some(3), ..each_second() };
+    rig.ask(&rig.client(), Task { callback, payload: "{}".into(), ..schedule(&timetable) }).await.unwrap();
+    let listed = async || rig.ask(&rig.client(), proto::ListWorkflowRunsRequest::default()).await.unwrap().runs;
+    let runs = rig.until("three have begun", async || Some(listed().await).filter(|runs| runs.len() == 3)).await;
+    let cancelled = runs.iter().filter(|run| run.state() == proto::workflow_run::State::Cancelled);
+    assert_eq!(cancelled.count(), 2, "{runs:?}");
+}
+
+/// So boomtool finds the same instants without a node.
+#[tokio::test(start_paused = true)]
+async fn names_alone_decide_a_hashed_line() {
+    let rig = Rig::start().await.with_all_shards().await;
+    rig.ask(&rig.admin(), proto::NamespaceRequest { name: "shop".into(), ..Default::default() }).await.unwrap();
+    let line = Timetable::cron("H H H 1 6 *");
+    for (namespace, session) in [("default", rig.client()), ("shop", rig.admin_of("shop"))] {
+        let offline = line.compile(&Context::new(Zone::utc(), seed(namespace, "s"), 0)).unwrap();
+        let due_ms = rig.ask(&session, schedule(&line)).await.unwrap().scheduled_time_ms;
+        assert_eq!(due_ms, offline.first(rig.service.clock.now_ms()).unwrap(), "in {namespace}");
+    }
 }

@@ -8,6 +8,7 @@ use rand::Rng;
 
 use super::tasks::{Wanted, since};
 use crate::propose::planner::{Standing, planned};
+use crate::random;
 use crate::server::Service;
 use crate::server::access::caller::Caller;
 use crate::server::access::sessions::Session;
@@ -26,7 +27,6 @@ use crate::wire::convert::{timetable_from, timetable_of};
 use crate::wire::problems::Code;
 use crate::wire::proto::{GetTaskRequest, ListDateListsRequest, Task, TaskDetails, UpdateZonesRequest};
 use crate::wire::routing::Access;
-use crate::{blocking, random};
 
 /// Looks, and the pause between them, for a row of group 0 that its leader has and this node has not applied yet.
 const LOOKS_MAX: usize = 200;
@@ -58,7 +58,9 @@ pub(super) async fn first_plan(
     }
     let (compiled, revision) = service.proposer.calendar().compile(owner.namespace, &timed)?;
     let (now_ms, limits) = (service.clock.now_ms(), service.limits.with(session.limits));
-    let (due_ms, least) = (compiled.first(now_ms)?, limits.interval_min_ms);
+    let is_costly = compiled.next_after(now_ms).is_err();
+    let due_ms = service.proposer.calendar().in_turn(is_costly, || compiled.first(now_ms)).await?;
+    let least = limits.interval_min_ms;
     limits.check_due(due_ms, now_ms)?;
     if let Some(apart_ms) = compiled.interval_min_ms(now_ms).filter(|apart_ms| *apart_ms < least) {
         return Err(Problem::invalid(format!("timetable: has instants {apart_ms} ms apart, the least is {least} ms")));
@@ -190,18 +192,18 @@ fn standing(service: &Service, wanted: &Wanted) -> Result<Option<(Box<Standing>,
 }
 
 /// The plan that rides with a resume, so that its answer names the next instant.
-pub(super) fn resume_plan(service: &Service, wanted: &Wanted) -> Result<Option<Rider>, Problem> {
+pub(super) async fn resume_plan(service: &Service, wanted: &Wanted) -> Result<Option<Rider>, Problem> {
     let Some((mut standing, true)) = standing(service, wanted)? else { return Ok(None) };
     let now_ms = service.clock.now_ms();
     standing.timing = standing.timing.resumed(now_ms);
     if standing.timing.due_ms().is_some() {
         return Ok(None);
     }
-    Ok(standing.plan(service.proposer.calendar(), now_ms).map(Rider::Plan))
+    Ok(standing.plan(service.proposer.calendar(), now_ms).await.map(Rider::Plan))
 }
 
 /// The timetable of the stand-in that goes through a range, and the number of its instants. `None`: the task has no timetable.
-pub(super) fn backfill_plan(
+pub(super) async fn backfill_plan(
     service: &Service,
     wanted: &Wanted,
     from_ms: InstantMs,
@@ -218,14 +220,15 @@ pub(super) fn backfill_plan(
     let (compiled, revision) = service.proposer.calendar().compile(namespace, &timed)?;
     let after_ms = from_ms.saturating_sub(1);
     let (mut count, mut reached_ms) = (0, after_ms);
-    blocking::in_place(|| {
+    let count_all = || {
         for _ in 0..COUNTS_MAX {
             if reached_ms < until_ms && count <= u64::from(BACKFILLED_MAX) {
                 let more = compiled.count(reached_ms, until_ms);
                 (count, reached_ms) = (count + more.count, more.reached_ms);
             }
         }
-    });
+    };
+    service.proposer.calendar().in_turn(true, count_all).await;
     let count = u32::try_from(count).ok().filter(|count| *count <= BACKFILLED_MAX && reached_ms >= until_ms);
     let count = count.ok_or_else(|| {
         Problem::invalid(format!("until_ms: the range is too long; one backfill takes up to {BACKFILLED_MAX} instants"))

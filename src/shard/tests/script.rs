@@ -351,7 +351,7 @@ fn parse_register(id: TaskId, words: &mut Words<'_>) -> Result<Register, String>
 }
 
 fn planned_at(due_ms: InstantMs) -> Next {
-    Next::At { due_ms, spread_ms: 0, missed_ms: due_ms + 1_000 }
+    Next::At { due_ms, spread_ms: 0, missed_ms: due_ms + 1_000, wall: (due_ms / 1_000) as i64 }
 }
 
 fn parse_rider(words: &mut Words<'_>) -> Result<Option<Rider>, String> {

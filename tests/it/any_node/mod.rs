@@ -135,7 +135,7 @@ async fn on_three_nodes() {
     let all = tokio::task::block_in_place(|| Trio::of(Cluster::with_peers(3, &FLAGS).nodes)).nodes;
     let mut failed = failed_on(&all).boxed_local().await;
     // Each of these kills the last node that it is given.
-    failed.extend(failed!(&all, events::a_new_leader_is_told));
+    failed.extend(failed!(&all, timetables::new_zones_outlast_a_leader));
     failed.extend(failed!(&all[..2], original::a_session_is_answered_without_a_majority));
     assert!(failed.is_empty(), "these failed, for the reasons above: {failed:#?}");
 }

@@ -1,9 +1,12 @@
 //! Schedules by cron lines, with previews, ledgers, date lists and zones.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
+use boomerang_task::timetable::bundled_zones;
 use reqwest::Method;
 use serde_json::json;
 
-use super::{Inbox, Nodes, answer_when, list, text, with_json};
+use super::{HOUR_MS, Inbox, Nodes, answer_when, events, list, text, with_json};
+use crate::common::now_ms;
 
 pub async fn a_cron_schedule_fires_and_keeps_a_ledger(nodes: &Nodes<'_>) {
     let (mut inbox, path) = (Inbox::open().await, "/v1/schedules/tick");
@@ -67,4 +70,28 @@ pub async fn wrong_timetables_are_refused(nodes: &Nodes<'_>) {
         let problem = nodes.post("/v1/tasks", task, 400).await;
         assert!(text(&problem["detail"]).contains(expected), "{problem} should say '{expected}'");
     }
+}
+
+/// For three nodes. The third is killed right after the update, by the check of events that shares this failover.
+pub async fn new_zones_outlast_a_leader(nodes: &Nodes<'_>) {
+    const SCHEDULES: usize = 16;
+    let timetable = json!({"cron": "0 12 * * *", "zone": "Etc/GMT+1", "start": now_ms() + 24 * HOUR_MS});
+    let task = json!({"timetable": timetable, "callback": {"url": "tcp://127.0.0.1:1"}});
+    for number in 0..SCHEDULES {
+        nodes.ask(Method::PUT, &format!("/v1/schedules/noon-{number}"), task.clone(), 201).await;
+    }
+    let (_, west) = bundled_zones().find(|(name, _)| *name == "Etc/GMT+2").unwrap();
+    let update = json!({"version": "test", "zones": {"Etc/GMT+1": BASE64_STANDARD.encode(west)}});
+    nodes.post("/v1/zones/update", update, 200).await;
+    events::a_new_leader_is_told(nodes).await;
+
+    let left = Nodes {
+        all: &nodes.all[..2],
+        namespace: nodes.namespace,
+        client: nodes.client.clone(),
+        turn: Default::default(),
+    };
+    left.get_when("/v1/zones/changes", |page| list(&page["changes"]).len() == SCHEDULES).await;
+    let page = left.get_when("/v1/schedules", |page| list(&page["tasks"]).len() == SCHEDULES).await;
+    assert!(list(&page["tasks"]).iter().all(|task| text(&task["due"]).ends_with("T14:00:00.000Z")), "{page}");
 }

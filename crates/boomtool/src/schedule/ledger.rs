@@ -5,13 +5,12 @@ use crate::show::{due_text, failure_text, numbers_text, or_dash, outcome_name, p
 use crate::{Context, ToolError};
 use boomerang_client::{Outcome, PastOccurrence};
 use boomerang_task::TaskRef;
+use boomerang_task::timetable::BACKFILLED;
 use boomerang_task::when::format_duration;
 
 const TITLES: [&str; 7] = ["OCCURRENCE", "DUE", "SPREAD", "FIRED", "ATTEMPTS", "OUTCOME", "WHY"];
 /// Most records in one answer.
 const PAGE: usize = 1_000;
-/// Backfilled occurrences of a timetable are numbered from here on, by their instants.
-const BACKFILLS_FROM: u64 = 1 << 52;
 
 pub(super) async fn run(name: String, limit: usize, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
@@ -32,7 +31,7 @@ pub(super) async fn run(name: String, limit: usize, context: &Context) -> Result
 
 fn row(past: &PastOccurrence) -> Vec<String> {
     let numbers =
-        if past.occurrence < BACKFILLS_FROM { numbers_text(past.occurrence, past.count) } else { "backfill".into() };
+        if past.occurrence < BACKFILLED { numbers_text(past.occurrence, past.count) } else { "backfill".into() };
     if past.outcome == Outcome::Unknown {
         return [numbers.as_str(), "-", "-", "-", "-", "NO RECORD", "not recorded, or no longer kept"]
             .map(str::to_owned)

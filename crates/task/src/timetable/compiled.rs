@@ -6,6 +6,7 @@ use super::calendar::{Dates, LAST_MS};
 use super::definition::{Every, Timetable};
 use super::hash::pick;
 use super::parse::{self, Line};
+use super::pattern::Pattern;
 use super::search::{Exclusions, NO_EXCLUSIONS, Rules, Search, Unfinished, second_of};
 use super::zone::Zone;
 use crate::when::format_instant;
@@ -129,6 +130,7 @@ impl Timetable {
             lines: self.except_cron.clone(),
             dates: context.dates.clone(),
             schedules: context.schedules.iter().map(|(name, other)| (name.clone(), other.rules.clone())).collect(),
+            wall_done: None,
         };
         Ok(Compiled { rules: Arc::new(rules), except, seed: context.seed, spread_ms: self.spread_ms })
     }
@@ -146,6 +148,17 @@ impl Compiled {
     /// The zone of its lines and dates.
     pub fn zone(&self) -> &Zone {
         &self.rules.zone
+    }
+
+    /// The wall clock at this instant, in seconds since 1970.
+    pub fn wall(&self, at_ms: InstantMs) -> i64 {
+        second_of(at_ms) + self.zone().offset(second_of(at_ms))
+    }
+
+    /// The same for a task that has run at this [`wall`](Self::wall) time. If new zone data brings that time again, it is an overlap.
+    pub fn with_wall_done(mut self, wall: Option<i64>) -> Self {
+        self.except.wall_done = wall;
+        self
     }
 
     /// The same as [`Timetable::spread_of`].
@@ -214,12 +227,19 @@ impl Compiled {
         }
     }
 
-    /// The shortest of its intervals and of the distances between the next 16 instants that it names, excluded or not.
+    /// The shortest distance within an interval, a line's day or the explicit instants to come, or among the next 16 instants of all
+    /// together, excluded or not.
     pub fn interval_min_ms(&self, after_ms: InstantMs) -> Option<u64> {
         let mut search = Search::new(&self.rules, &NO_EXCLUSIONS, NEXT_STEPS);
         let next: Vec<_> = search.instants(after_ms, LAST_MS).take(16).collect();
-        let distances = next.iter().zip(next.iter().skip(1)).map(|(earlier, later)| later - earlier);
-        distances.chain(self.rules.intervals.iter().map(|(interval_ms, _)| *interval_ms)).min()
+        let Rules { patterns, intervals, instants, .. } = &*self.rules;
+        let explicit = &instants[instants.partition_point(|at_ms| *at_ms <= after_ms)..];
+        let distances = next.windows(2).chain(explicit.windows(2)).map(|pair| pair[1] - pair[0]);
+        distances
+            .filter(|distance_ms| *distance_ms > 0)
+            .chain(intervals.iter().map(|(interval_ms, _)| *interval_ms))
+            .chain(patterns.iter().filter_map(Pattern::step_ms))
+            .min()
     }
 
     /// The next `count` due instants after `after_ms`, and among them the first `count` that are excluded; fewer if the timetable ends or

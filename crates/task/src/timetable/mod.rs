@@ -39,3 +39,6 @@ pub use hash::seed;
 pub use search::Unfinished;
 pub use words::explain;
 pub use zone::{Zone, bundled_version, bundled_zones};
+
+/// The number of a backfilled occurrence less its due instant: above all regular numbers, and the sum is exact in JSON.
+pub const BACKFILLED: u64 = 1 << 52;

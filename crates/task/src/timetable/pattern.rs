@@ -64,6 +64,13 @@ impl Pattern {
         has_seconds: true,
     };
 
+    /// The shortest distance between two of its seconds, minutes or hours; `None` for one time a day.
+    pub fn step_ms(&self) -> Option<u64> {
+        [(self.seconds, 1_000), (self.minutes, 60_000), (self.hours, 3_600_000)]
+            .into_iter()
+            .find_map(|(set, unit_ms)| (1..60u64).find(|step| set & (set >> *step) != 0).map(|step| step * unit_ms))
+    }
+
     /// The matching days of a month, in constant time.
     pub fn days_in(&self, month: Month) -> u64 {
         if !has(self.months, month.number) {

@@ -64,10 +64,12 @@ pub(super) struct Exclusions {
     pub lines: Vec<String>,
     pub dates: Vec<(String, Dates)>,
     pub schedules: Vec<(String, Arc<Rules>)>,
+    /// The second on the wall clock up to which fixed times have had their turn.
+    pub wall_done: Option<i64>,
 }
 
 pub(super) static NO_EXCLUSIONS: Exclusions =
-    Exclusions { patterns: Vec::new(), lines: Vec::new(), dates: Vec::new(), schedules: Vec::new() };
+    Exclusions { patterns: Vec::new(), lines: Vec::new(), dates: Vec::new(), schedules: Vec::new(), wall_done: None };
 
 impl Exclusions {
     fn applied_to<'a>(&'a self, patterns: &'a [Pattern]) -> LocalTimes<'a> {
@@ -152,8 +154,10 @@ impl<'a> Search<'a> {
     /// The times that the patterns name from `second` on, and the second before which that holds.
     fn times_at(&mut self, second: i64) -> (LocalTimes<'a>, i64) {
         let stretch = self.stretch(second);
-        if second < stretch.repeats_until() && self.rules.dst_overlap == DstOverlap::First {
-            (self.except.applied_to(self.rules.split_patterns().1), stretch.repeats_until().min(stretch.end))
+        let done_until = self.except.wall_done.map_or(0, |wall| wall + 1 - stretch.offset);
+        let repeats_until = stretch.repeats_until().max(done_until);
+        if second < repeats_until && self.rules.dst_overlap == DstOverlap::First {
+            (self.except.applied_to(self.rules.split_patterns().1), repeats_until.min(stretch.end))
         } else {
             (self.except.applied_to(&self.rules.patterns), stretch.end)
         }

@@ -183,3 +183,25 @@ fn the_stretches_of_every_zone_follow_each_other() {
         }
     }
 }
+
+#[test]
+fn a_burst_does_not_hide_behind_slow_instants() {
+    let least = |timetable: Timetable| timetable.compile(&context("UTC")).unwrap().interval_min_ms(NEW_YEAR_MS);
+    let (hourly, far_ms) = (every(60 * MINUTE_MS, None), NEW_YEAR_MS + YEAR_MS);
+    assert_eq!(least(Timetable { cron: texts(&["*/2 * * * 2-12 *"]), ..hourly.clone() }), Some(2_000));
+    assert_eq!(least(Timetable { at_ms: vec![1, 2, far_ms, far_ms, far_ms + 3], ..hourly }), Some(3));
+}
+
+#[test]
+fn a_wall_time_that_new_zone_data_brings_again_is_an_overlap() {
+    let ran_ms = at("2026-01-05T11:00:00Z");
+    let noon = Some(compiled("0 12 * * *", "Europe/Berlin").wall(ran_ms));
+    for (line, next) in [
+        ("0 12 * * *", "2026-01-06T12:00:00Z"),
+        ("0,1 12 * * *", "2026-01-05T12:01:00Z"),
+        ("*/5 * * * *", "2026-01-05T11:05:00Z"),
+    ] {
+        let moved = compiled(line, "Europe/London").with_wall_done(noon);
+        assert_eq!(moved.next_after(ran_ms), Ok(Some(at(next))), "{line}");
+    }
+}
