@@ -17,6 +17,7 @@ use super::caller::Caller;
 use super::fingerprint::Fingerprint;
 use super::handshake::{identify, namespace};
 use super::sessions::Session;
+use super::tokens::Tokens;
 use crate::server::Service;
 use crate::server::problem::Problem;
 use crate::shard::key_ends;
@@ -86,8 +87,8 @@ pub(in crate::server) struct Login {
 enum Basis {
     /// The client's row as it was at the login, and the API key that was shown.
     Registered { fingerprint: [u8; 8], key_id: Option<String> },
-    /// The word of an issuer of tokens.
-    Vouched(Grants),
+    /// The word of an issuer of tokens, and the [`Tokens::rules`] by which it was read.
+    Vouched { grants: Grants, rules: [u8; 8] },
 }
 
 impl Signed for Login {
@@ -121,7 +122,7 @@ impl Login {
         let Identity { client, number, grants, fingerprint, key_id, ends_ms, .. } = identity;
         let basis = match fingerprint {
             Some(fingerprint) => Basis::Registered { fingerprint: fingerprint.to_bytes(), key_id },
-            None => Basis::Vouched(grants),
+            None => Basis::Vouched { grants, rules: service.tokens.as_ref().map(Tokens::rules).unwrap_or_default() },
         };
         let began_ms = service.clock.now_ms();
         let ends_ms = ends_ms.min(began_ms + LOGIN_MS_MAX);
@@ -151,8 +152,8 @@ impl Login {
                     service.auth.client(&self.client)?.filter(|row| Fingerprint::of(row).to_bytes() == *fingerprint);
                 Ok(Identity::registered(self.client.clone(), row.ok_or_else(ended)?))
             }
-            Basis::Vouched(_) if service.tokens.is_none() => Err(ended()),
-            Basis::Vouched(grants) => Ok(Identity {
+            Basis::Vouched { rules, .. } if service.tokens.as_ref().map(Tokens::rules) != Some(*rules) => Err(ended()),
+            Basis::Vouched { grants, .. } => Ok(Identity {
                 client: self.client.clone(),
                 number: self.number,
                 grants: grants.clone(),

@@ -14,13 +14,14 @@
 //! RSA key of 8192 bits. So it is checked in place and waits for nobody. What a made-up name of a key can cause is told
 //! in [`super::key_source`].
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use sha2::{Digest, Sha256};
 
 use super::key_set::{Algorithm, Wanted};
 use super::key_source::{KeySource, Keys};
@@ -92,6 +93,15 @@ impl Tokens {
         let keys = Keys::start(settings.keys.clone(), Trust::default());
         let keys = keys.map_err(|why| wrong("--jwt-keys", format!("{}: {why}", settings.keys)))?;
         Ok(Self { settings, keys })
+    }
+
+    /// A digest of the settings that say whose word gives which roles; the same on all nodes that agree on them.
+    pub fn rules(&self) -> [u8; 8] {
+        let TokenSettings { issuer, client_claim, roles_claim, roles, .. } = &self.settings;
+        let roles: BTreeMap<_, Vec<_>> =
+            roles.iter().map(|(word, roles)| (word, roles.iter().map(ToString::to_string).collect())).collect();
+        let text = serde_json::to_vec(&(issuer, client_claim, roles_claim, roles)).expect("it is made of texts");
+        Sha256::digest(text)[..8].try_into().expect("eight of thirty-two bytes")
     }
 
     /// Who has come with this token. Waits only when it is signed with a key that is not known yet: up to six seconds.

@@ -221,7 +221,9 @@ impl Asker {
     /// By the header `Authorization`, or else by the cookie of a login.
     async fn of_request(rest: &Rest, connected: &Connected, parts: &Parts) -> Result<Self, Failure> {
         let shown = parts.headers.get(AUTHORIZATION).map_or(&[][..], |value| value.as_bytes());
-        let takes_cookie = shown.is_empty() && !rest.askers.is_open && !rest.panel.is_off;
+        // Only where no GET changes anything: over plain HTTP, a link on a foreign page looks like an address that was typed.
+        let is_for_panel = !rest.panel.is_off && parts.uri.path().starts_with("/v1/");
+        let takes_cookie = shown.is_empty() && !rest.askers.is_open && is_for_panel;
         if takes_cookie && let Some(login) = Jar::new(rest, connected.scheme, parts).get::<Login>()? {
             check_own_page(rest, parts)?;
             let session = login.session(&rest.service, &namespace(parts)?, connected.from.address.ip())?;

@@ -72,7 +72,13 @@ impl World {
             rig.ask(&rig.admin(), request).await.unwrap();
         }
         let origins = [HeaderValue::from_static("https://panel.example")].into();
-        let settings = RestSettings { original_web: true, origins, panel, ..RestSettings::default() };
+        let settings = RestSettings {
+            original_web: true,
+            compat_jobs_timeout_ms: Some(60_000),
+            origins,
+            panel,
+            ..RestSettings::default()
+        };
         let routes = TowerToHyperService::new(numbered(routes(rig.service.clone(), settings)));
         Self { rig, routes, closing: CancellationToken::new() }
     }

@@ -220,3 +220,35 @@ async fn oidc_lets_in_only_the_browser_that_set_out_with_the_token_made_for_it()
     let me = world.who(&back.cookie()).await.body;
     assert_eq!(json!([me["client"], me["roles"]]), json!(["ada", ["viewer"]]));
 }
+
+#[tokio::test]
+async fn a_login_by_token_ends_when_its_roles_are_mapped_differently() {
+    let signer = Signer::new("ES256", "k");
+    let issuer = provider(&signer).await;
+    let node = async |role: &str| {
+        let flags = TokenFlags {
+            jwt_keys: Some(format!("{issuer}/keys")),
+            jwt_issuer: Some(issuer.clone()),
+            jwt_audience: Some("api".into()),
+            jwt_role: Some(format!("sre={role}")),
+            ..Default::default()
+        };
+        let tokens = Tokens::new(flags.check().unwrap().unwrap()).unwrap();
+        let rig = Rig::start_with_tokens(Format::NEWEST, Default::default(), Some(tokens)).await;
+        World::on(rig, PanelSettings::default()).await.founded().await
+    };
+    let first = Box::pin(node("admin@*")).await;
+    let expires = first.rig.service.clock.now_ms() / 1_000 + 600;
+    let claims = json!({"iss": issuer, "aud": "api", "sub": "ada", "exp": expires, "roles": ["sre"]});
+    let cookie = first.log_in(json!({"key": signer.token(&claims)})).await.cookie();
+    for (role, status) in [("admin@*", 200), ("viewer", 401)] {
+        assert_eq!(Box::pin(node(role)).await.who(&cookie).await.status.as_u16(), status, "{role}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_cannot_claim_a_job_with_the_cookie() {
+    let world = World::start().await.founded().await;
+    let cookie = world.log_in(json!({"client": "keeper", "password": PASSWORD})).await.cookie();
+    assert_eq!(world.browse("GET /workers/w/next", &[("cookie", &cookie)], Value::Null).await.status, 401);
+}
