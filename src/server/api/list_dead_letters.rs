@@ -12,10 +12,15 @@ use crate::server::problem::Problem;
 use crate::server::routing::leader::in_the_background;
 use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_bytes, read_all};
 use crate::server::scan::{Part, Room};
+use crate::store::format::Format;
 use crate::task::{GroupId, Right};
 use crate::wire::proto::{DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse};
 
 impl Operation for ListDeadLettersRequest {
+    fn least_format(&self) -> Option<Format> {
+        self.filter.as_ref().is_some_and(|filter| !filter.callback.is_empty()).then_some(Format::PANEL)
+    }
+
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let service = service.clone();
         // What this connection asks for next does not wait for it.
@@ -74,7 +79,6 @@ mod tests {
     use super::*;
     use crate::firing::FiringSettings;
     use crate::firing::dead_letters::DeadLettersKept;
-    use crate::store::format::Format;
     use crate::wire::problems::Code;
     use crate::wire::proto::DeadLetterFilter;
 

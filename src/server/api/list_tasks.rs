@@ -49,6 +49,10 @@ const WALKED_MAX: usize = 20_000;
 const POLICIES_MAX: usize = 64;
 
 impl Operation for ListTasksRequest {
+    fn least_format(&self) -> Option<Format> {
+        self.next_token.starts_with(|first: char| first == '@' || first.is_ascii_uppercase()).then_some(Format::PANEL)
+    }
+
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let service = service.clone();
         // What this connection asks for next does not wait for it.

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::operation::{Operation, Respond};
-use super::tasks::since;
 use crate::propose::Ask;
 use crate::server::Service;
 use crate::server::access::sessions::Session;
@@ -17,13 +16,16 @@ use crate::wire::proto::{LogOutRequest, LogOutResponse};
 const AHEAD_MS_MAX: u64 = 60_000;
 
 impl Operation for LogOutRequest {
+    fn least_format(&self) -> Option<Format> {
+        Some(Format::PANEL)
+    }
+
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         respond(log_out(service, &session, self).await);
     }
 }
 
 async fn log_out(service: &Service, session: &Session, request: LogOutRequest) -> Result<LogOutResponse, Problem> {
-    since(service, Format::PANEL)?;
     if request.began_ms == 0 || request.began_ms > service.clock.now_ms() + AHEAD_MS_MAX {
         return Err(Problem::invalid("began_ms: no login has begun then"));
     }

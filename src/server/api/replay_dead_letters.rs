@@ -118,6 +118,7 @@ async fn room_for_edit(
 ) -> Result<Option<quotas::Room>, Problem> {
     let (Some(payload), [id]) = (&request.payload, request.dead_letter_ids.as_slice()) else { return Ok(None) };
     let Some(row) = within_reach(service, session, group_of(service, id)?.0)? else { return Ok(None) };
+    row.policy.check_payload(payload.len())?;
     let more = payload.len().saturating_sub(row.payload.size());
     if more == 0 || service.quotas.are_none() {
         return Ok(None);
@@ -164,13 +165,25 @@ mod tests {
     use super::super::rig::{DISK, ELSEWHERE, Receivers, Rig, check, in_an_hour, nobodys};
     use super::*;
     use crate::wire::problems::Code;
-    use crate::wire::proto::DeadLetterFilter;
+    use crate::wire::proto::{CallbackConfig, DeadLetterFilter, Task, callback_config};
 
     fn replay(ids: &[&str]) -> ReplayDeadLettersRequest {
         ReplayDeadLettersRequest {
             dead_letter_ids: ids.iter().map(|id| (*id).to_owned()).collect(),
             ..Default::default()
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_edited_payload_must_fit_its_callback() {
+        let rig = Rig::start().await;
+        rig.set_receivers(Receivers::Refuse);
+        let protocol = callback_config::Protocol::Udp.into();
+        let callback = Some(CallbackConfig { protocol, endpoint: "10.0.0.2:9".into(), ..Default::default() });
+        rig.ask(&rig.client(), Task { delay_ms: 1, callback, ..in_an_hour() }).await.unwrap();
+        let id = rig.until("it dies", async || rig.letters().await.pop()).await.dead_letter_id;
+        let edited = ReplayDeadLettersRequest { payload: Some(vec![b'x'; 60_001].into()), ..replay(&[&id]) };
+        check("too large", &rig.refusal(&rig.client(), edited).await, Code::InvalidRequest, "a datagram");
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,7 +4,10 @@ use std::io::Read;
 use std::time::Duration;
 
 use super::*;
+use crate::server::api::operation::Operation;
 use crate::server::api::rig::Receivers;
+use crate::store::format::Format;
+use crate::wire::proto::{DeadLetterFilter, ListDeadLettersRequest, ListTasksRequest, LogOutRequest};
 
 impl World {
     /// The body of an answer that must be a success: to a `GET`, or with a body to a `POST`.
@@ -162,4 +165,16 @@ async fn a_queue_shows_its_oldest_waiting_job() {
         tokio::time::advance(Duration::from_secs(1)).await;
     }
     assert!(oldest[0].is_string() && oldest[0] == oldest[1], "{oldest:?}");
+}
+
+#[test]
+fn what_older_nodes_do_not_know_is_not_sent_to_them() {
+    let tasks = |cursor: &str| ListTasksRequest { next_token: cursor.into(), ..Default::default() }.least_format();
+    let letters = |callback: &str| {
+        let filter = Some(DeadLetterFilter { callback: callback.into(), ..Default::default() });
+        ListDeadLettersRequest { filter, ..Default::default() }.least_format()
+    };
+    let new = [tasks("@1"), tasks("T00"), letters("http://a"), LogOutRequest::default().least_format()];
+    assert_eq!(new, [Some(Format::PANEL); 4]);
+    assert_eq!([tasks(""), tasks("t00"), letters("")], [None; 3]);
 }
