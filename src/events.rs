@@ -79,6 +79,8 @@ pub struct Details {
     pub due_ms: InstantMs,
     /// Why an attempt failed.
     pub failure: String,
+    /// The correlation id of a job; empty for anything else.
+    pub correlation_id: String,
 }
 
 /// Whom an event is about.

@@ -176,7 +176,7 @@ impl EventsOfAttempt {
                 occurrence: shown_occurrence,
                 attempt,
                 due_ms: shard::shown_due(task, at),
-                failure: String::new(),
+                ..Details::default()
             },
             is_last: attempt >= policy.retry.attempts_max,
         })

@@ -75,6 +75,9 @@ fn event_text(event: &Event) -> String {
     } else if event.due_ms > 0 {
         text.push_str(&format!("  due {}", due_text(event.due_ms)));
     }
+    if !event.correlation_id.is_empty() && event.correlation_id != event.task_id {
+        text.push_str(&format!("  correlation {:?}", event.correlation_id));
+    }
     if !event.failure.is_empty() {
         text.push_str(&format!("  {}", event.failure));
     }
@@ -95,6 +98,7 @@ fn event_object(event: &Event) -> Value {
         "attempt": event.attempt,
         "due_ms": event.due_ms,
         "failure": event.failure,
+        "correlation_id": event.correlation_id,
         "group": event.group,
         "about_node": event.about_node,
         "worker_id": event.worker_id,
@@ -127,6 +131,7 @@ mod tests {
             let events = match request.next_token.as_str() {
                 "" => vec![
                     of(What::Registered, Event { due_ms: 1_896_076_800_000, ..task.clone() }),
+                    of(What::Cancelled, Event { correlation_id: "order-7".into(), ..task.clone() }),
                     of(What::Retried, Event { attempt: 1, failure: "refused: no".into(), ..task }),
                 ],
                 "e1" => vec![
@@ -149,6 +154,7 @@ mod tests {
         let at = "2030-01-31T08:00:00.000Z";
         let expected = [
             format!("{at}  registered    t1  orders  due {at}"),
+            format!("{at}  cancelled     t1  orders  correlation \"order-7\""),
             format!("{at}  retried       t1  orders  attempt 1 of occurrence 0  refused: no"),
             format!("{at}  dispatched    7 more within a second"),
             format!("{at}  leads         group 3, node 2"),

@@ -186,7 +186,7 @@ fn shown(event: &Event, node_id: u64) -> proto::Event {
     match &event.about {
         About::Task(subject, details) => {
             let Subject { id, owner: _, client, tags } = &**subject;
-            let Details { occurrence, attempt, due_ms, failure } = details.clone();
+            let Details { occurrence, attempt, due_ms, failure, correlation_id } = details.clone();
             proto::Event {
                 task_id: id.to_string(),
                 client_id: client.to_string(),
@@ -196,6 +196,7 @@ fn shown(event: &Event, node_id: u64) -> proto::Event {
                 attempt,
                 due_ms,
                 failure,
+                correlation_id,
                 ..shown
             }
         }

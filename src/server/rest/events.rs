@@ -131,6 +131,9 @@ pub(super) struct Event {
     /// Why an attempt failed
     #[serde(skip_serializing_if = "String::is_empty")]
     failure: String,
+    /// Of the job that it is about
+    #[serde(skip_serializing_if = "String::is_empty")]
+    correlation_id: String,
     /// Which one the node leads, or led
     #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<u32>,
@@ -163,6 +166,7 @@ impl From<proto::Event> for Event {
             client: event.client_id,
             name: event.name,
             failure: event.failure,
+            correlation_id: event.correlation_id,
         }
     }
 }

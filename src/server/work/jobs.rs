@@ -248,6 +248,6 @@ pub(super) fn tell(service: &Service, id: TaskId, job: &JobRow) {
         what,
         job.owner,
         Some(subject),
-        Details { occurrence: 0, attempt, due_ms: job.due_ms, failure },
+        Details { occurrence: 0, attempt, due_ms: job.due_ms, failure, correlation_id: correlation_id(id, job) },
     );
 }

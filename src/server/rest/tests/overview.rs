@@ -178,3 +178,13 @@ fn what_older_nodes_do_not_know_is_not_sent_to_them() {
     assert_eq!(new, [Some(Format::PANEL); 4]);
     assert_eq!([tasks(""), tasks("t00"), letters("")], [None; 3]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn events_about_jobs_carry_their_correlation_id() {
+    let world = World::start().await;
+    world.post("/v1/jobs", json!({"handler": "send", "correlation_id": "order-7"})).await;
+    let plain = world.post("/v1/jobs", json!({"handler": "send"})).await.body;
+    world.post("/v1/tasks", task()).await;
+    let page = world.get("/v1/events?event=registered").await.body;
+    assert_eq!(each(&page["events"], "correlation_id"), [json!("order-7"), plain["id"].clone(), Value::Null]);
+}
