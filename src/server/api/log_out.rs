@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::operation::{Operation, Respond};
+use super::tasks::since;
 use crate::propose::Ask;
 use crate::server::Service;
 use crate::server::access::sessions::Session;
@@ -26,6 +27,7 @@ impl Operation for LogOutRequest {
 }
 
 async fn log_out(service: &Service, session: &Session, request: LogOutRequest) -> Result<LogOutResponse, Problem> {
+    since(service, Format::PANEL)?;
     if request.began_ms == 0 || request.began_ms > service.clock.now_ms() + AHEAD_MS_MAX {
         return Err(Problem::invalid("began_ms: no login has begun then"));
     }
