@@ -17,6 +17,10 @@ use crate::wire::proto::{LogOutRequest, LogOutResponse};
 const AHEAD_MS_MAX: u64 = 60_000;
 
 impl Operation for LogOutRequest {
+    fn least_format(&self) -> Option<Format> {
+        Some(Format::PANEL)
+    }
+
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         respond(log_out(service, &session, self).await);
     }
