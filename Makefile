@@ -126,6 +126,13 @@ rest: build ## Ask a node over HTTP what its description allows, and much that i
 sdk: build ## Check the SDKs of Python and TypeScript against a node, for a minute (needs Python and Node.js)
 	@scripts/sdk.sh
 
+.PHONY: panel panel-check
+panel: ## Build web/dist, which the node embeds, after a change in web/ (needs Node.js)
+	@scripts/panel.sh build
+
+panel-check: ## Check the panel: types, format, tests, size, and that web/dist is up to date (needs Node.js)
+	@scripts/panel.sh check
+
 faktory: build ## Run public clients of Faktory, unchanged, against a node (needs Python and Node.js; Ruby and Go if they are there)
 	@BIN=$(BIN) scripts/faktory.sh
 

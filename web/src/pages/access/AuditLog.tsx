@@ -1,0 +1,37 @@
+import { useApi } from "../../api/queries";
+import { t } from "../../texts";
+import { Empty, Page } from "../../ui/Page";
+import { Paged, usePaging } from "../../ui/Paged";
+import { Time } from "../../ui/Time";
+
+export function AuditLog() {
+  const query = useApi("get /v1/audit", usePaging());
+  return (
+    <Page title={t.audit}>
+      <Paged
+        label={t.audit}
+        query={query}
+        rows={(page) => page.entries}
+        rowKey={(entry) => entry.number}
+        columns={[
+          [t.when, (entry) => <Time at={entry.at} />, 4.2],
+          [t.client, (entry) => entry.client],
+          [
+            t.action,
+            ({ action, count }) => (
+              <code>
+                {action}
+                {count > 1 && ` × ${count}`}
+              </code>
+            ),
+            3,
+          ],
+          [t.access.subject, (entry) => entry.subject, 3],
+          [t.note, (entry) => <span className="wrap">{entry.note}</span>, 5],
+          [t.address, (entry) => entry.address, 2.5],
+        ]}
+        empty={<Empty text={t.access.noAudit} />}
+      />
+    </Page>
+  );
+}

@@ -1,0 +1,59 @@
+import { call } from "../../api/client";
+import { mustBeNew } from "../../api/mustBeNew";
+import type { Api } from "../../api/types";
+import { splitList } from "../../lib/format";
+import { Values } from "../../lib/values";
+import { t } from "../../texts";
+import { FormDialog } from "../../ui/FormDialog";
+import { Field } from "../../ui/fields";
+
+async function isRegistered(name: string, cursor?: string): Promise<boolean> {
+  const { clients, next } = await call("get /v1/clients", { cursor, limit: 1000 });
+  return clients.some((client) => client.name === name) || (next ? isRegistered(name, next) : false);
+}
+
+export function ClientForm({ client }: { client?: Api["Client"] }) {
+  async function submit(values: Values) {
+    const name = values.raw("name").trim();
+    if (!client) await mustBeNew(name, isRegistered(name));
+    const url = values.text("callback.url");
+    await call(
+      "put /v1/clients/{name}",
+      { name },
+      {
+        password: values.raw("password"),
+        roles: splitList(values.raw("roles")),
+        callback: url ? { ...client?.callback, url, secret: values.text("callback.secret") } : undefined,
+        limits: client?.limits,
+        retry: client?.retry,
+        dead_letters: client?.dead_letters,
+      },
+    );
+    return t.saved;
+  }
+  return (
+    <FormDialog title={client ? t.edit : t.registerClient} submit={submit}>
+      <div className="fields">
+        <Field label={t.name} name="name" initial={client?.name} readOnly={Boolean(client)} required />
+        <Field label={t.password} name="password" type="password" autoComplete="new-password" required />
+      </div>
+      <Field
+        label={t.roles}
+        name="roles"
+        initial={client?.roles.join(", ") ?? "producer"}
+        hint={t.access.rolesHint}
+        required
+      />
+      <div className="fields">
+        <Field
+          label={t.destination}
+          name="callback.url"
+          initial={client?.callback?.url}
+          hint={t.access.destinationHint}
+        />
+        <Field label={t.signingSecret} name="callback.secret" />
+      </div>
+      {client && <p className="notice warn">{t.access.editHint}</p>}
+    </FormDialog>
+  );
+}

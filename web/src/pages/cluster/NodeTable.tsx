@@ -1,0 +1,96 @@
+import { call } from "../../api/client";
+import { useApi } from "../../api/queries";
+import type { Api } from "../../api/types";
+import { sum } from "../../lib/format";
+import { listLink } from "../../lib/route";
+import { duration } from "../../lib/time";
+import { t } from "../../texts";
+import { Badge } from "../../ui/Badge";
+import { Loaded } from "../../ui/Loaded";
+import { Meter } from "../../ui/Meter";
+import { Card } from "../../ui/Page";
+import { Table } from "../../ui/Table";
+import { Act, Confirm } from "../../ui/buttons";
+
+const stateOf = (node: Api["Node"]) =>
+  node.answers ? ((["stopping", "disk_low", "draining"] as const).find((state) => node[state]) ?? "up") : "down";
+
+export function NodeTable({ steerable }: { steerable?: boolean }) {
+  const query = useApi("get /v1/nodes", {}, { every: 2000 });
+  return (
+    <Card
+      title={t.cluster.nodes}
+      actions={
+        query.data && <small>{t.cluster.summary(query.data.cluster, query.data.placement, query.data.format)}</small>
+      }
+    >
+      <Loaded query={query}>
+        {({ nodes }) => (
+          <Table
+            label={t.cluster.nodes}
+            rows={nodes}
+            rowKey={(node) => node.id}
+            columns={[
+              [
+                t.cluster.node,
+                (node) => (
+                  <>
+                    {node.id} <small>{node.zone}</small>
+                  </>
+                ),
+              ],
+              [t.state, (node) => <Badge state={stateOf(node)} />],
+              [
+                t.cluster.leads,
+                (node) => (
+                  <a href={listLink("cluster", { leader: node.id })}>
+                    <Meter value={node.leads} max={sum(nodes.map(({ leads }) => leads))} />
+                  </a>
+                ),
+                2.6,
+              ],
+              [
+                t.cluster.replicas,
+                (node) => (
+                  <a href={listLink("cluster", { node: node.id })}>
+                    {node.draining ? t.cluster.left(node.replicas) : node.replicas}
+                  </a>
+                ),
+              ],
+              [
+                t.cluster.clock,
+                ({ answers, clock_ahead_us: us }) => answers && (us < 0 ? "−" : "+") + duration(Math.abs(us) / 1000),
+              ],
+              [t.address, (node) => <code>{node.http}</code>, 3.5],
+              [t.version, (node) => node.version],
+            ]}
+            actions={steerable && ((node) => <Actions node={node} />)}
+          />
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function Actions({ node: { id, draining, answers } }: { node: Api["Node"] }) {
+  const undrain = () => call("post /v1/nodes/{id}/undrain", { id }).then(() => t.cluster.undrained);
+  const drain = () =>
+    call("post /v1/nodes/{id}/drain", { id }).then(() => ({ text: t.cluster.draining, undo: undrain }));
+  return (
+    <>
+      {draining ? (
+        <Act label={t.cluster.endDrain} run={undrain} />
+      ) : (
+        <Confirm label={t.drain} question={t.cluster.drainQuestion(id)} run={drain} />
+      )}
+      {!answers && (
+        <Confirm
+          danger
+          label={t.cluster.forget}
+          question={t.cluster.forgetQuestion(id)}
+          run={() => call("post /v1/nodes/{id}/forget", { id }).then(() => t.cluster.forgotten)}
+        />
+      )}
+    </>
+  );
+}

@@ -1,0 +1,21 @@
+import { call } from "../../api/client";
+import { useRights } from "../../api/session";
+import type { Api } from "../../api/types";
+import { t } from "../../texts";
+import { Confirm } from "../../ui/buttons";
+
+export const jobState = (job: Api["Job"]) => (job.cancelling && job.state === "running" ? "cancelling" : job.state);
+
+export function JobActions({ job: { id, name, state, client } }: { job: Api["Job"] }) {
+  if (!useRights().change(client) || state === "succeeded") return null;
+  const retry = () => call("post /v1/jobs/{id}/retry", { id }).then(() => t.jobs.retried);
+  async function cancel() {
+    const answer = await call("post /v1/jobs/{id}/cancel", { id });
+    return answer.state === "running" ? t.jobs.cancelling : { text: t.jobs.cancelled, undo: retry };
+  }
+  return state === "failed" || state === "cancelled" ? (
+    <Confirm label={t.retry} question={t.jobs.retryQuestion(name || id)} run={retry} />
+  ) : (
+    <Confirm danger label={t.cancel} question={t.jobs.cancelQuestion(name || id)} run={cancel} />
+  );
+}

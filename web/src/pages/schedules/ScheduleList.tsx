@@ -1,0 +1,76 @@
+import { useApi } from "../../api/queries";
+import { useRights, useSession } from "../../api/session";
+import type { Api } from "../../api/types";
+import { link } from "../../lib/route";
+import { t } from "../../texts";
+import { Badge } from "../../ui/Badge";
+import { Filters } from "../../ui/Filters";
+import { Loaded } from "../../ui/Loaded";
+import { Empty, Page } from "../../ui/Page";
+import { Paged, usePaging } from "../../ui/Paged";
+import { Time } from "../../ui/Time";
+import { Open } from "../../ui/buttons";
+import { TaskActions } from "../tasks/TaskActions";
+import { TaskPage } from "../tasks/TaskPage";
+import { TASK_FILTERS, useTaskFilter } from "../tasks/filter";
+import { ScheduleForm } from "./ScheduleForm";
+import { ruleOf } from "./timetable";
+
+export function ScheduleList() {
+  const may = useRights();
+  const { client } = useSession();
+  const query = useApi("get /v1/schedules", { ...useTaskFilter(), ...usePaging() }, { live: true });
+  return (
+    <Page
+      title={t.schedulesTitle}
+      actions={may.register && <Open primary label={t.createSchedule} dialog={<ScheduleForm />} />}
+    >
+      <Filters filters={TASK_FILTERS} />
+      <Paged
+        label={t.schedulesTitle}
+        query={query}
+        rows={(page): Api["Task"][] => page.tasks}
+        rowKey={(task) => task.id}
+        columns={[
+          [
+            t.schedule,
+            (task) => (
+              <a href={task.client === client ? link("schedules", task.name) : link("tasks", task.id)}>{task.name}</a>
+            ),
+            3,
+          ],
+          [
+            t.state,
+            (task) => (
+              <span title={task.pause_note}>
+                <Badge state={task.state} />
+              </span>
+            ),
+          ],
+          [t.repeats, (task) => <code>{ruleOf(task)}</code>, 4.4],
+          [t.schedules.nextRun, (task) => <Time at={task.due} />, 4.2],
+          [t.destination, (task) => task.callback?.url, 3],
+        ]}
+        actions={may.change() && ((task) => <TaskActions task={task} />)}
+        empty={
+          <Empty
+            text={t.schedules.none}
+            command="boomtool schedule next --cron '0 9 * * MON-FRI' --zone Europe/Berlin"
+          />
+        }
+      />
+    </Page>
+  );
+}
+
+/** The task that has this name now. */
+export function SchedulePage({ id: name }: { id: string }) {
+  const query = useApi("get /v1/schedules/{name}", { name });
+  return query.data ? (
+    <TaskPage id={query.data.id} />
+  ) : (
+    <Page title={name}>
+      <Loaded query={query}>{() => null}</Loaded>
+    </Page>
+  );
+}

@@ -1,0 +1,44 @@
+import { useApi } from "../../api/queries";
+import { inWords } from "../../lib/format";
+import { listLink } from "../../lib/route";
+import { t } from "../../texts";
+import { Badge } from "../../ui/Badge";
+import { Card, Empty } from "../../ui/Page";
+import { Paged, usePaging } from "../../ui/Paged";
+import { Time } from "../../ui/Time";
+
+/** What became of each due instant. */
+export function Ledger({ id }: { id: string }) {
+  const query = useApi("get /v1/tasks/{id}/history", { id, ...usePaging() }, { live: true });
+  return (
+    <Card title={t.history}>
+      <Paged
+        label={t.history}
+        query={query}
+        rows={(page) => page.occurrences}
+        rowKey={(row) => `${row.occurrence} ${row.ended}`}
+        columns={[
+          [
+            t.tasks.occurrence,
+            ({ occurrence, count }) => (count > 1 ? `${occurrence}–${occurrence + count - 1}` : occurrence),
+          ],
+          [
+            t.tasks.outcome,
+            ({ outcome }) => (
+              <a href={outcome === "dead" ? listLink("dead-letters", { task: id }) : undefined}>
+                <Badge state={outcome} />
+              </a>
+            ),
+            2.6,
+          ],
+          [t.due, (row) => <Time at={row.due} />, 4.2],
+          [t.spread, (row) => row.spread, 1.5],
+          [t.fired, (row) => <Time brief at={row.fired} />],
+          [t.attempts, (row) => row.attempts, 1.5],
+          [t.reason, (row) => <span className="wrap">{row.failure?.text ?? inWords(row.reason ?? "")}</span>, 5],
+        ]}
+        empty={<Empty text={t.tasks.neverRan} />}
+      />
+    </Card>
+  );
+}

@@ -1,0 +1,84 @@
+import { call, useOnce } from "../../api/client";
+import { mustBeNew } from "../../api/mustBeNew";
+import type { Api } from "../../api/types";
+import { pretty } from "../../lib/format";
+import { go, link } from "../../lib/route";
+import { Values } from "../../lib/values";
+import { t } from "../../texts";
+import { FormDialog } from "../../ui/FormDialog";
+import { Field, TextArea } from "../../ui/fields";
+
+const EXAMPLE = `steps:
+  - id: wait
+    sleep: 5s
+  - id: greet
+    after: [wait]
+    command: echo hello
+`;
+
+export function WorkflowForm({ workflow }: { workflow?: Api["Workflow"] }) {
+  async function submit(values: Values) {
+    const name = values.raw("name").trim();
+    const text = values.raw("definition");
+    const secret = values.text("secret");
+    if (!workflow) await mustBeNew(name, call("get /v1/workflows/{name}", { name }));
+    const headers = {
+      "Content-Type": /^\s*\{\s*\x22/.test(text) ? "application/json" : "application/yaml",
+      ...(secret && { "Boomerang-Secret": secret }),
+    };
+    const { version } = await call("put /v1/workflows/{name}", { name }, undefined, { text, headers });
+    go(link("workflows", name));
+    return t.workflows.savedAs(version);
+  }
+  return (
+    <FormDialog wide title={workflow ? t.edit : t.createWorkflow} submit={submit}>
+      <div className="fields">
+        <Field label={t.name} name="name" initial={workflow?.name} readOnly={Boolean(workflow)} required />
+        <Field label={t.signingSecret} name="secret" hint={t.workflows.secretHint} />
+      </div>
+      <TextArea
+        label={t.workflows.definition}
+        name="definition"
+        rows={20}
+        initial={workflow ? pretty(workflow.definition) : EXAMPLE}
+        hint={t.workflows.definitionHint}
+        required
+      />
+    </FormDialog>
+  );
+}
+
+export function StartRun({ workflow: { name, version } }: { workflow: Api["Workflow"] }) {
+  const once = useOnce();
+  async function submit(values: Values) {
+    const { id } = await call(
+      "post /v1/workflows/{name}/runs",
+      { name },
+      { version, input: values.json("input") },
+      once,
+    );
+    go(link("runs", id));
+    return t.workflows.runStarted;
+  }
+  return (
+    <FormDialog title={t.workflows.startRun} submit={submit}>
+      <p>{t.workflows.versioned(name, version)}</p>
+      <TextArea label={t.workflows.input} name="input" hint={t.workflows.json} />
+    </FormDialog>
+  );
+}
+
+export function SendSignal({ id }: { id: string }) {
+  const submit = async (values: Values) =>
+    call(
+      "post /v1/runs/{id}/signals/{signal}",
+      { id, signal: values.raw("signal") },
+      { payload: values.json("payload") },
+    ).then(() => t.workflows.signalSent);
+  return (
+    <FormDialog title={t.workflows.sendSignal} submit={submit}>
+      <Field label={t.workflows.signal} name="signal" required />
+      <TextArea label={t.payload} name="payload" hint={t.workflows.json} />
+    </FormDialog>
+  );
+}

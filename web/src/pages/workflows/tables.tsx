@@ -1,0 +1,57 @@
+import { useApi } from "../../api/queries";
+import type { Api } from "../../api/types";
+import { inWords } from "../../lib/format";
+import { refined, route } from "../../lib/route";
+import { t } from "../../texts";
+import { Badge } from "../../ui/Badge";
+import { Paged, usePaging } from "../../ui/Paged";
+import { Time } from "../../ui/Time";
+import { Took } from "../../ui/Took";
+
+function StepLink({ step }: { step: string }) {
+  return (
+    <a href={refined({ step, cursor: usePaging().cursor })} onClick={() => scrollTo(0, 0)}>
+      {step}
+    </a>
+  );
+}
+
+export function StepTable({ id }: { id: string }) {
+  const state = route.use().search.state as Api["WorkflowStep"]["state"];
+  const query = useApi("get /v1/runs/{id}/steps", { id, state, ...usePaging() }, { live: true });
+  return (
+    <Paged
+      label={t.workflows.steps}
+      query={query}
+      rows={(page) => page.steps}
+      rowKey={(step) => step.id}
+      columns={[
+        [t.workflows.step, (step) => <StepLink step={step.id} />, 3],
+        [t.state, (step) => <Badge state={step.state} />, 2.2],
+        [t.workflows.kind, (step) => inWords(step.kind)],
+        [t.started, (step) => <Time at={step.started} />, 4.2],
+        [t.took, (step) => <Took {...step} />, 1.5],
+        [t.reason, (step) => step.reason, 6],
+      ]}
+    />
+  );
+}
+
+export function RunHistory({ id }: { id: string }) {
+  const query = useApi("get /v1/runs/{id}/history", { id, ...usePaging() }, { live: true });
+  return (
+    <Paged
+      label={t.history}
+      query={query}
+      rows={(page) => page.entries.map((entry, position) => ({ ...entry, position }))}
+      rowKey={(entry) => entry.position}
+      columns={[
+        [t.when, (entry) => <Time at={entry.at} />, 4.2],
+        [t.workflows.step, ({ step }) => step && <StepLink step={step} />, 3],
+        [t.workflows.event, (entry) => <Badge state={entry.what} />, 2.2],
+        [t.client, (entry) => entry.client],
+        [t.reason, (entry) => <span className="wrap">{entry.reason}</span>, 6],
+      ]}
+    />
+  );
+}

@@ -1,0 +1,16 @@
+import { inWords } from "../lib/format";
+
+const TONES = {
+  good: ["ok", "up", "live", "active", "acknowledged", "succeeded", "done"],
+  busy: ["out", "running", "moving", "dispatched"],
+  warn: ["retrying", "retried", "paused", "draining", "stopping", "cancelling", "under_replicated", "missed", "merged"],
+  bad: ["dead", "failed", "down", "lost", "no_leader", "expired", "timed_out", "disk_low"],
+};
+
+/** The class that colours a state. */
+export const toneOf = (state: string) =>
+  Object.entries(TONES).find(([, states]) => states.includes(state))?.[0] ?? "plain";
+
+export function Badge({ state }: { state: string }) {
+  return <span className={`badge ${toneOf(state)}`}>{inWords(state)}</span>;
+}

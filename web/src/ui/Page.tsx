@@ -1,0 +1,70 @@
+import { Fragment, type ReactNode, useEffect } from "react";
+import { pretty } from "../lib/format";
+import { t } from "../texts";
+import { Badge } from "./Badge";
+
+interface Props {
+  title: string;
+  state?: string;
+  actions?: ReactNode;
+  children: ReactNode;
+}
+
+export function Page({ title, state, actions, children }: Props) {
+  useEffect(() => {
+    document.title = `${title} · ${t.boomerang}`;
+  }, [title]);
+  return (
+    <>
+      <div className="heading">
+        <h1>{title}</h1>
+        {state && <Badge state={state} />}
+        <div className="actions">{actions}</div>
+      </div>
+      {children}
+    </>
+  );
+}
+
+export function Card({ title, state, actions, children }: Props) {
+  return (
+    <section className="card">
+      <div className="heading">
+        <h2>{title}</h2>
+        {state && <Badge state={state} />}
+        <div className="actions">{actions}</div>
+      </div>
+      {children}
+    </section>
+  );
+}
+
+/** Names and values; those without a value are left out. */
+export function Facts({ facts }: { facts: [string, ReactNode][] }) {
+  return (
+    <dl>
+      {facts
+        .filter(([, value]) => value || value === 0)
+        .map(([name, value]) => (
+          <Fragment key={name}>
+            <dt>{name}</dt>
+            <dd>{value}</dd>
+          </Fragment>
+        ))}
+    </dl>
+  );
+}
+
+export function Code({ value }: { value: unknown }) {
+  return <pre tabIndex={0}>{pretty(value)}</pre>;
+}
+
+/** What stands in place of an empty list, with the command that would fill it. */
+export function Empty({ text, command }: { text: string; command?: string }) {
+  return (
+    <div className="empty">
+      <p>{text}</p>
+      {command && <code>{command}</code>}
+    </div>
+  );
+}

@@ -1,0 +1,16 @@
+import type { Api } from "../api/types";
+import { clock, viewerZone } from "../lib/clock";
+import { relativeTime, wallTime } from "../lib/time";
+
+/** An instant, relative and in the viewer's zone. If `brief`, the latter is a tooltip. */
+export function Time({ at, brief }: { at?: Api["Instant"] | null; brief?: boolean }) {
+  const now = clock.use();
+  const zone = viewerZone.use();
+  if (at == null) return <span className="muted">–</span>;
+  const wall = wallTime(at, zone);
+  return (
+    <time dateTime={String(at)} title={`${wall} ${zone}`}>
+      <span>{relativeTime(at, now)}</span> {!brief && <small>{wall}</small>}
+    </time>
+  );
+}

@@ -1,0 +1,45 @@
+import { refresh } from "../api/queries";
+import { createStore } from "../lib/store";
+import { t } from "../texts";
+import { Failure } from "./Loaded";
+
+/** What an action has done, and how to take it back if that is possible. */
+export type Done = string | { text: string; undo: () => Promise<unknown> } | void;
+
+const toasts = createStore<{ id: number; text?: string; undo?: () => Promise<unknown>; error?: Error }[]>([]);
+const dismiss = (id: number) => toasts.set(toasts.get().filter((toast) => toast.id !== id));
+let lastId = 0;
+
+export const clearToasts = () => toasts.set([]);
+
+/** Tells an outcome. Errors stay until they are dismissed. */
+export function announce(outcome: Done | Error) {
+  if (!outcome) return;
+  const id = ++lastId;
+  const toast =
+    outcome instanceof Error ? { error: outcome } : typeof outcome === "string" ? { text: outcome } : outcome;
+  toasts.set([...toasts.get().slice(-2), { id, ...toast }]);
+  if (!("error" in toast)) setTimeout(() => dismiss(id), "undo" in toast ? 20_000 : 8000);
+}
+
+export function Toasts() {
+  function takeBack(id: number, undo: () => Promise<unknown>) {
+    dismiss(id);
+    void undo()
+      .then(() => announce(t.undone), announce)
+      .finally(refresh);
+  }
+  return (
+    <div className="toasts" aria-live="polite">
+      {toasts.use().map(({ id, text, undo, error }) => (
+        <div key={id} className="toast">
+          {error ? <Failure error={error} /> : <p>{text}</p>}
+          {undo && <button onClick={() => takeBack(id, undo)}>{t.undo}</button>}
+          <button className="quiet" aria-label={t.dismiss} onClick={() => dismiss(id)}>
+            ×
+          </button>
+        </div>
+      ))}
+    </div>
+  );
+}
