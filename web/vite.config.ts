@@ -11,7 +11,15 @@ export default defineConfig({
     },
   ],
   // The content security policy allows no data: URLs.
-  build: { assetsInlineLimit: 0, modulePreload: false, rolldownOptions: { output: { comments: { legal: true } } } },
+  build: {
+    assetsInlineLimit: 0,
+    modulePreload: false,
+    rolldownOptions: {
+      // "use client" means nothing without rendering on a server.
+      onwarn: (warning, warn) => warning.code === "MODULE_LEVEL_DIRECTIVE" || warn(warning),
+      output: { comments: { legal: true } },
+    },
+  },
   server: { proxy: { "/v1": { target: process.env.BOOMERANG_URL ?? "http://127.0.0.1:9974" } } },
   test: {
     include: ["src/**/*.test.{ts,tsx}"],

@@ -69,6 +69,7 @@ export const t = {
   nameContains: "Name contains",
   next: "Next",
   noLongerListed: "No longer listed",
+  noPayload: "There is none.",
   notJson: (field: string, why: string) => `The ${field} is not JSON: ${why}`,
   note: "Note",
   nothingMatches: "Nothing matches.",
@@ -120,6 +121,7 @@ export const t = {
   workers: "Workers",
   workflow: "Workflow",
   workflowsTitle: "Workflows",
+  yesCancelIt: "Yes, cancel it",
 
   access: {
     administer: "Administer",
@@ -283,7 +285,6 @@ export const t = {
   },
 
   overview: {
-    aSecond: "a second",
     allWell: "Nothing is wrong right now.",
     dead: "Dead",
     lateness: "Lateness",
@@ -291,6 +292,7 @@ export const t = {
     nextWeek: "Due in the next week",
     p50: "p50",
     p99: "p99",
+    perSecond: "/s",
     registered: "Registered",
     retried: "Retried",
   },
@@ -354,6 +356,7 @@ export const t = {
     noFilter: "No filter is set: this is every task that you may change.",
     noUndo: "It cannot be undone.",
     none: "No task is waiting. Register one here, or from a terminal:",
+    notRecorded: "not recorded",
     noteHint: "For whoever wonders why. Runs that come due meanwhile are left out.",
     nothingWasChanged: "Nothing was changed.",
     occurrence: "Occurrence",

@@ -19,6 +19,7 @@ export interface PendingSchemas {
   };
   Task: S["Task"] & { timetable?: P["Timetable"] | null; pause_note?: string };
   Occurrence: S["Occurrence"] & { last_due?: Instant; spread?: Span; fired?: Instant; reason?: string };
+  Queue: S["Queue"] & { oldest?: Instant };
   Replica: S["Replica"] & { coming?: boolean; leaving?: boolean };
   Timetable: {
     cron?: string | string[];
@@ -40,7 +41,7 @@ export interface PendingSchemas {
     overlap?: "buffer_one" | "skip" | "buffer_all" | "allow" | "cancel_previous";
     buffer_max?: number | null;
   };
-  Preview: {
+  NextTimes: {
     times: Instant[];
     instants?: {
       due: Instant;
@@ -157,9 +158,13 @@ export interface PendingOperations {
   "post /v1/cluster/rebalance": Op<object, undefined, { shards: number }>;
 
   "put /v1/schedules/{name}": Op<Name, S["Put"], S["NewTask"] & { timetable?: P["Timetable"] }>;
-  "post /v1/schedules/preview": Op<object, P["Preview"], { timetable: P["Timetable"]; name?: string; count?: number }>;
+  "post /v1/schedules/preview": Op<
+    object,
+    P["NextTimes"],
+    { timetable: P["Timetable"]; name?: string; count?: number }
+  >;
   "post /v1/tasks/{id}/pause": Op<Id & { note?: string }, S["Paused"]>;
-  "get /v1/tasks/{id}/next-times": Op<Id & Paging, P["Preview"]>;
+  "get /v1/tasks/{id}/next-times": Op<Id & Paging, P["NextTimes"]>;
   "get /v1/tasks/{id}/history": Op<Id & Paging, PageOf<"occurrences", P["Occurrence"]>>;
 
   "get /v1/workflows": Op<Paging, PageOf<"workflows", P["Workflow"]>>;

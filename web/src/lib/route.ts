@@ -26,7 +26,10 @@ function read() {
   return { page, id, search };
 }
 
-/** The place in the panel, `#/page/id?search`. In the fragment it collides with no route of the node and needs no path prefix. */
+/**
+ * The place in the panel, `#/page/id?search`. In the fragment it collides with no route of the node and needs no path
+ * prefix.
+ */
 export const route = createStore(read());
 addEventListener("hashchange", () => route.set(read()));
 

@@ -91,7 +91,7 @@ export const PLACES: Place[] = [
     title: t.workers,
     section: t.work,
     icon: "M4 4h8v8H4zM6 1v3M10 1v3M6 12v3M10 12v3M1 8h3M12 8h3",
-    allowed: (may) => may.seeAll || may.work,
+    allowed: sees,
     List: WorkerList,
   },
   {

@@ -54,7 +54,8 @@ export function FormDialog({ title, submit, onChange, danger, disabled, wide, ch
             {t.close}
           </button>
           <button className={danger ? "danger" : "primary"} disabled={disabled} aria-busy={isPending}>
-            {title}
+            {/* A plain "Cancel" would be taken for the way out of the dialog. */}
+            {title === t.cancel ? t.yesCancelIt : title}
           </button>
         </footer>
       </form>

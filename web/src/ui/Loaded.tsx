@@ -14,7 +14,10 @@ export function Failure({ error }: { error: Error | null }) {
   );
 }
 
-/** The answer to a query. While the node is out of reach the last answer stays, with the error below it, where it moves nothing. */
+/**
+ * The answer to a query. While the node is out of reach the last answer stays, with the error below it, where it moves
+ * nothing.
+ */
 export function Loaded<T>({ query, children }: { query: UseQueryResult<T>; children: (data: T) => ReactNode }) {
   const error = useLastError(query);
   if (query.data === undefined && !error)

@@ -16,7 +16,9 @@ interface Cursors {
 /** The page that the address asks for. */
 export const usePaging = () => ({ limit: PAGE_ROWS, cursor: route.use().search.cursor });
 
-/** Buttons to the neighbouring pages. Where the API only goes forwards, the way back is kept in the browser's history. */
+/**
+ * Buttons to the neighbouring pages. Where the API only goes forwards, the way back is kept in the browser's history.
+ */
 export function Pager({ next, previous }: Cursors) {
   const { cursor = "", at } = route.use().search;
   const trail: string[] = history.state?.trail ?? [];

@@ -15,6 +15,6 @@ test("under the pointer rows change in place, and move only when it leaves", () 
   fireEvent.pointerMove(screen.getByRole("group"));
   rerender(table("c1", "b2"));
   expect(shown()).toEqual(["a1No longer listed", "b2!"]);
-  fireEvent.pointerLeave(screen.getByRole("group"));
+  fireEvent.pointerMove(document.body);
   expect(shown()).toEqual(["c1!", "b2!"]);
 });

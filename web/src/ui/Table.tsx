@@ -1,4 +1,4 @@
-import { type ReactNode, useState } from "react";
+import { type ReactNode, useEffect, useRef, useState } from "react";
 import { sum } from "../lib/format";
 import { t } from "../texts";
 
@@ -17,9 +17,26 @@ interface Props<Row> {
   empty?: ReactNode;
 }
 
-/** A table that holds still: while the pointer or the keyboard is in it, rows change in place, and none comes, goes or moves. */
+function explainIfCut(cell: HTMLElement) {
+  cell.title = cell.scrollWidth > cell.clientWidth ? cell.innerText : "";
+}
+
+/**
+ * A table that holds still: while the pointer or the keyboard is in it, rows change in place, and none comes, goes or
+ * moves.
+ */
 export function Table<Row>({ label, rows, rowKey, columns, actions, empty }: Props<Row>) {
   const [held, setHeld] = useState<Row[]>();
+  const ref = useRef<HTMLDivElement>(null);
+
+  // React misses that the pointer leaves if the element under it was removed.
+  useEffect(() => {
+    if (!held) return;
+    const release = ({ target }: Event) => ref.current?.contains(target as Node) || setHeld(undefined);
+    document.addEventListener("pointermove", release);
+    return () => document.removeEventListener("pointermove", release);
+  }, [held]);
+
   const current = new Map(rows.map((row) => [rowKey(row), row]));
   const shown = held ?? rows;
   if (shown.length === 0) return empty;
@@ -27,6 +44,7 @@ export function Table<Row>({ label, rows, rowKey, columns, actions, empty }: Pro
   const widths = [...columns.map(([, , width = 2]) => width), ...(actions ? [3.5] : [])];
   return (
     <div
+      ref={ref}
       className="table"
       role="group"
       aria-label={label}
@@ -38,7 +56,7 @@ export function Table<Row>({ label, rows, rowKey, columns, actions, empty }: Pro
         if (!currentTarget.contains(relatedTarget) && !currentTarget.matches(":hover")) setHeld(undefined);
       }}
     >
-      <table aria-label={label} style={{ minWidth: `${sum(widths) * 3.4}rem` }}>
+      <table aria-label={label} style={{ minWidth: `${sum(widths) * 3.3}rem` }}>
         <colgroup>
           {widths.map((width, at) => (
             <col key={at} style={{ width: `${(100 * width) / sum(widths)}%` }} />
@@ -64,7 +82,9 @@ export function Table<Row>({ label, rows, rowKey, columns, actions, empty }: Pro
             return (
               <tr key={rowKey(before)} className={row ? undefined : "gone"}>
                 {columns.map(([title, cell]) => (
-                  <td key={title}>{cell(row ?? before)}</td>
+                  <td key={title} onPointerEnter={(event) => explainIfCut(event.currentTarget)}>
+                    {cell(row ?? before)}
+                  </td>
                 ))}
                 {actions && <td className="row-actions">{row ? actions(row) : t.noLongerListed}</td>}
               </tr>

@@ -2,7 +2,7 @@ import type { Api } from "../api/types";
 import { pretty } from "../lib/format";
 import { Values } from "../lib/values";
 import { t } from "../texts";
-import { Card, Code } from "./Page";
+import { Card, Code, Empty } from "./Page";
 import { TextArea } from "./fields";
 
 type Payload = Api["Payload"];
@@ -18,7 +18,7 @@ const titleOf = (of: Payload) => (of.payload_base64 ? t.payloadBase64 : t.payloa
 export function PayloadCard({ of }: { of: Payload }) {
   return (
     <Card title={titleOf(of)} actions={<small>{of.content_type}</small>}>
-      <Code value={asText(of)} />
+      {asText(of) ? <Code value={asText(of)} /> : <Empty text={t.noPayload} />}
     </Card>
   );
 }
@@ -27,7 +27,10 @@ export function PayloadField({ of = {} }: { of?: Payload }) {
   return <TextArea label={titleOf(of)} name="payload" initial={asText(of)} />;
 }
 
-/** The bytes in a `PayloadField`, or nothing if it was left alone. The content type stays; for a new payload it is guessed. */
+/**
+ * The bytes in a `PayloadField`, or nothing if it was left alone. The content type stays; for a new payload it is
+ * guessed.
+ */
 export function editedPayload(values: Values, before: Payload = {}) {
   const text = values.raw("payload");
   if (text === asText(before).replace(/\r\n?/g, "\n")) return undefined;

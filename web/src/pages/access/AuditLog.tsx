@@ -27,7 +27,7 @@ export function AuditLog() {
             3,
           ],
           [t.access.subject, (entry) => entry.subject, 3],
-          [t.note, (entry) => <span className="wrap">{entry.note}</span>, 5],
+          [t.note, (entry) => <span className="wrap">{entry.note}</span>, 4],
           [t.address, (entry) => entry.address, 2.5],
         ]}
         empty={<Empty text={t.access.noAudit} />}

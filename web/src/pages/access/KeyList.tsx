@@ -85,7 +85,7 @@ export function KeyForm({ replaces }: { replaces?: Api["Key"] }) {
         <Field label={t.client} name="client" initial={route.get().search.client} required />
       )}
       <div className="fields">
-        <Field label={t.label} name="label" initial={replaces?.label} />
+        {!replaces && <Field label={t.label} name="label" />}
         <Field label={t.access.validFor} name="valid_for" hint={t.spanHint} />
       </div>
     </FormDialog>

@@ -26,7 +26,7 @@ export function QuotaList() {
             rows={[...(namespace ? [namespace] : []), ...(clients?.length ? clients : [client])]}
             rowKey={(usage) => usage.client ?? ""}
             columns={[
-              [t.client, (usage) => usage.client ?? <strong>{t.access.wholeNamespace}</strong>, 3],
+              [t.client, (usage) => usage.client ?? <strong>{t.access.wholeNamespace}</strong>, 2.8],
               [
                 t.tasksTitle,
                 ({ client, tasks, quota }) => (
@@ -39,7 +39,7 @@ export function QuotaList() {
               [
                 t.access.payloads,
                 (usage) => <Meter value={usage.payload_bytes} max={usage.quota.payload_bytes} format={byteSize} />,
-                3.6,
+                3.2,
               ],
               [
                 t.deadLetters,
@@ -48,7 +48,7 @@ export function QuotaList() {
                     <Meter value={dead_letters} max={quota.dead_letters} />
                   </a>
                 ),
-                3,
+                2.6,
               ],
               [t.access.registrationsASecond, (usage) => usage.quota.registrations_per_second ?? t.access.noLimit, 3],
             ]}

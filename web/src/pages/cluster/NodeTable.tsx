@@ -18,14 +18,9 @@ const stateOf = (node: Api["Node"]) =>
 export function NodeTable({ steerable }: { steerable?: boolean }) {
   const query = useApi("get /v1/nodes", {}, { every: 2000 });
   return (
-    <Card
-      title={t.cluster.nodes}
-      actions={
-        query.data && <small>{t.cluster.summary(query.data.cluster, query.data.placement, query.data.format)}</small>
-      }
-    >
-      <Loaded query={query}>
-        {({ nodes }) => (
+    <Loaded query={query}>
+      {({ nodes, cluster, placement, format }) => (
+        <Card title={t.cluster.nodes} actions={<small>{t.cluster.summary(cluster, placement, format)}</small>}>
           <Table
             label={t.cluster.nodes}
             rows={nodes}
@@ -61,14 +56,14 @@ export function NodeTable({ steerable }: { steerable?: boolean }) {
                 t.cluster.clock,
                 ({ answers, clock_ahead_us: us }) => answers && (us < 0 ? "−" : "+") + duration(Math.abs(us) / 1000),
               ],
-              [t.address, (node) => <code>{node.http}</code>, 3.5],
-              [t.version, (node) => node.version],
+              [t.address, (node) => <code>{node.http}</code>, 3],
+              [t.version, (node) => node.version, 1.5],
             ]}
             actions={steerable && ((node) => <Actions node={node} />)}
           />
-        )}
-      </Loaded>
-    </Card>
+        </Card>
+      )}
+    </Loaded>
   );
 }
 

@@ -11,7 +11,7 @@ export function JobActions({ job: { id, name, state, client } }: { job: Api["Job
   const retry = () => call("post /v1/jobs/{id}/retry", { id }).then(() => t.jobs.retried);
   async function cancel() {
     const answer = await call("post /v1/jobs/{id}/cancel", { id });
-    return answer.state === "running" ? t.jobs.cancelling : { text: t.jobs.cancelled, undo: retry };
+    return answer.state === "running" ? t.jobs.cancelling : t.jobs.cancelled;
   }
   return state === "failed" || state === "cancelled" ? (
     <Confirm label={t.retry} question={t.jobs.retryQuestion(name || id)} run={retry} />

@@ -41,7 +41,7 @@ export function JobList() {
         rows={(page) => page.jobs}
         rowKey={(job) => job.id}
         columns={[
-          [t.job, (job) => <a href={link("jobs", job.id)}>{job.name || <code>{job.id}</code>}</a>, 4],
+          [t.job, (job) => <a href={link("jobs", job.id)}>{job.name || <code>{job.id}</code>}</a>, 3.6],
           [t.state, (job) => <Badge state={jobState(job)} />, 2.2],
           [t.queue, ({ queue }) => <a href={refined({ queue })}>{queue}</a>],
           [t.jobs.submitted, (job) => <Time at={job.submitted} />, 4.2],

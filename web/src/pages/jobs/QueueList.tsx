@@ -25,7 +25,7 @@ export function QueueList() {
   const may = useRights();
   const query = useApi("get /v1/queues", {}, { every: 2000 });
   const { name = "", cursor = "" } = route.use().search;
-  const rest = (query.data?.queues ?? [])
+  const rest: Api["Queue"][] = (query.data?.queues ?? [])
     .filter((queue) => queue.name.includes(name) && queue.name >= cursor)
     .sort((a, b) => (a.name < b.name ? -1 : 1));
   return (
@@ -42,7 +42,7 @@ export function QueueList() {
               [t.queue, ({ name }) => <a href={listLink("jobs", { queue: name })}>{name}</a>, 3],
               [t.state, (queue) => <Badge state={queue.settings.paused ? "paused" : "active"} />],
               counted(t.jobs.waiting, "waiting"),
-              [t.jobs.oldest, (queue) => queue.counts.waiting > 0 && <Oldest queue={queue.name} />, 3],
+              [t.jobs.oldest, (queue) => <Time brief at={queue.oldest} />],
               counted(t.jobs.running, "running"),
               counted(t.jobs.succeeded, "succeeded"),
               counted(t.jobs.failed, "failed"),
@@ -54,17 +54,6 @@ export function QueueList() {
       </Loaded>
       <Pager next={rest[PAGE_ROWS]?.name} />
     </Page>
-  );
-}
-
-/** Jobs are listed newest first, so for a deep queue this is a lower bound, and says so. */
-function Oldest({ queue }: { queue: string }) {
-  const { data } = useApi("get /v1/jobs", { queue, state: "waiting", limit: 200 }, { every: 30_000 });
-  return (
-    <>
-      {data?.next && t.accuracy.at_least}
-      <Time brief at={data?.jobs.at(-1)?.submitted} />
-    </>
   );
 }
 

@@ -30,7 +30,7 @@ export function WorkerList() {
                 {id}
               </a>
             ),
-            2.5,
+            2.3,
           ],
           [t.state, (worker) => <Badge state={worker.state} />],
           [
@@ -47,7 +47,7 @@ export function WorkerList() {
             ({ load }) => t.jobs.loadOf(figure((load.cpu_millis ?? 0) / 1000), byteSize(load.memory_bytes ?? 0)),
             3,
           ],
-          [t.queues, (worker) => worker.profile.queues?.join(", "), 2.5],
+          [t.queues, (worker) => worker.profile.queues?.join(", "), 1.8],
           [t.jobs.lastPoll, (worker) => <Time brief at={worker.last_poll} />],
           [t.jobs.lastBeat, (worker) => <Time brief at={worker.last_beat} />],
         ]}

@@ -54,8 +54,8 @@ export function LetterList() {
             3.5,
           ],
           [t.letters.died, (letter) => <Time at={letter.died} />, 4.2],
-          [t.error, (letter) => letter.failure?.text, 4.5],
-          [t.destination, (letter) => letter.callback?.url, 4],
+          [t.error, (letter) => <span title={letter.failure?.text}>{inWords(letter.failure?.class ?? "")}</span>],
+          [t.destination, (letter) => letter.callback?.url, 5.5],
         ]}
         actions={may.change() && ((letter) => <LetterActions letter={letter} />)}
         empty={<Empty text={t.letters.none} command="boomtool dlq list" />}
@@ -90,7 +90,8 @@ function Causes({ filter }: { filter: LetterFilter }) {
                   t.error,
                   (group) => (
                     <>
-                      <span className="badge bad">{inWords(group.class)}</span> {group.error}
+                      <span className="badge bad">{inWords(group.class)}</span>{" "}
+                      {group.error.replace(`${group.callback}: `, "")}
                     </>
                   ),
                   8,

@@ -4,8 +4,10 @@ import { link, listLink } from "../../lib/route";
 import { t } from "../../texts";
 import { Loaded } from "../../ui/Loaded";
 
+export const overdueLink = () => listLink("tasks", { due_before: new Date().toISOString() });
+
 function placeOf(kind: string, may: Rights) {
-  if (kind === "overdue") return listLink("tasks", { due_before: new Date().toISOString() });
+  if (kind === "overdue") return overdueLink();
   if (kind === "dead_letters") return link("dead-letters");
   if (kind === "quota") return link("quotas");
   return may.steer ? link("cluster") : undefined;
@@ -16,21 +18,19 @@ export function Alarms() {
   const query = useApi("get /v1/alarms", {});
   const may = useRights();
   return (
-    <div className="stack">
-      <Loaded query={query}>
-        {({ alarms }) =>
-          alarms.length === 0
-            ? !query.error && <p className="notice good">{t.overview.allWell}</p>
-            : alarms.map(({ kind, severity, text, advice }, at) => (
-                <div key={at} className={`notice ${severity === "critical" ? "bad" : "warn"}`}>
-                  <a href={placeOf(kind, may)}>
-                    <strong>{text}</strong>
-                  </a>
-                  <p>{advice}</p>
-                </div>
-              ))
-        }
-      </Loaded>
-    </div>
+    <Loaded query={query}>
+      {({ alarms }) =>
+        alarms.length === 0
+          ? !query.error && <p className="notice good">{t.overview.allWell}</p>
+          : alarms.map(({ kind, severity, text, advice }, at) => (
+              <div key={at} className={`notice ${severity === "critical" ? "bad" : "warn"}`}>
+                <a href={placeOf(kind, may)}>
+                  <strong>{text}</strong>
+                </a>
+                <p>{advice}</p>
+              </div>
+            ))
+      }
+    </Loaded>
   );
 }

@@ -4,6 +4,7 @@ import { link, listLink } from "../../lib/route";
 import { duration } from "../../lib/time";
 import { t } from "../../texts";
 import { Failure, useLastError } from "../../ui/Loaded";
+import { overdueLink } from "./Alarms";
 
 function Sparkline({ values }: { values: number[] }) {
   const top = Math.max(1, ...values);
@@ -35,12 +36,12 @@ export function Rates() {
           <a key={name} className={`card tile ${tone}`} href={href}>
             <h2>{title}</h2>
             <p>
-              <b>{data ? figure(data.per_second[name]) : "–"}</b> {t.overview.aSecond}
+              <b>{data ? figure(data.per_second[name]) : "–"}</b> {t.overview.perSecond}
             </p>
             <Sparkline values={data?.seconds.map((second) => second[name]) ?? []} />
           </a>
         ))}
-        <a className="card tile" href={placeOfOverdue()}>
+        <a className="card tile" href={overdueLink()}>
           <h2>{t.overview.lateness}</h2>
           <p>
             <b>{late(data?.lateness_p50_ms)}</b> {t.overview.p50}
@@ -54,5 +55,3 @@ export function Rates() {
     </>
   );
 }
-
-const placeOfOverdue = () => listLink("tasks", { due_before: new Date().toISOString() });

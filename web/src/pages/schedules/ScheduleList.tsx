@@ -47,9 +47,9 @@ export function ScheduleList() {
               </span>
             ),
           ],
-          [t.repeats, (task) => <code>{ruleOf(task)}</code>, 4.4],
+          [t.repeats, (task) => <code>{ruleOf(task)}</code>, 4],
           [t.schedules.nextRun, (task) => <Time at={task.due} />, 4.2],
-          [t.destination, (task) => task.callback?.url, 3],
+          [t.destination, (task) => task.callback?.url, 2.4],
         ]}
         actions={may.change() && ((task) => <TaskActions task={task} />)}
         empty={

@@ -8,14 +8,18 @@ import { Card, Empty } from "../../ui/Page";
 import { Table } from "../../ui/Table";
 import { Time } from "../../ui/Time";
 
-type Due = { due: Api["Instant"] } & Partial<NonNullable<Api["Preview"]["instants"]>[number]>;
+type Due = { due: Api["Instant"] } & Partial<NonNullable<Api["NextTimes"]["instants"]>[number]>;
 
 export function NextRuns({ id }: { id: string }) {
   const query = useApi("get /v1/tasks/{id}/next-times", { id, limit: 10 });
   return (
-    <Card title={t.schedules.nextRuns}>
-      <Loaded query={query}>{(preview) => <Upcoming preview={preview} />}</Loaded>
-    </Card>
+    <Loaded query={query}>
+      {(preview) => (
+        <Card title={t.schedules.nextRuns}>
+          <Upcoming preview={preview} />
+        </Card>
+      )}
+    </Loaded>
   );
 }
 
@@ -42,7 +46,7 @@ function TimeLine({ runs }: { runs: Due[] }) {
 }
 
 /** The next runs in words, on a time line, and in the schedule's zone beside the viewer's. */
-export function Upcoming({ preview }: { preview: Api["Preview"] }) {
+export function Upcoming({ preview }: { preview: Api["NextTimes"] }) {
   const zone = viewerZone.use();
   const runs: Due[] = preview.instants?.length ? preview.instants : preview.times.map((due) => ({ due }));
   if (runs.length === 0) return <Empty text={t.schedules.noRuns} />;

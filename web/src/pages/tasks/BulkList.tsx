@@ -29,11 +29,11 @@ export function BulkList() {
               </>
             ),
           ],
-          [t.changed, (change) => <Meter value={change.done} max={change.found} />, 4],
+          [t.changed, (change) => <Meter value={change.done} max={change.found} />, 3.6],
           [t.tasks.lateCount, (change) => figure(change.too_late), 1.5],
           [t.tasks.alreadyGone, (change) => figure(change.not_found)],
           [t.tasks.refused, (change) => figure(change.refused), 1.5],
-          [t.client, (change) => change.client],
+          [t.client, (change) => change.client, 1.5],
           [t.started, (change) => <Time brief at={change.started} />],
         ]}
         actions={({ id, state }) =>

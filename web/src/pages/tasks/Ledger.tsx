@@ -1,11 +1,15 @@
 import { useApi } from "../../api/queries";
 import { inWords } from "../../lib/format";
 import { listLink } from "../../lib/route";
+import { millis } from "../../lib/time";
 import { t } from "../../texts";
 import { Badge } from "../../ui/Badge";
 import { Card, Empty } from "../../ui/Page";
 import { Paged, usePaging } from "../../ui/Paged";
 import { Time } from "../../ui/Time";
+
+/** Occurrences of a backfill are numbered from here. */
+const BACKFILLED = 2 ** 52;
 
 /** What became of each due instant. */
 export function Ledger({ id }: { id: string }) {
@@ -20,18 +24,26 @@ export function Ledger({ id }: { id: string }) {
         columns={[
           [
             t.tasks.occurrence,
-            ({ occurrence, count }) => (count > 1 ? `${occurrence}–${occurrence + count - 1}` : occurrence),
+            ({ occurrence, count }) =>
+              occurrence >= BACKFILLED
+                ? t.tasks.backfill
+                : count > 1
+                  ? `${occurrence}–${occurrence + count - 1}`
+                  : occurrence,
           ],
           [
             t.tasks.outcome,
-            ({ outcome }) => (
-              <a href={outcome === "dead" ? listLink("dead-letters", { task: id }) : undefined}>
-                <Badge state={outcome} />
-              </a>
-            ),
+            ({ outcome }) =>
+              outcome === "unknown" ? (
+                <span className="badge warn">{t.tasks.notRecorded}</span>
+              ) : (
+                <a href={outcome === "dead" ? listLink("dead-letters", { task: id }) : undefined}>
+                  <Badge state={outcome} />
+                </a>
+              ),
             2.6,
           ],
-          [t.due, (row) => <Time at={row.due} />, 4.2],
+          [t.due, (row) => <Time at={millis(row.due) ? row.due : null} />, 4.2],
           [t.spread, (row) => row.spread, 1.5],
           [t.fired, (row) => <Time brief at={row.fired} />],
           [t.attempts, (row) => row.attempts, 1.5],

@@ -29,7 +29,7 @@ export function TaskList() {
       title={t.tasksTitle}
       actions={
         <>
-          {total && <span className="muted">{t.taskCount(t.accuracy[total.accuracy] ?? "", total.count)}</span>}
+          <span className="total">{total && t.taskCount(t.accuracy[total.accuracy] ?? "", total.count)}</span>
           {!filter.name && !filter.name_part && <Open label={t.tasks.jumpToTime} dialog={<Jump />} />}
           {may.change() && <Open label={t.tasks.changeAll} dialog={<BulkForm filter={filter} />} />}
           {may.register && <Open primary label={t.registerTask} dialog={<RegisterTask />} />}
@@ -46,8 +46,8 @@ export function TaskList() {
           [t.task, (task) => <a href={link("tasks", task.id)}>{task.name || <code>{task.id}</code>}</a>, 3.6],
           [t.state, (task) => <Badge state={task.state} />],
           [t.due, (task) => <Time at={task.due} />, 4.2],
-          [t.destination, (task) => task.callback?.url, 3.6],
-          [t.labels, (task) => <Labels page="tasks" labels={task.labels} />, 2.6],
+          [t.destination, (task) => task.callback?.url, 3.4],
+          [t.labels, (task) => <Labels page="tasks" labels={task.labels} />, 2.3],
         ]}
         actions={may.change() && ((task) => <TaskActions task={task} />)}
         empty={

@@ -45,7 +45,7 @@ export function RegisterTask() {
 export function EditTask({ task }: { task: Api["Task"] }) {
   const zone = viewerZone.use();
   const patch = (change: Api["TaskChange"], version: number) =>
-    call("patch /v1/tasks/{id}", { id: task.id }, change, { headers: { "If-Match": `"${version}"` } });
+    call("patch /v1/tasks/{id}", { id: task.id }, change, { headers: { "If-Match": `"v${version}"` } });
 
   async function submit(values: Values) {
     const change = { ...deliveryOf(values, task), due: values.instant("due") };

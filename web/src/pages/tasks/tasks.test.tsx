@@ -16,7 +16,7 @@ test("a cancel asks first, and tells when it came too late", async () => {
   show(<TaskActions task={SAMPLE_TASK} />);
   await press("Cancel");
   expect(sent).toEqual([]);
-  await press("Cancel");
+  await press("Yes, cancel it");
   await screen.findByText("Too late: attempt 2 may be out.");
 });
 
@@ -28,8 +28,8 @@ test("an edit sends only what has changed, to the version that was seen, and can
   (await screen.findByText("Undo")).click();
   await screen.findByText("Undone.");
   expect(sent.map(({ headers, body }) => [headers["If-Match"], body])).toEqual([
-    ['"3"', { payload_base64: "w6k=", content_type: "text/plain" }],
-    ['"4"', { payload: "hello", content_type: "text/plain" }],
+    ['"v3"', { payload_base64: "w6k=", content_type: "text/plain" }],
+    ['"v4"', { payload: "hello", content_type: "text/plain" }],
   ]);
 });
 

@@ -24,5 +24,5 @@ test.each([
   const { container } = show(<Graph nodes={nodes} />);
   expect(container.querySelector("a")!.title).toBe("s0");
   expect(container.querySelectorAll("a").length).toBeLessThan(300);
-  expect(container.querySelector("path")!.getAttribute("d")!.split("M").length).toBeLessThan(1000);
+  expect(container.querySelectorAll("path").length).toBeLessThan(1000);
 });

@@ -1,14 +1,15 @@
-import { useEffect, useMemo, useRef, useState } from "react";
+import { memo, useEffect, useMemo, useRef, useState } from "react";
 import type { Api } from "../../api/types";
 import { figure, inWords } from "../../lib/format";
 import { refined, route } from "../../lib/route";
 import { t } from "../../texts";
 import { toneOf } from "../../ui/Badge";
 import { Took } from "../../ui/Took";
-import { BOX, edgePath, type GraphNode, layOut } from "./layout";
+import { BOX, edgePaths, type GraphNode, layOut, type Placed } from "./layout";
 
 /** Pixels that are drawn beyond what is seen, and scrolled before anything is drawn anew. */
-const SLACK = 400;
+const SLACK = 250;
+const HEIGHT_MAX = 420;
 
 interface Props {
   nodes: GraphNode[];
@@ -20,18 +21,18 @@ export function Graph({ nodes, steps }: Props) {
   const { placed, width, height } = useMemo(() => layOut(nodes), [nodes]);
   const [left, setLeft] = useState(0);
   const [top, setTop] = useState(0);
-  const { step: chosen, cursor } = route.use().search;
+  const chosen = route.use().search.step;
   const ref = useRef<HTMLDivElement>(null);
   const { near, edges } = useMemo(() => {
     const view = {
       left: left - SLACK,
       top: top - SLACK,
       right: left + innerWidth + 2 * SLACK,
-      bottom: top + 3 * SLACK,
+      bottom: top + HEIGHT_MAX + 2 * SLACK,
     };
     return {
       near: placed.filter(({ x, y }) => x >= view.left && x <= view.right && y >= view.top && y <= view.bottom),
-      edges: edgePath(placed, view),
+      edges: edgePaths(placed, view),
     };
   }, [placed, left, top]);
 
@@ -46,6 +47,7 @@ export function Graph({ nodes, steps }: Props) {
     <div
       ref={ref}
       className="graph"
+      style={{ maxHeight: HEIGHT_MAX }}
       role="group"
       aria-label={t.workflows.graph}
       tabIndex={0}
@@ -56,31 +58,37 @@ export function Graph({ nodes, steps }: Props) {
     >
       <div style={{ width, height }}>
         <svg aria-hidden>
-          <path d={edges} />
+          {edges.map((edge) => (
+            <path key={edge} d={edge} />
+          ))}
         </svg>
-        {near.map(({ node: { id, kind, fans_out }, x, y }) => {
-          const step = steps?.[id];
-          return (
-            <a
-              key={id}
-              href={refined({ step: id, cursor })}
-              title={id}
-              aria-current={id === chosen}
-              data-fan={fans_out}
-              className={toneOf(step?.state ?? "")}
-              style={{ left: x, top: y, ...BOX }}
-            >
-              <strong>
-                {id}
-                {step?.children ? ` × ${figure(step.children)}` : ""}
-              </strong>{" "}
-              <small>
-                {step?.state ?? inWords(kind)} {step && <Took {...step} />}
-              </small>
-            </a>
-          );
-        })}
+        {near.map((place) => (
+          <StepBox key={place.node.id} place={place} step={steps?.[place.node.id]} />
+        ))}
       </div>
     </div>
   );
 }
+
+const StepBox = memo(function StepBox({ place, step }: { place: Placed; step?: Api["WorkflowStep"] }) {
+  const { id, kind, fans_out } = place.node;
+  const { step: chosen, cursor } = route.use().search;
+  return (
+    <a
+      href={refined({ step: id, cursor })}
+      title={id}
+      aria-current={id === chosen}
+      data-fan={fans_out}
+      className={toneOf(step?.state ?? "")}
+      style={{ left: place.x, top: place.y, ...BOX }}
+    >
+      <strong>
+        {id}
+        {step?.children ? ` × ${figure(step.children)}` : ""}
+      </strong>{" "}
+      <small>
+        {step?.state ?? inWords(kind)} {step && <Took {...step} />}
+      </small>
+    </a>
+  );
+});

@@ -2,18 +2,20 @@ import { useQuery } from "@tanstack/react-query";
 import { useEffect, useMemo } from "react";
 import { call } from "../../api/client";
 import type { Api } from "../../api/types";
+import { sum } from "../../lib/format";
+import { MINUTE } from "../../lib/time";
 import { Loaded } from "../../ui/Loaded";
 import { Graph } from "./Graph";
 import { runHasEnded } from "./actions";
 
-/** The steps of the definition. Children come behind them in the list, and are left to the table. */
+/** The steps of the definition. Their children are left to the table. */
 async function ownSteps(id: string, signal: AbortSignal) {
   const steps: Api["WorkflowStep"][] = [];
   let cursor: string | undefined;
   do {
     const page = await call("get /v1/runs/{id}/steps", { id, cursor, limit: 1000 }, undefined, { signal });
     steps.push(...page.steps.filter((step) => !step.parent));
-    cursor = page.steps.at(-1)?.parent ? undefined : (page.next ?? undefined);
+    cursor = page.next ?? undefined;
   } while (cursor);
   return steps;
 }
@@ -35,8 +37,14 @@ export function RunGraph({ run }: { run: Api["WorkflowRun"] }) {
     queryFn: ({ signal }: { signal: AbortSignal }) => ownSteps(run.id, signal),
   };
   const shape = useQuery({ ...options, select: shapeOf });
-  const { data, refetch } = useQuery({ ...options, refetchInterval: runHasEnded(run) ? 15_000 : 3000 });
+  // Reading all steps is costly for a large run: it is followed at a pace of a thousand steps a second.
+  const total = sum(Object.values(run.steps));
+  const news = total > 1000 ? run.state : run.steps;
+  const { data, refetch } = useQuery({
+    ...options,
+    refetchInterval: Math.max(runHasEnded(run) ? MINUTE : 3000, total),
+  });
   const steps = useMemo(() => Object.fromEntries(data?.map((step) => [step.id, step]) ?? []), [data]);
-  useEffect(() => void refetch({ cancelRefetch: false }), [run.steps, refetch]);
+  useEffect(() => void refetch(), [news, refetch]);
   return <Loaded query={shape}>{(nodes) => <Graph nodes={nodes} steps={steps} />}</Loaded>;
 }

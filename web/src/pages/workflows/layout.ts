@@ -1,8 +1,8 @@
 import type { Api } from "../../api/types";
 
 /** Pixels of a step's box, and of the cell that it stands in. */
-export const BOX = { width: 164, height: 50 };
-const CELL = { width: 208, height: 68 };
+export const BOX = { width: 152, height: 50 };
+const CELL = { width: 196, height: 68 };
 const MARGIN = 20;
 
 export type GraphNode = Pick<Api["WorkflowStep"], "id" | "kind" | "after" | "finally"> & { fans_out: boolean };
@@ -21,7 +21,10 @@ export interface Viewport {
   bottom: number;
 }
 
-/** Columns from left to right, each step behind all that it waits for and level with the highest of them if there is room. No recursion: chains are long. */
+/**
+ * Columns from left to right, each step behind all that it waits for and level with the highest of them if there is
+ * room. No recursion: chains are long.
+ */
 export function layOut(nodes: GraphNode[]) {
   const awaited = new Set(nodes.flatMap((node) => node.after));
   const ends = nodes.filter((node) => !node.finally && !awaited.has(node.id)).map((node) => node.id);
@@ -53,8 +56,11 @@ export function layOut(nodes: GraphNode[]) {
   return { placed, width: x - MARGIN, height };
 }
 
-/** One SVG path of the edges that cross the viewport. They run in the gaps between boxes, and are cut off at its border, so that a fan of thousands is a few lines. */
-export function edgePath(placed: Placed[], view: Viewport): string {
+/**
+ * The SVG paths of the edges that cross the viewport. They run in the gaps between boxes, and are cut off at its
+ * border, so that a fan of thousands is a few lines.
+ */
+export function edgePaths(placed: Placed[], view: Viewport): string[] {
   const cutX = (x: number) => Math.min(Math.max(x, view.left), view.right);
   const cutY = (y: number) => Math.min(Math.max(y + BOX.height / 2, view.top), view.bottom);
   const gap = (CELL.width - BOX.width) / 2;
@@ -64,6 +70,7 @@ export function edgePath(placed: Placed[], view: Viewport): string {
       const start = from.x + BOX.width;
       if (to.x < view.left || start > view.right) continue;
       const [y1, y2] = [cutY(from.y), cutY(to.y)];
+      if (y1 === y2 && (y1 === view.top || y1 === view.bottom)) continue;
       const lane = to.x - from.x > CELL.width ? cutY(from.y + CELL.height / 2) : undefined;
       const [x1, x2] = [cutX(start), cutX(to.x)];
       const curve = (x: number, a: number, b: number) => `C${x + gap} ${a} ${x + gap} ${b} ${x + 2 * gap} ${b}`;
@@ -74,5 +81,5 @@ export function edgePath(placed: Placed[], view: Viewport): string {
             : `${curve(x1, y1, lane)}H${x2 - 2 * gap}${curve(x2 - 2 * gap, lane, y2)}`),
       );
     }
-  return [...edges].join("");
+  return [...edges];
 }

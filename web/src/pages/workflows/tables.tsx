@@ -4,9 +4,12 @@ import { inWords } from "../../lib/format";
 import { refined, route } from "../../lib/route";
 import { t } from "../../texts";
 import { Badge } from "../../ui/Badge";
+import { Filters } from "../../ui/Filters";
 import { Paged, usePaging } from "../../ui/Paged";
 import { Time } from "../../ui/Time";
 import { Took } from "../../ui/Took";
+
+const STATES = ["waiting", "ready", "running", "succeeded", "failed", "skipped", "omitted", "cancelled"];
 
 function StepLink({ step }: { step: string }) {
   return (
@@ -20,20 +23,23 @@ export function StepTable({ id }: { id: string }) {
   const state = route.use().search.state as Api["WorkflowStep"]["state"];
   const query = useApi("get /v1/runs/{id}/steps", { id, state, ...usePaging() }, { live: true });
   return (
-    <Paged
-      label={t.workflows.steps}
-      query={query}
-      rows={(page) => page.steps}
-      rowKey={(step) => step.id}
-      columns={[
-        [t.workflows.step, (step) => <StepLink step={step.id} />, 3],
-        [t.state, (step) => <Badge state={step.state} />, 2.2],
-        [t.workflows.kind, (step) => inWords(step.kind)],
-        [t.started, (step) => <Time at={step.started} />, 4.2],
-        [t.took, (step) => <Took {...step} />, 1.5],
-        [t.reason, (step) => step.reason, 6],
-      ]}
-    />
+    <>
+      <Filters filters={[{ name: "state", label: t.state, options: STATES }]} />
+      <Paged
+        label={t.workflows.steps}
+        query={query}
+        rows={(page) => page.steps}
+        rowKey={(step) => step.id}
+        columns={[
+          [t.workflows.step, (step) => <StepLink step={step.id} />, 3],
+          [t.state, (step) => <Badge state={step.state} />, 2.2],
+          [t.workflows.kind, (step) => inWords(step.kind)],
+          [t.started, (step) => <Time at={step.started} />, 4.2],
+          [t.took, (step) => <Took {...step} />, 1.5],
+          [t.reason, (step) => step.reason, 6],
+        ]}
+      />
+    </>
   );
 }
 
