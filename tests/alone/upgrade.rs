@@ -55,7 +55,7 @@ fn timetable(receiver: &Receiver, key: u32) -> proto::Task {
         payload: "on time".into(),
         dedup_key: format!("timetable-{key}"),
         callback: Some(proto::CallbackConfig { endpoint: receiver.endpoint(), ..Default::default() }),
-        timetable: Some(proto::Timetable { cron, zone, count: 1, ..Default::default() }),
+        timetable: Some(proto::Timetable { cron, zone, count: 1, ..Default::default() }.into()),
         ..Default::default()
     }
 }

@@ -13,7 +13,7 @@ use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
 use rustyline::{Behavior, Config, Editor};
 
-use super::args::schedule::ScheduleCommand;
+use super::args::schedule::{AsTask, ScheduleCommand};
 use super::args::task::TaskCommand;
 use super::args::{Cli, Command, Global, ShellArgs};
 use super::output::note;
@@ -246,7 +246,7 @@ fn is_watch(command: &Command) -> bool {
     match command {
         Command::Task(TaskCommand::Get(args)) => args.watch.is_some(),
         Command::Task(TaskCommand::List(args)) => args.watch.is_some(),
-        Command::Schedule(ScheduleCommand::List(args)) => args.watch.is_some(),
+        Command::Schedule(ScheduleCommand::AsTask(AsTask::List(args))) => args.watch.is_some(),
         _ => false,
     }
 }

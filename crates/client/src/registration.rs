@@ -131,7 +131,7 @@ impl Registration {
             origin: None,
             headers: self.headers.as_deref().map(convert::headers_to),
             schedule: self.schedule,
-            timetable: self.timetable.as_deref().map(convert::timetable_to),
+            timetable: self.timetable.as_deref().map(convert::timetable_to).map(Box::new),
         }
     }
 }

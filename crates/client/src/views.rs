@@ -165,7 +165,7 @@ impl TaskView {
                 0 => None,
                 every => known(convert::recurrence_from(every, details.recurrence.as_ref()))?,
             },
-            timetable: valid(details.timetable, convert::timetable_from)?.map(Box::new),
+            timetable: valid(details.timetable.map(|boxed| *boxed), convert::timetable_from)?.map(Box::new),
             pause_note: details.pause_note,
             occurrence: details.occurrence,
             attempt: details.attempt,

@@ -14,6 +14,9 @@ fn what_is_committed_comes_of_the_contracts() {
     tonic_prost_build::configure()
         // Payloads travel as reference-counted bytes: a batch is decoded without copying each payload.
         .bytes(".")
+        // Few tasks have one, and every request would be larger by it.
+        .boxed(".boomerang.Task.timetable")
+        .boxed(".boomerang.TaskDetails.timetable")
         .client_mod_attribute(".", "#[cfg(feature = \"grpc\")]")
         .server_mod_attribute(".", "#[cfg(feature = \"grpc\")]")
         .emit_rerun_if_changed(false)

@@ -65,7 +65,7 @@ impl Operation for Task {
     async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let (keeper, other) = (session.clone(), service.clone());
         if !service.router.leads_any() {
-            let work = async move { register_elsewhere(&other, &keeper, self).await };
+            let work = async move { register_elsewhere(&other, &keeper, self).await }.boxed();
             return in_the_background(service, respond, work).await;
         }
         let kept = self.clone();

@@ -159,7 +159,7 @@ pub(super) fn details(
     let policy = policy.map(|row| row.policy);
     let (_, occurrence) = shard::shown_as(id, &task, at.occurrence);
     let (timetable, anchor_ms) =
-        task.timed().map(|timed| (timetable_to(&timed.own.timetable), timed.own.anchor_ms)).unzip();
+        task.timed().map(|timed| (Box::new(timetable_to(&timed.own.timetable)), timed.own.anchor_ms)).unzip();
     let tags = task.tags.unwrap_or_default();
     Ok(TaskDetails {
         task_id: id.to_string(),

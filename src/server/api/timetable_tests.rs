@@ -18,7 +18,7 @@ fn each_second() -> Timetable {
 }
 
 fn schedule(timetable: &Timetable) -> Task {
-    Task { name: "s".into(), schedule: true, timetable: Some(timetable_to(timetable)), ..Task::default() }
+    Task { name: "s".into(), schedule: true, timetable: Some(timetable_to(timetable).into()), ..Task::default() }
 }
 
 async fn details(rig: &Rig) -> TaskDetails {

@@ -27,7 +27,9 @@ macro_rules! paged {
     ($($request:ident),+) => {$(
         impl Paged for proto::$request {
             fn filter(&self) -> Vec<u8> {
-                Self { limit: 0, next_token: String::new(), ..self.clone() }.encode_to_vec()
+                let mut filter = self.clone();
+                (filter.limit, filter.next_token) = (0, String::new());
+                filter.encode_to_vec()
             }
 
             fn token(&mut self) -> &mut String {

@@ -167,7 +167,7 @@ impl NewTask {
             due_ms: due.map_or(0, |due| due.0.max(1)),
             repeat_interval_ms: every_ms,
             recurrence: self.every.map(|_| recurrence),
-            timetable,
+            timetable: timetable.map(Box::new),
             dedup_key: self.idempotency_key.unwrap_or_default(),
             dedup_ttl_ms: self.idempotency_ttl.map_or(0, |ttl| ttl.0),
             name: self.name.unwrap_or_default(),

@@ -150,7 +150,7 @@ impl From<TaskDetails> for Task {
             overlap: recurrence.is_some_and(|recurrence| recurrence.overlap),
             count: recurrence.map(|recurrence| recurrence.count).filter(|count| *count > 0),
             until: recurrence.map(|recurrence| recurrence.until_ms).filter(|until| *until > 0).map(Instant),
-            timetable: task.timetable.map(Timetable::from),
+            timetable: task.timetable.map(|boxed| Timetable::from(*boxed)),
             pause_note: task.pause_note,
             occurrence: task.occurrence,
             attempt: task.attempt,

@@ -168,6 +168,8 @@ mod tests {
         };
         assert_eq!(timetable_from(&timetable_to(&full)), Ok(full));
         assert!(timetable_from(&proto::Timetable { overlap: 9, ..plain.clone() }).is_err());
-        assert!(timetable_of(&proto::Task { timetable: Some(plain), delay_ms: 1, ..Default::default() }).is_err());
+        assert!(
+            timetable_of(&proto::Task { timetable: Some(plain.into()), delay_ms: 1, ..Default::default() }).is_err()
+        );
     }
 }

@@ -1036,8 +1036,8 @@ pub struct Task {
     #[prost(bool, tag = "31")]
     pub schedule: bool,
     /// When it is due, instead of delay_ms, due_ms, repeat_interval_ms and recurrence. Since the cluster writes format 16.
-    #[prost(message, optional, tag = "32")]
-    pub timetable: ::core::option::Option<Timetable>,
+    #[prost(message, optional, boxed, tag = "32")]
+    pub timetable: ::core::option::Option<::prost::alloc::boxed::Box<Timetable>>,
 }
 /// Which of a sender's registrations this is. One that comes again gets the answer to the first, and nothing is stored
 /// twice; the node remembers only those that the sender has had no answer to.
@@ -3409,8 +3409,8 @@ pub struct TaskDetails {
     #[prost(bool, tag = "34")]
     pub schedule: bool,
     /// As it was registered; repeat_interval_ms is then 0, and there is no recurrence.
-    #[prost(message, optional, tag = "35")]
-    pub timetable: ::core::option::Option<Timetable>,
+    #[prost(message, optional, boxed, tag = "35")]
+    pub timetable: ::core::option::Option<::prost::alloc::boxed::Box<Timetable>>,
     /// Why it is paused.
     #[prost(string, tag = "36")]
     pub pause_note: ::prost::alloc::string::String,
@@ -5308,7 +5308,7 @@ pub struct GetWorkflowResponse {
     #[prost(message, repeated, tag = "5")]
     pub graph: ::prost::alloc::vec::Vec<WorkflowNode>,
 }
-/// The latest version of each workflow, by name.
+/// The latest version of each workflow (of the caller, or of an administrator), by name.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListWorkflowsRequest {
@@ -5480,7 +5480,7 @@ pub struct PlaceRunResponse {
     #[prost(uint64, tag = "7")]
     pub serial: u64,
 }
-/// Starts each workflow whose latest version names the event.
+/// Starts each workflow (of the caller, or of an administrator) whose latest version names the event.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PublishEventRequest {

@@ -28,7 +28,7 @@ pub(super) fn task(token: Token, table: &Table, url: &str) -> proto::Task {
         dedup_key: token.to_string(),
         callback: Some(callback),
         retry: Some(retry),
-        timetable: Some(timetable(table)),
+        timetable: Some(timetable(table).into()),
         ..Default::default()
     }
 }

@@ -14,7 +14,7 @@ const PAGES_MAX: usize = 20;
 /// Registers the task of a job whose key is its id. A conflict if another one has that id.
 pub(super) async fn register(caller: &Caller, job: &proto::NewJob, line: &str) -> Result<String, Failure> {
     let mut task = proto::Task {
-        timetable: Some(proto::Timetable { cron: vec![line.to_owned()], ..Default::default() }),
+        timetable: Some(proto::Timetable { cron: vec![line.to_owned()], ..Default::default() }.into()),
         dedup_key: format!("{RECURRING_ID}-{}", job.dedup_key),
         // These clients do not expect a failed command to run again before it is due.
         retry: Some(proto::RetryPolicy { max_attempts: 1, ..Default::default() }),
