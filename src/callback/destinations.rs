@@ -28,7 +28,7 @@ use super::gate::{CoolDowns, Evidence, Gate, Pass};
 use super::shares::Shares;
 use super::{CallbackSettings, Ticket, Waiters};
 use crate::task::locks::Mutex;
-use crate::task::{Callback, ClientNumber, Failure, FailureClass, NamespaceId, Protocol};
+use crate::task::{Callback, ClientNumber, Endpoint, Failure, FailureClass, NamespaceId, Protocol};
 
 /// The ways to a receiver that differ in how many attempts they carry, or in what their success shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,12 +145,7 @@ impl Destinations {
     }
 
     /// The same for a queue, at which each client has a gate of its own.
-    pub fn admit_to_queue(
-        &self,
-        namespace: NamespaceId,
-        queue: &impl std::fmt::Display,
-        ticket: Ticket,
-    ) -> Option<Permit> {
+    pub fn admit_to_queue(&self, namespace: NamespaceId, queue: &Endpoint, ticket: Ticket) -> Option<Permit> {
         self.admit_by(Way::Queue, &format!("{}/{}/{queue}", namespace.0, ticket.client.0), ticket)
     }
 

@@ -58,6 +58,7 @@ use udp::Udp;
 
 use crate::sealing::Keyring;
 use crate::task::locks::Mutex;
+use crate::task::workflow::NESTING_MAX;
 use crate::task::{
     Callback, ClientNumber, Delivery, Endpoint, Failure, FailureClass, GroupId, InstantMs, NamespaceId, Outcome, Owner,
     Protocol, Tags, TaskId,
@@ -75,6 +76,9 @@ const ERROR_CHARS_MAX: usize = 300;
 /// Attempts that may wait for their jobs on one node, and those of one client at one queue. Others wait in line, without a job yet.
 const JOBS_MAX: usize = 32_768;
 const JOBS_PER_QUEUE_MAX: usize = 4_096;
+/// The same for each further pool of [`pool_of`].
+const RUNS_MAX: usize = 16_384;
+const POOLS: usize = 3 + NESTING_MAX as usize;
 
 #[derive(Debug, Clone, Copy)]
 pub struct CallbackSettings {
@@ -154,7 +158,7 @@ struct CallbacksInner {
     destinations: Destinations,
     transports: Transports,
     /// Places for attempts that become jobs, apart from the others because they may be taken for hours.
-    job_places: Destinations,
+    job_places: [Destinations; POOLS],
     queues: SetOnce<Arc<dyn Queues>>,
 }
 
@@ -187,6 +191,19 @@ pub struct StepOrigin {
     pub version: u64,
     /// Whatever has the key is to be cancelled, and nothing is to run under it later.
     pub is_recall: bool,
+}
+
+/// The pool in which an attempt holds a place until its job or run ends. It only waits for attempts in other pools, or else runs
+/// could hold all the places that their own steps need.
+fn pool_of(callback: &Callback, step: Option<StepOrigin>) -> usize {
+    match step {
+        Some(step) if step.is_recall => 1,
+        _ if callback.is_queue() => 0,
+        None => 2,
+        Some(step) if step.depth < NESTING_MAX => 3 + step.depth as usize,
+        // It is refused, and so is over as soon as a recall.
+        Some(_) => 1,
+    }
 }
 
 /// How attempts leave.
@@ -256,9 +273,11 @@ impl Callbacks {
         transports: Transports,
     ) -> Self {
         let destinations = Destinations::new(settings, out);
-        let for_jobs =
-            CallbackSettings { in_flight_max: JOBS_PER_QUEUE_MAX, in_flight_of_all_max: JOBS_MAX, ..settings };
-        let job_places = Destinations::new(for_jobs, Arc::default());
+        let job_places = std::array::from_fn(|pool| {
+            let in_flight_of_all_max = if pool == 0 { JOBS_MAX } else { RUNS_MAX };
+            let limits = CallbackSettings { in_flight_max: JOBS_PER_QUEUE_MAX, in_flight_of_all_max, ..settings };
+            Destinations::new(limits, Arc::default())
+        });
         let inner = Arc::new(CallbacksInner { settings, destinations, transports, job_places, queues: SetOnce::new() });
         let weak = Arc::downgrade(&inner);
         tokio::spawn(async move {
@@ -281,7 +300,7 @@ impl Callbacks {
     /// Who is told of attempts that wait. Set once, before the first of them, and kept as long as this handle is: what
     /// they hold of whoever holds this handle, they must hold weakly.
     pub fn set_waiters(&self, waiters: Arc<dyn Waiters>) {
-        self.inner.job_places.set_waiters(waiters.clone());
+        self.inner.job_places.iter().for_each(|pool| pool.set_waiters(waiters.clone()));
         self.inner.destinations.set_waiters(waiters);
     }
 
@@ -296,19 +315,21 @@ impl Callbacks {
         self.inner.destinations.admit(callback, ticket)
     }
 
-    /// The same for an attempt that becomes a job.
+    /// The same for an attempt that becomes a job or a run.
     pub fn admit_to_queue(
         &self,
         namespace: NamespaceId,
-        queue: &impl std::fmt::Display,
+        callback: &Callback,
+        step: Option<StepOrigin>,
         ticket: Ticket,
     ) -> Option<Permit> {
-        self.inner.job_places.admit_to_queue(namespace, queue, ticket)
+        self.inner.job_places[pool_of(callback, step)].admit_to_queue(namespace, &callback.endpoint, ticket)
     }
 
     pub fn counts(&self) -> CallbackCounts {
         let counts = self.inner.destinations.counts();
-        CallbackCounts { waiting: counts.waiting + self.inner.job_places.counts().waiting, ..counts }
+        let in_pools: usize = self.inner.job_places.iter().map(|pool| pool.counts().waiting).sum();
+        CallbackCounts { waiting: counts.waiting + in_pools, ..counts }
     }
 
     /// One attempt as a job. It has no time limit, and the breaker does not hear how it ends.
@@ -353,7 +374,7 @@ impl CallbacksInner {
     /// Closes connections that have not been used for `idle_for`.
     fn keep_house(&self, idle_for: Duration) {
         self.destinations.forget_idle(self.settings.idle_timeout);
-        self.job_places.forget_idle(self.settings.idle_timeout);
+        self.job_places.iter().for_each(|pool| pool.forget_idle(self.settings.idle_timeout));
         if let Transports::Sockets(sockets) = &self.transports {
             sockets.keep_house(idle_for);
         }

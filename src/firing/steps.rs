@@ -358,7 +358,7 @@ impl Dispatcher {
                 let ticket = Ticket { client: task.owner.client, group, term, task: id, due_ms };
                 let permit = match callback.is_long() {
                     true => {
-                        self.with.callbacks.admit_to_queue(task.owner.namespace, &line_of(task, &ready.policy), ticket)
+                        self.with.callbacks.admit_to_queue(task.owner.namespace, callback, step_origin(task), ticket)
                     }
                     false => self.with.callbacks.admit(callback, ticket),
                 };
@@ -526,13 +526,6 @@ impl Attempt {
 fn step_origin(task: &TaskRow) -> Option<StepOrigin> {
     let Duty::Deliver(StepDuty { run, depth, version, recalls, .. }) = task.role.duty()? else { return None };
     Some(StepOrigin { run, depth, version, is_recall: recalls.is_some() })
-}
-
-/// The line in which an attempt waits to become a job or a run. None waits behind those that wait for it: a step not behind the runs
-/// above it, a recall not behind jobs.
-fn line_of(task: &TaskRow, policy: &Policy) -> String {
-    let level = step_origin(task).map(|step| (step.depth, step.is_recall));
-    format!("{}/{}/{level:?}", policy.callback.protocol, policy.callback.endpoint)
 }
 
 /// Where each of the due tasks stands. `None`: not at, or before, the instant given.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::codec::stored;
 use super::run_keys::{At, hash_of};
 use crate::task::workflow::{Child, Edges, Head, Step, StepNumber, StepState, Tally};
-use crate::task::{ClientId, DedupHash, InstantMs, Owner, Secret, TaskId, WorkflowName};
+use crate::task::{ClientId, DedupHash, InstantMs, Owner, Reach, Secret, TaskId, WorkflowName};
 
 /// Children in one [`ItemsRow`].
 pub const ITEMS_PER_PAGE: u32 = 128;
@@ -45,9 +45,18 @@ pub struct CatalogRow {
 pub struct WorkflowRow {
     /// The client that stored the first version.
     pub owner: Owner,
+    /// That of the client that stored the latest version.
+    pub reach: Reach,
     pub latest: Summary,
     /// Oldest first.
     pub kept: VecDeque<KeptVersion>,
+}
+
+impl WorkflowRow {
+    /// Whether an event starts it. The run gets the publisher's data, name and quota, so the author must have a right to these.
+    pub fn hears(&self, event: &str, publisher: Owner) -> bool {
+        self.reach.holds(publisher) && self.latest.events.iter().any(|named| named == event)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

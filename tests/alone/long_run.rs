@@ -1,4 +1,4 @@
-//! A long run of a workflow on three nodes, whose leader is killed again and again while steps are out.
+//! Runs of workflows on three nodes, whose leaders are killed again and again while steps are out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -80,6 +80,23 @@ fn answered<R: Request>(runtime: &Runtime, client: &Client, request: R) -> R::An
     eventually_within(WITHIN, "the cluster answers", || runtime.block_on(client.call(request.clone())))
 }
 
+fn connect(runtime: &Runtime, cluster: &Cluster) -> Client {
+    let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.started.tcp.to_string()).collect();
+    let credentials = Credentials::Password { client_id: "admin".parse().unwrap(), password: ADMIN_PASSWORD.into() };
+    runtime.block_on(Client::connect(Options::new(addresses, credentials))).unwrap()
+}
+
+/// The output of a run, which must succeed.
+fn succeeded(runtime: &Runtime, client: &Client, run_id: String) -> String {
+    let get = proto::GetWorkflowRunRequest { run_id, wait_ms: 5_000 };
+    let run = eventually_within(WITHIN, "the run ends", || {
+        let run = answered(runtime, client, get.clone()).run.unwrap();
+        if run.ended_ms > 0 { Ok(run) } else { Err(format!("{run:?}")) }
+    });
+    assert_eq!(run.state(), workflow_run::State::Succeeded, "{run:?}");
+    run.output
+}
+
 fn finishes(steps: usize, kills: usize) {
     let _alone = alone();
     let (mut cluster, runtime) = (Cluster::with_peers(3, &[]), Runtime::new().unwrap());
@@ -88,9 +105,7 @@ fn finishes(steps: usize, kills: usize) {
     let sink = seen.clone();
     let take = move |received: &Received| sink.lock().take(received, width);
     let receiver = runtime.block_on(Receiver::listen(Protocol::Tcp, "127.0.0.1:0", None, take)).unwrap();
-    let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.started.tcp.to_string()).collect();
-    let credentials = Credentials::Password { client_id: "admin".parse().unwrap(), password: ADMIN_PASSWORD.into() };
-    let client = runtime.block_on(Client::connect(Options::new(addresses, credentials))).unwrap();
+    let client = connect(&runtime, &cluster);
     let put =
         proto::PutWorkflowRequest { name: "long".into(), text: definition(width, &receiver), ..Default::default() };
     answered(&runtime, &client, put);
@@ -114,12 +129,7 @@ fn finishes(steps: usize, kills: usize) {
         cluster.nodes[leader].restart();
     }
 
-    let get = proto::GetWorkflowRunRequest { run_id, wait_ms: 5_000 };
-    let run = eventually_within(WITHIN, "the run ends", || {
-        let run = answered(&runtime, &client, get.clone()).run.unwrap();
-        if run.ended_ms > 0 { Ok(run) } else { Err(format!("{run:?}")) }
-    });
-    assert_eq!(run.state(), workflow_run::State::Succeeded, "{run:?}");
+    succeeded(&runtime, &client, run_id);
     cluster.assert_replicas_agree();
     let seen = seen.lock();
     assert!(seen.wrong.is_empty(), "{:#?}", seen.wrong);
@@ -136,4 +146,82 @@ fn a_run_finishes_though_its_leader_is_killed() {
 #[ignore = "takes a minute: make long-run"]
 fn a_run_of_ten_thousand_steps_finishes_though_its_leader_is_killed_ten_times() {
     finishes(10_000, 10);
+}
+
+#[test]
+fn waiting_steps_outlast_a_move_of_their_slots_and_the_death_of_each_node() {
+    /// Half of the slots move, so some of these do.
+    const RUNS: usize = 16;
+    let _alone = alone();
+    let (mut cluster, runtime) = (Cluster::with_peers(3, &["--shards", "2"]), Runtime::new().unwrap());
+    let client = connect(&runtime, &cluster);
+    let mut steps = vec![
+        json!({"id": "job", "queue": "q"}),
+        json!({"id": "sub", "workflow": "child"}),
+        json!({"id": "go", "signal": "go", "timeout": "1h"}),
+    ];
+    let calls = Arc::new(Mutex::new(BTreeSet::new()));
+    let _receivers = [("tcp", Protocol::Tcp), ("grpc", Protocol::Grpc), ("udp", Protocol::Udp)].map(|(id, protocol)| {
+        let sink = calls.clone();
+        let take = move |received: &Received| -> Answer {
+            sink.lock().insert((id, received.payload.to_vec()));
+            Reply::Accept.into()
+        };
+        let receiver = runtime.block_on(Receiver::listen(protocol, "127.0.0.1:0", None, take)).unwrap();
+        let callback = json!({"url": format!("{id}://{}", receiver.local_addr()), "acknowledge": id == "udp"});
+        steps.push(json!({"id": id, "after": ["go"], "callback": callback, "payload": "{{run.id}}", "retry": {"attempts": 9}}));
+        receiver
+    });
+    let child = json!({"steps": [steps[0]], "output": "{{steps.job.output}}"});
+    let output = ["{{steps.job.output}}", "{{steps.sub.output}}", "{{steps.go.output}}"];
+    for (name, definition) in [("child", child), ("w", json!({"steps": steps, "output": output}))] {
+        let put = proto::PutWorkflowRequest { name: name.into(), text: definition.to_string(), ..Default::default() };
+        answered(&runtime, &client, put);
+    }
+    let start = |key: usize| {
+        let start = proto::StartWorkflowRequest { name: "w".into(), dedup_key: key.to_string(), ..Default::default() };
+        answered(&runtime, &client, start).run_id
+    };
+    let links = |run_id: &String| {
+        eventually_within(WITHIN, "the job and the child run exist", || {
+            let list = proto::ListWorkflowStepsRequest { run_id: run_id.clone(), ..Default::default() };
+            let steps = answered(&runtime, &client, list).steps;
+            let links = [steps[0].job_id.clone(), steps[1].child_run_id.clone()];
+            if links.iter().any(String::is_empty) { Err(format!("{steps:?}")) } else { Ok(links) }
+        })
+    };
+    let runs: Vec<String> = (0..RUNS).map(start).collect();
+    let linked: Vec<_> = runs.iter().map(links).collect();
+
+    cluster.ok(&["cluster", "rebalance", "--groups", "4"]);
+    for node in &mut cluster.nodes {
+        node.kill();
+        node.restart();
+    }
+    cluster.wait_until_whole(3);
+
+    for (key, run_id) in runs.iter().enumerate() {
+        assert_eq!(start(key), *run_id, "the idempotency key is lost");
+        let signal =
+            proto::SignalWorkflowRunRequest { run_id: run_id.clone(), signal: "go".into(), payload: "2".into() };
+        answered(&runtime, &client, signal);
+    }
+    let poll = proto::PollRequest { queues: vec!["q".into()], worker_id: "w".into(), slots: 99, ..Default::default() };
+    let mut jobs = BTreeSet::new();
+    eventually_within(WITHIN, "each job comes once", || {
+        for proto::Lease { job, token, .. } in answered(&runtime, &client, poll.clone()).leases {
+            let (job_id, outcome) = (job.unwrap().job_id, proto::finish_job_request::Outcome::Complete.into());
+            jobs.insert(job_id.clone());
+            let finish = proto::FinishJobRequest { job_id, token, outcome, result: "1".into(), ..Default::default() };
+            answered(&runtime, &client, finish);
+        }
+        let count = jobs.len();
+        if count == 2 * RUNS { Ok(()) } else { Err(count) }
+    });
+    for (run_id, before) in runs.iter().zip(linked) {
+        assert_eq!(succeeded(&runtime, &client, run_id.clone()), "[1,1,2]");
+        assert_eq!(links(run_id), before, "a job or a child run was started again");
+    }
+    assert_eq!(calls.lock().len(), 3 * RUNS, "each run calls by each protocol");
+    cluster.assert_replicas_agree();
 }

@@ -476,3 +476,26 @@ async fn a_receiver_that_hangs_takes_its_limit_and_nothing_from_the_others() {
     assert!(!hanging.is_finished() && told.try_recv().is_err());
     hanging.abort();
 }
+
+#[tokio::test]
+async fn runs_that_hold_all_their_places_leave_room_for_their_steps() {
+    struct Deaf;
+    impl Waiters for Deaf {
+        fn go(&self, _: Vec<(Ticket, Permit)>) {}
+        fn down(&self, _: Vec<Ticket>, _: &Failure, _: &DestinationName) {}
+        fn again(&self, _: Vec<Ticket>) {}
+    }
+    let callbacks = sockets(settings());
+    callbacks.set_waiters(Arc::new(Deaf));
+    let admit = |url: &str, step| callbacks.admit_to_queue(NamespaceId::DEFAULT, &callback(url), step, ticket(0));
+    let step = |depth, is_recall| Some(StepOrigin { run: ticket(0).task, depth, version: 0, is_recall });
+    let mut held = Vec::new();
+    for (scheme, step) in
+        [("workflow", None), ("workflow", step(0, false)), ("workflow", step(1, false)), ("queue", step(2, false))]
+    {
+        let before = held.len();
+        held.extend((0..JOBS_MAX).map_while(|number| admit(&format!("{scheme}://n{}", number % 64), step)));
+        assert!((1..JOBS_MAX).contains(&(held.len() - before)), "{scheme} has no places, or no limit: {step:?}");
+    }
+    assert!(admit("queue://n0", step(2, true)).is_some(), "a recall waits for the jobs that it is to cancel");
+}

@@ -303,7 +303,8 @@ struct WorkflowEventRun {
 
 /// Publish an event
 ///
-/// Starts each workflow whose latest version has it among its `events`. The event itself is not kept.
+/// Starts each workflow whose latest version has it among its `events` and was stored by the publisher or an administrator.
+/// The event itself is not kept.
 #[utoipa::path(
     post, path = "/v1/workflow-events/{event}", tag = "workflows", operation_id = "publish_workflow_event",
     params(("event" = String, Path, description = "Its name", pattern = "^[A-Za-z0-9_][A-Za-z0-9_.:@-]{0,127}$", example = "order.placed"), Where,

@@ -78,17 +78,17 @@ pub(super) async fn blueprint(
     Ok((service.work.blueprints.get_or_compile((namespace, kept.serial), compile).await?, kept.version))
 }
 
-/// The latest versions of at most `limit` workflows, by name.
-pub(super) fn latest(
+/// At most `limit` workflows, by name.
+pub(super) fn by_name(
     service: &Service,
     namespace: NamespaceId,
     behind: Option<WorkflowName>,
     limit: usize,
-) -> Result<Vec<(WorkflowName, Summary)>, StoreError> {
+) -> Result<Vec<(WorkflowName, WorkflowRow)>, StoreError> {
     let (first, until) = Key::run_range(GroupId::CLUSTER, RunPrefix::Workflows(namespace));
     let from = behind.map_or(first, |name| Key::run(GroupId::CLUSTER, &RunKey::Workflow(namespace, name)).join(&[0]));
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| match parse_state(key) {
-        Some((_, Parsed::Run(RunKey::Workflow(_, name)))) => Ok((name, codec::decode::<WorkflowRow>(value)?.latest)),
+        Some((_, Parsed::Run(RunKey::Workflow(_, name)))) => Ok((name, codec::decode::<WorkflowRow>(value)?)),
         _ => Err(StoreError::damaged(WorkflowRow::NAME, "its key cannot be read")),
     };
     service.store.scan_state(&from, &until, limit)?.iter().map(decode).collect()
@@ -189,7 +189,9 @@ pub(in crate::server) fn list(
     let behind = (!request.next_token.is_empty()).then(|| request.next_token.parse::<WorkflowName>()).transpose();
     let behind = behind.map_err(|_| Problem::invalid("next_token: is not one of this list"))?;
     let (limit, mut bytes, mut page) = (page_limit(request.limit), 0, proto::ListWorkflowsResponse::default());
-    for (name, summary) in latest(service, session.caller.owner.namespace, behind, limit + 1)? {
+    for (name, WorkflowRow { latest: summary, .. }) in
+        by_name(service, session.caller.owner.namespace, behind, limit + 1)?
+    {
         let version = summary.version;
         let workflow = shown(&name, summary, version);
         bytes += ITEM_BYTES + workflow.encoded_len();

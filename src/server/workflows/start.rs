@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::FutureExt;
 use rand::RngExt;
 
-use super::definitions::{blueprint, latest, serial};
+use super::definitions::{blueprint, by_name, serial};
 use super::state::propose;
 use crate::server::Service;
 use crate::server::access::auth::random_bytes;
@@ -20,7 +20,7 @@ use crate::shard::runs::{Blueprint, NewRun, RunRefusal, RunReply, RunRequest};
 use crate::store::format::Format;
 use crate::store::run_keys::hash_of;
 use crate::store::run_rows::{Gate, RunSpec};
-use crate::task::workflow::Json;
+use crate::task::workflow::{Json, NESTING_MAX};
 use crate::task::{DedupHash, GroupId, SLOTS, Slot, TaskId, WorkflowName};
 use crate::wire::problems::Code;
 use crate::wire::proto::detail::UsedUp;
@@ -29,8 +29,6 @@ use crate::wire::proto::publish_event_response::Started;
 use crate::wire::proto::{self, PlaceRunRequest, PlaceRunResponse, StartWorkflowRequest, StartWorkflowResponse};
 use crate::{blocking, random};
 
-/// Most runs above a run.
-const DEPTH_MAX: u32 = 8;
 const KEY_BYTES_MAX: usize = 256;
 const SECRET_BYTES: usize = 16;
 
@@ -44,8 +42,8 @@ struct Checked {
 }
 
 async fn check(service: &Service, session: &Session, request: &PlaceRunRequest) -> Result<Checked, Problem> {
-    if request.depth > DEPTH_MAX {
-        return Err(Problem::invalid(format!("workflow: sub-workflows are nested more than {DEPTH_MAX} deep")));
+    if request.depth > NESTING_MAX {
+        return Err(Problem::invalid(format!("workflow: sub-workflows are nested more than {NESTING_MAX} deep")));
     }
     at_most("started_by", request.started_by.len(), KEY_BYTES_MAX)?;
     let (namespace, workflow) = (session.caller.owner.namespace, request.name.parse::<WorkflowName>()?);
@@ -180,15 +178,16 @@ pub(in crate::server) async fn by_event(
     at_most("dedup_key", dedup_key.len(), KEY_BYTES_MAX)?;
     Json::value("input", input.as_bytes())?;
     refresh(service, session).await?;
-    let mut workflows = blocking::in_place(|| latest(service, session.caller.owner.namespace, None, usize::MAX))?;
-    workflows.retain(|(_, summary)| summary.events.contains(&event));
+    let mut workflows = blocking::in_place(|| by_name(service, session.caller.owner.namespace, None, usize::MAX))?;
+    workflows.retain(|(_, row)| row.hears(&event, session.caller.owner));
     let common =
         PlaceRunRequest { input: input.into(), dedup_key, started_by: format!("event:{event}"), ..Default::default() };
     let mut runs = Vec::new();
-    for (name, _) in workflows {
+    for (name, row) in workflows {
         let workflow = name.to_string();
-        let started = match start(service, session, PlaceRunRequest { name: workflow.clone(), ..common.clone() }).await
-        {
+        // A later version may have another author.
+        let request = PlaceRunRequest { name: workflow.clone(), version: row.latest.version, ..common.clone() };
+        let started = match start(service, session, request).await {
             Ok(run) => Started { workflow, run_id: run.run_id, duplicate: run.duplicate, error: String::new() },
             Err(problem) if is_definite(&problem) => Started { workflow, error: problem.text, ..Default::default() },
             Err(problem) if runs.is_empty() => return Err(problem),

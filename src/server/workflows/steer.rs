@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::show::whole;
-use super::state::{Run, propose};
+use super::state::{self, Run, propose};
 use crate::blocking;
 use crate::server::Service;
 use crate::server::access::sessions::Session;
@@ -137,9 +137,18 @@ pub(in crate::server) async fn approve(
 ) -> Result<proto::ApproveStepResponse, Problem> {
     let proto::ApproveStepRequest { run_id, step, approved, comment } = request;
     at_most("comment", comment.len(), NOTE_BYTES_MAX)?;
-    let run = Run::open(service, session, &run_id, Right::Change)?;
-    let (at, step) = blocking::in_place(|| run.named(&step))?;
+    let run =
+        Run::open_if(service, state::run_id(&run_id)?, |owner| owner.namespace == session.caller.owner.namespace)?;
+    // A named approver needs no right to the run. To other strangers it does not exist.
+    let is_stranger = !session.caller.reach(Right::Change).holds(run.row.spec.owner);
+    let (at, step) = match blocking::in_place(|| run.named(&step)) {
+        Err(problem) if is_stranger && problem.code == Code::NotFound => return Err(RunRefusal::NotFound.into()),
+        found => found?,
+    };
     let (work, by) = (run.work(at, &step)?, session.caller.client.as_str());
+    if is_stranger && !(work.names_approvers() && work.may_approve(by)) {
+        return Err(RunRefusal::NotFound.into());
+    }
     if !work.is_approval() || step.fan.is_some() && at.child.is_none() {
         return Err(Problem::invalid("step: is no approval"));
     }

@@ -218,3 +218,41 @@ async fn there_are_no_workflows_before_the_upgrade() {
     check("start", &rig.refusal(&rig.client(), starting("w")).await, Code::Conflict, "upgrade");
     check("a task", &rig.refusal(&rig.client(), task_for("w")).await, Code::Conflict, "upgrade");
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_producer_hears_the_events_of_another() {
+    let rig = rig().await;
+    let listening = |sleep: u32| json!({"events": ["paid"], "steps": [{"id": "a", "sleep": sleep}]});
+    for (author, name, sleep) in [
+        (rig.admin(), "audit", 0),
+        (rig.client(), "own", 0),
+        (rig.stranger(), "spy", 0),
+        (rig.admin(), "spy", 1),
+        (rig.stranger(), "spy", 2),
+    ] {
+        rig.ask(&author, putting(name, &listening(sleep))).await.unwrap();
+    }
+    for (publisher, expected) in [(rig.client(), "audit own"), (rig.admin(), "audit")] {
+        let event = proto::PublishEventRequest { event: "paid".into(), ..Default::default() };
+        let runs = rig.ask(&publisher, event).await.unwrap().runs;
+        assert_eq!(runs.into_iter().map(|run| run.workflow).collect::<Vec<_>>().join(" "), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_producer_decides_only_approvals_that_name_it() {
+    let rig = rig().await;
+    let all = json!([
+        {"id": "named", "approval": {"approvers": ["stranger"]}},
+        {"id": "other", "approval": {"approvers": ["alice"]}},
+        {"id": "open", "approval": {}},
+    ]);
+    let run_id = run(&rig, json!({"steps": all})).await;
+    let reject =
+        |step: &str| proto::ApproveStepRequest { run_id: run_id.clone(), step: step.into(), ..Default::default() };
+    for step in ["other", "open", "missing"] {
+        check(step, &rig.refusal(&rig.stranger(), reject(step)).await, Code::NotFound, "the run is not known");
+    }
+    rig.ask(&rig.stranger(), reject("named")).await.unwrap();
+    assert_eq!(ended(&rig, &run_id).await.reason, "step 'named' failed: rejected by stranger");
+}

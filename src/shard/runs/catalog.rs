@@ -47,7 +47,7 @@ impl Shard<'_, '_> {
             self.rows.delete(Key::run(self.group, &RunKey::Version(namespace, name.clone(), dropped.version)));
         }
         kept.push_back(KeptVersion { version, serial: catalog.serial, bytes });
-        self.rows.put(key, &WorkflowRow { owner, latest: row.summary.clone(), kept });
+        self.rows.put(key, &WorkflowRow { owner, reach, latest: row.summary.clone(), kept });
         self.rows.put(Key::run(self.group, &RunKey::Version(namespace, name, version)), row);
         self.put_catalog(namespace, catalog);
         Ok(RunReply::Done)

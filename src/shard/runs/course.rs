@@ -107,7 +107,8 @@ impl Driver<'_, '_, '_> {
 
     fn store_result(&mut self) -> Result<(), Halt> {
         let HeadRow { head, bytes } = self.need(Part::Head, 0)?;
-        let output = head.output(&self.scope(&head.reads, &[])?)?;
+        let scope = self.scope(&head.reads, &[])?;
+        let output = self.render(&scope, |scope| head.output(scope))?;
         self.spend_bytes(bytes + output.as_str().len());
         self.put(Part::Result, 0, &ValueRow(output.as_str().to_owned().into()));
         Ok(())

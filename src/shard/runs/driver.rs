@@ -186,6 +186,13 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         Ok(scope)
     }
 
+    /// Charges what `render` scans of the scope, even if it fails.
+    pub fn render<T>(&mut self, scope: &Scope, render: impl FnOnce(&Scope) -> T) -> T {
+        let rendered = render(scope);
+        self.spend_bytes(scope.scanned.take());
+        rendered
+    }
+
     /// Moves a step from one count to another.
     pub fn recount(&mut self, from: StepState, to: StepState) {
         self.run.counts[from as usize] -= 1;

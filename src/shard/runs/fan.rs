@@ -20,7 +20,8 @@ impl Driver<'_, '_, '_> {
     pub fn fan_out(&mut self, at: At, fan: &Fan, row: &mut StepRow, scope: &Scope) -> Result<(), Halt> {
         // After a retry it may have them already.
         if row.fan.is_none() {
-            let children = fan.children(scope).inspect_err(|_| self.spend_bytes(VALUE_BYTES_MAX))?;
+            let children =
+                self.render(scope, |scope| fan.children(scope)).inspect_err(|_| self.spend_bytes(VALUE_BYTES_MAX))?;
             self.spend(children.len() / CHILDREN_PER_UNIT);
             if self.run.counts.iter().sum::<u32>() as usize + children.len() > RUN_STEPS_MAX {
                 return Err(Halt::Fails(format!("the run would have more than {RUN_STEPS_MAX} steps and children")));
@@ -84,8 +85,7 @@ impl Driver<'_, '_, '_> {
             return Ok(());
         }
         let mut scope = self.scope(&step.reads, &step.tokens)?;
-        let scope_bytes =
-            scope.input.as_str().len() + scope.steps.values().map(|read| read.output.as_str().len()).sum::<usize>();
+        let plan_bytes = self.plan(at.step)?.bytes;
         let ItemsRow(items) = self.need(Part::Items, At::child(at.step, fan.released / ITEMS_PER_PAGE))?;
         self.spend_bytes(item_bytes(&items));
         for Child { work, item } in items.into_iter().skip((fan.released % ITEMS_PER_PAGE) as usize) {
@@ -93,7 +93,8 @@ impl Driver<'_, '_, '_> {
             let mut row = self.step(child)?;
             self.spend(1);
             if row.state == StepState::Ready && row.cancel.is_none() {
-                self.spend_bytes(scope_bytes);
+                // Its templates are copied for each child.
+                self.spend_bytes(plan_bytes);
                 (row.work, scope.item) = (work, Some((fan.released, item)));
                 if let Some(reason) = failure(self.begin(child, step, &mut row, &scope))? {
                     self.end_step(child, step, &mut row, StepState::Failed, reason)?;

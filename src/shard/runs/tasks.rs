@@ -103,15 +103,16 @@ impl Driver<'_, '_, '_> {
     /// Sets the work of a step or a child going.
     pub fn begin(&mut self, at: At, step: &Step, row: &mut StepRow, scope: &Scope) -> Result<(), Halt> {
         let work = &step.work[usize::from(row.work)];
-        let begin = work.begin(scope, self.now_ms)?;
+        let now_ms = self.now_ms;
+        let begin = self.render(scope, |scope| work.begin(scope, now_ms))?;
         let alarm = match &begin {
             // Their timeout is that of one attempt.
             Begin::Callback { .. } | Begin::Job(_) => None,
             Begin::Sleep { until_ms } => Some((self.now_ms.max(*until_ms), false)),
             _ => work.timeout_ms.map(|timeout_ms| (self.now_ms.saturating_add(timeout_ms), true)),
         };
-        let mut deliver = |callback, payload: Bytes, content_type: &str, version| -> Result<String, Halt> {
-            self.take_room(payload.len())?;
+        let mut deliver = |callback: Callback, payload: Bytes, content_type: &str, version| -> Result<String, Halt> {
+            self.take_room(callback.endpoint.as_str().len() + payload.len())?;
             let tags = Some(Tags::new(&at.name(&step.id), [])?);
             let headers = Headers::new(if payload.is_empty() { "" } else { content_type }, &scope.run_id, "")?;
             let duty = Duty::Deliver(StepDuty { run: self.id, at, depth: self.spec.depth, version, recalls: None });

@@ -560,3 +560,19 @@ fn a_start_that_is_overtaken_by_its_recall_runs_nothing() {
     assert_eq!((world.work(&[]).len(), world.end(id)), (0, Some(Cancelled)));
     world.check_forgets(&[slow_id, id]);
 }
+
+#[test]
+fn each_scan_of_a_large_value_is_charged() {
+    let references = vec!["{{input.missing?}}"; 32];
+    for mut step in [json!({"payload": references}), json!({"if": {"not": {"any": references}}})] {
+        step["callback"] = json!(URL);
+        let steps = ["a", "b"].map(|id| {
+            step["id"] = json!(id);
+            step.clone()
+        });
+        let (mut world, input) = (World::default(), json!({"large": "x".repeat(60_000)}));
+        world.start_with(&json!({"steps": steps}), |new| new.input = input.to_string().into());
+        assert_eq!(world.due().1.len(), 1, "one such step uses up a command's budget");
+        assert_eq!(world.work(&[]), ["a", "b"]);
+    }
+}

@@ -66,7 +66,7 @@ impl Driver<'_, '_, '_> {
             }
             Some(true) => {
                 let scope = self.scope(&step.reads, &step.tokens)?;
-                if !step.is_wanted(&scope)? {
+                if !self.render(&scope, |scope| step.is_wanted(scope))? {
                     self.end_step(at, step, row, StepState::Skipped, "its condition does not hold".to_owned())?;
                 } else if let Some(fan) = &step.fan {
                     self.fan_out(at, fan, row, &scope)?;

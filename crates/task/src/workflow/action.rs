@@ -229,6 +229,11 @@ impl Work {
         matches!(self.action, Action::Approval { .. })
     }
 
+    /// Whether it is an approval with a list of approvers.
+    pub fn names_approvers(&self) -> bool {
+        matches!(self.action, Action::Approval { approvers: Some(_), .. })
+    }
+
     /// Whether it is an approval that names this client, or leaves open who decides.
     pub fn may_approve(&self, client: &str) -> bool {
         let Action::Approval { approvers, .. } = &self.action else { return false };

@@ -1,17 +1,21 @@
 //! The `if` of a step: comparisons written as data, so that there is no language to parse and nothing that could loop.
 
+use std::cell::Cell;
 use std::cmp::Ordering;
 
 use serde::{Deserialize, Serialize};
 
-use super::json::{Kind, Node};
+use super::json::{Kind, Node, check_size};
 use super::names::Names;
 use super::reader::Reader;
 use super::schema::Types;
 use super::template::{Scope, Template};
+use super::{DEPTH_MAX, VALUE_BYTES_MAX};
 use crate::Invalid;
 
 const PARTS_MAX: usize = 32;
+/// Size of all values that one `if` compares.
+const COMPARED_BYTES_MAX: usize = 4 * VALUE_BYTES_MAX;
 
 /// Append only.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,10 +66,14 @@ impl Condition {
         inner.each(PARTS_MAX, |part| Self::read(part, names)).map(if key == "all" { Self::All } else { Self::Any })
     }
 
-    /// Parts are looked at in order and only as far as needed, so one can guard the next.
-    pub fn holds(&self, scope: &Scope) -> Result<bool, Invalid> {
+    /// Parts are looked at in order and only as far as needed, so one can guard the next. `compared` counts bytes.
+    pub fn holds(&self, scope: &Scope, compared: &Cell<usize>) -> Result<bool, Invalid> {
         let until = |parts: &[Self], decisive: bool| {
-            parts.iter().map(|part| part.holds(scope)).find(|found| *found != Ok(!decisive)).unwrap_or(Ok(!decisive))
+            parts
+                .iter()
+                .map(|part| part.holds(scope, compared))
+                .find(|found| *found != Ok(!decisive))
+                .unwrap_or(Ok(!decisive))
         };
         match self {
             Self::True(value) => match value.render(scope)?.as_str() {
@@ -73,10 +81,18 @@ impl Condition {
                 "false" | "null" => Ok(false),
                 _ => Err(Invalid::new("if: the value must be true, false or null")),
             },
-            Self::Not(inner) => inner.holds(scope).map(|holds| !holds),
+            Self::Not(inner) => inner.holds(scope, compared).map(|holds| !holds),
             Self::All(parts) => until(parts, false),
             Self::Any(parts) => until(parts, true),
-            Self::Compare(value, test, other) => test.holds(value.render(scope)?.node(), other.render(scope)?.node()),
+            Self::Compare(value, test, other) => {
+                let (value, other) = (value.render(scope)?, other.render(scope)?);
+                let bytes = value.as_str().len() + other.as_str().len();
+                compared.set(compared.get() + bytes);
+                check_size("if: the values that it compares", compared.get(), COMPARED_BYTES_MAX)?;
+                // Each level of nesting scans what is within it.
+                scope.scan(bytes * DEPTH_MAX);
+                test.holds(value.node(), other.node())
+            }
         }
     }
 }

@@ -1,5 +1,7 @@
 //! A definition after validation, in parts that can be stored and read one by one.
 
+use std::cell::Cell;
+
 use serde::{Deserialize, Serialize};
 
 use super::action::Work;
@@ -138,7 +140,7 @@ impl Step {
 
     /// Whether its own condition holds. If not, it is skipped.
     pub fn is_wanted(&self, scope: &Scope) -> Result<bool, Invalid> {
-        self.condition.as_ref().map_or(Ok(true), |condition| condition.holds(scope))
+        self.condition.as_ref().map_or(Ok(true), |condition| condition.holds(scope, &Cell::new(0)))
     }
 }
 

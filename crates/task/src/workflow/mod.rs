@@ -58,3 +58,5 @@ pub const DOCUMENT_BYTES_MAX: usize = 960 * 1024;
 pub const NOTE_BYTES_MAX: usize = 1024;
 /// Most levels of lists and objects in any value or document. It bounds all recursion here.
 pub const DEPTH_MAX: usize = 32;
+/// Most runs above a run.
+pub const NESTING_MAX: u32 = 8;

@@ -1,6 +1,7 @@
 //! References like `{{steps.a.output.path}}`, and texts and values that contain them. What is filled in is never read as a
 //! template again.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,14 @@ pub struct Scope {
     pub run_state: &'static str,
     /// For `finally`: why the run has not succeeded.
     pub run_reason: String,
+    /// Bytes that references and comparisons may have scanned so far, for the caller to charge.
+    pub scanned: Cell<usize>,
+}
+
+impl Scope {
+    pub(super) fn scan(&self, bytes: usize) {
+        self.scanned.set(self.scanned.get() + bytes);
+    }
 }
 
 /// What later steps can read of a step.
@@ -74,7 +83,10 @@ impl Reference {
     }
 
     fn find(&self, scope: &Scope) -> Option<Json> {
-        let within = |root: &Json| self.path.iter().try_fold(root.node(), |node, key| node.get(key)).map(Node::to_json);
+        let within = |root: &Json| {
+            scope.scan(root.as_str().len());
+            self.path.iter().try_fold(root.node(), |node, key| node.get(key)).map(Node::to_json)
+        };
         Some(match self.source {
             Source::Input => within(&scope.input)?,
             Source::Item => within(&scope.item.as_ref()?.1)?,

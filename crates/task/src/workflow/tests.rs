@@ -350,3 +350,13 @@ fn dynamic_children_can_only_pick_from_the_templates() {
     assert_refused(children(json!([{"template": "c"}])), "children[0].template: 'c' is none of a, b");
     assert_refused(children(json!([{"template": "a", "command": "reboot"}])), "children[0].command: is unknown");
 }
+
+#[test]
+fn a_condition_compares_only_so_much() {
+    let holds = |count: usize| {
+        let all = vec![json!({"value": "{{input}}", "equals": "{{input}}"}); count];
+        only_step(json!({"sleep": 0, "if": {"all": all}})).is_wanted(&scope(json!("x".repeat(60_000))))
+    };
+    assert_eq!(holds(2), Ok(true));
+    assert_refused(holds(3), "if: the values that it compares");
+}
