@@ -5308,7 +5308,7 @@ pub struct GetWorkflowResponse {
     #[prost(message, repeated, tag = "5")]
     pub graph: ::prost::alloc::vec::Vec<WorkflowNode>,
 }
-/// The latest version of each workflow (of the caller, or of an administrator), by name.
+/// The latest version of each workflow, by name.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListWorkflowsRequest {
