@@ -459,6 +459,173 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/schedules/{name}/history": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show the ledger of a schedule */
+        get: operations["get_schedule_history"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/schedules/{name}/next-times": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show when a schedule is due next */
+        get: operations["get_schedule_next_times"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/schedules/{name}/backfill": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Have past occurrences of a schedule delivered again */
+        post: operations["backfill_schedule"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/schedules/preview": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Preview a timetable
+         * @description Nothing is stored. Because of this path, a schedule that is called `preview` is at `/v1/schedules/%70review`.
+         */
+        post: operations["preview_schedule"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/zones": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show the time zones */
+        get: operations["get_zones"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/zones/update": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Update the time zones
+         * @description For administrators of all namespaces. Next due instants are then computed anew; `/v1/zones/changes` lists those that moved.
+         */
+        post: operations["update_zones"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/zones/changes": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the tasks that new zone data have moved */
+        get: operations["list_zone_changes"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/date-lists": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List date lists */
+        get: operations["list_date_lists"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/date-lists/{name}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show a date list */
+        get: operations["get_date_list"];
+        /**
+         * Make or replace a date list
+         * @description For administrators of the namespace.
+         */
+        put: operations["put_date_list"];
+        post?: never;
+        /**
+         * Delete a date list
+         * @description Timetables that still name it exclude nothing by it.
+         */
+        delete: operations["delete_date_list"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/dead-letters": {
         parameters: {
             query?: never;
@@ -1023,6 +1190,324 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/workflows": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List workflows
+         * @description The latest version of each, by name.
+         */
+        get: operations["list_workflows"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workflows/{name}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show a workflow */
+        get: operations["get_workflow"];
+        /**
+         * Store a workflow
+         * @description The definition is checked as a whole, and becomes a new version unless it and the secret are those of the latest one. Runs keep the
+         *     version that they have started with.
+         */
+        put: operations["put_workflow"];
+        post?: never;
+        /**
+         * Delete a workflow
+         * @description With all its versions. Runs that have started go on.
+         */
+        delete: operations["delete_workflow"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workflows/{name}/runs": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Start a run */
+        post: operations["start_workflow"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/workflow-events/{event}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Publish an event
+         * @description Starts each workflow whose latest version has it among its `events` and was stored by the publisher or an administrator.
+         *     The event itself is not kept.
+         */
+        post: operations["publish_workflow_event"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List runs
+         * @description Newest first.
+         */
+        get: operations["list_workflow_runs"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/{id}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show a run */
+        get: operations["get_workflow_run"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/{id}/steps": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List the steps of a run
+         * @description Those of the definition in their order, and their children.
+         */
+        get: operations["list_workflow_steps"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/{id}/history": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Show the history of a run
+         * @description Oldest first.
+         */
+        get: operations["get_workflow_history"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/{id}/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Cancel a run or a step
+         * @description After the answer, nothing of what was cancelled begins; `finally` still runs. `too_late`: it has ended otherwise.
+         */
+        post: operations["cancel_workflow_run"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/{id}/pause": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Pause a run
+         * @description No further step begins; those that have begun go on.
+         */
+        post: operations["pause_workflow_run"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/{id}/resume": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Resume a run */
+        post: operations["resume_workflow_run"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/{id}/retry": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Retry a run
+         * @description Failed and cancelled steps run again, with all that follows them and `finally`. `conflict`: the run has not ended.
+         */
+        post: operations["retry_workflow_run"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/{id}/signals/{signal}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Send a signal to a run
+         * @description One that comes before its step waits is kept. The first one counts.
+         */
+        post: operations["signal_workflow_run"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/{id}/steps/{step}/approve": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Approve a step
+         * @description `conflict`: it does not wait for an approval yet. `too_late`: it has ended.
+         */
+        post: operations["approve_step"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/{id}/steps/{step}/reject": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Reject a step
+         * @description `conflict`: it does not wait for an approval yet. `too_late`: it has ended.
+         */
+        post: operations["reject_step"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/runs/complete": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Complete a step by its token
+         * @description For any client of the namespace that has the token. What comes before the step waits is kept. `too_late`: the step has ended.
+         */
+        post: operations["complete_step"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/events": {
         parameters: {
             query?: never;
@@ -1326,10 +1811,359 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/nodes/{id}/drain": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Drain a node
+         * @description Its replicas move to other nodes; `GET /v1/nodes` shows how many are left. Needs placement by etcd.
+         */
+        post: operations["drain_node"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/nodes/{id}/undrain": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Stop draining a node
+         * @description It may hold replicas again. Needs placement by etcd.
+         */
+        post: operations["undrain_node"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/nodes/{id}/forget": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Forget a node
+         * @description Refused while it is there, or is to hold anything. Needs placement by etcd.
+         */
+        post: operations["forget_node"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{id}/move": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Move a replica
+         * @description `GET /v1/groups` shows how far it is. Needs placement by etcd.
+         */
+        post: operations["move_replica"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{id}/verify": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Compare the replicas of a group
+         * @description Each reads all its rows, so this takes long for a large shard.
+         */
+        post: operations["verify_group"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/cluster/rebalance": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Spread the tasks over more shards
+         * @description This cannot be undone: shards never become fewer.
+         */
+        post: operations["rebalance_cluster"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/activity": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Show rates and lateness
+         * @description Added up over the nodes that lead shards now. What a node has counted is lost when it ends.
+         */
+        get: operations["get_activity"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tasks/count": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Count tasks
+         * @description With the filters of `GET /v1/tasks`. The cost is bounded, so large numbers are estimates. Tasks with an attempt out may also count
+         *     as scheduled or retrying, and the node's own, like copies of dead letters, as tasks. A client whose tasks are all too old for
+         *     `GET /v1/stats` is counted only when `client` names it.
+         */
+        get: operations["count_tasks"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/alarms": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Show what is wrong right now
+         * @description Any client is told of missing leaders; of tasks and quotas as far as it sees them; of nodes if it administers all namespaces.
+         */
+        get: operations["list_alarms"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/dead-letters/groups": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Count dead letters by error and destination
+         * @description Each node looks at its oldest 10,000. There are no pages, so `limit` and `cursor` have no effect.
+         */
+        get: operations["group_dead_letters"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/login": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show how to log in */
+        get: operations["get_login_ways"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/session": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Show who asks, and with which rights */
+        get: operations["get_session"];
+        put?: never;
+        /**
+         * Log a browser in
+         * @description The cookie takes the place of the header `Authorization`, on every node. This request, and every change that uses the cookie, must
+         *     come with the node's own `Origin`.
+         */
+        post: operations["log_in"];
+        /**
+         * Log a browser out
+         * @description Copies of the cookie are worthless afterwards. If the cluster cannot store that, the answer is an error that still removes the cookie.
+         */
+        delete: operations["log_out"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/session/refresh": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Prolong a login
+         * @description By `--session-timeout`, up to 12 hours in all. No other request does, so a page that only polls is logged out.
+         */
+        post: operations["refresh_session"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/login/oidc": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Send a browser to the identity provider */
+        get: operations["begin_oidc_login"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/login/oidc/callback": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Take a browser back from the identity provider */
+        get: operations["finish_oidc_login"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
 }
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
+        /**
+         * @description `estimated` is scaled up from a sample; with `at_least` there were so many that the end of the list is missing
+         * @enum {string}
+         */
+        Accuracy: "exact" | "estimated" | "at_least";
+        /** @description The last minute of the tasks and jobs that the caller may see */
+        Activity: {
+            /** @description The last 60 whole seconds, oldest first */
+            seconds: components["schemas"]["ActivitySecond"][];
+            per_second: components["schemas"]["Rates"];
+            /**
+             * Format: double
+             * @description Median time from due to sent, rounded up by an eighth at most; absent if no task has fired
+             */
+            lateness_p50_ms?: number | null;
+            /** Format: double */
+            lateness_p99_ms?: number | null;
+        };
+        /** @description What happened within one second */
+        ActivitySecond: {
+            at: components["schemas"]["Instant"];
+            /** Format: int64 */
+            registered: number;
+            /** Format: int64 */
+            fired: number;
+            /** Format: int64 */
+            retried: number;
+            /** Format: int64 */
+            dead: number;
+        };
+        /** @description One thing that is wrong */
+        Alarm: {
+            kind: components["schemas"]["AlarmKind"];
+            severity: components["schemas"]["Severity"];
+            text: string;
+            /** @description What to do */
+            advice: string;
+            /** @description The id of the node, or the name of the quota */
+            subject?: string | null;
+        };
+        /**
+         * @description For programs; more may be added
+         * @enum {string}
+         */
+        AlarmKind: "no_leader" | "node_down" | "disk_low" | "clock_skew" | "under_replicated" | "overdue" | "dead_letters" | "quota" | "incomplete";
+        /** @description What is wrong */
+        Alarms: {
+            /** @description The critical ones first; empty when all is well */
+            alarms: components["schemas"]["Alarm"][];
+        };
         /** @description Why an attempt failed */
         AttemptFailure: {
             /** @description Such as `refused`, `timeout` or `bad_status` */
@@ -1524,6 +2358,35 @@ export interface components {
             image: string;
             pull?: components["schemas"]["Pull"];
         };
+        /**
+         * @description A client with its password, or a key
+         * @example {
+         *       "client": "orders",
+         *       "password": "a password"
+         *     }
+         */
+        Credentials: {
+            client?: string | null;
+            password?: string | null;
+            /** @description An API key or a JSON Web Token */
+            key?: string | null;
+        };
+        /** @description Cron lines of five fields, or of six with seconds first; always shown as a list */
+        CronLines: string | string[];
+        /** @description Dates of a namespace, such as its holidays */
+        DateList: {
+            name: string;
+            /** @description Like `2030-12-25`, sorted */
+            dates: string[];
+            note: string;
+            updated: components["schemas"]["Instant"];
+        };
+        /** @description A page of date lists */
+        DateLists: {
+            lists: components["schemas"]["DateList"][];
+            /** @description The `cursor` of the next page; absent on the last one */
+            next?: string | null;
+        };
         /** @description An occurrence whose every attempt has failed */
         DeadLetter: components["schemas"]["Payload"] & {
             id: string;
@@ -1552,11 +2415,55 @@ export interface components {
             /** @description What became of the copy */
             copy?: string;
         };
+        /** @description Those that a filter with this `class` and `callback` names */
+        DeadLetterGroup: {
+            class: string;
+            callback: string;
+            /** Format: int64 */
+            count: number;
+            first_died: components["schemas"]["Instant"];
+            last_died: components["schemas"]["Instant"];
+            /** @description The id of one of them */
+            example: string;
+            /** @description How that one failed */
+            error: string;
+        };
+        /** @description Dead letters by how they failed and where they were to go */
+        DeadLetterGroups: {
+            /** @description The largest first; at most 100 */
+            groups: components["schemas"]["DeadLetterGroup"][];
+            /** Format: int64 */
+            count: number;
+            /** @description False if there were too many letters or groups: then the numbers are lower bounds */
+            complete: boolean;
+        };
         /** @description A page of dead letters */
         DeadLetters: {
             dead_letters: components["schemas"]["DeadLetter"][];
             /** @description The `cursor` of the next page; absent on the last one. A page may be empty, and yet not be the last */
             next?: string | null;
+        };
+        /**
+         * @description What becomes of a fixed time of day that the clocks jump over; by default it is shifted to the end of the gap
+         * @enum {string}
+         */
+        DstGap: "shift" | "skip";
+        /**
+         * @description An instant that was shifted out of a gap, is the first or second with its local time, or has another offset than the one before
+         * @enum {string}
+         */
+        DstMark: "shifted" | "first" | "second" | "offset_changed";
+        /**
+         * @description When a fixed time of day that the clocks show twice is due; by default the first time
+         * @enum {string}
+         */
+        DstOverlap: "first" | "both";
+        /** @description The tasks that are due next from one instant on and before another */
+        DueBucket: {
+            from: components["schemas"]["Instant"];
+            until: components["schemas"]["Instant"];
+            /** Format: int64 */
+            count: number;
         };
         /** @description What an administrator did, or a login that was refused */
         Entry: {
@@ -1616,6 +2523,8 @@ export interface components {
             due?: components["schemas"]["Instant"] | null;
             /** @description Why an attempt failed */
             failure?: string;
+            /** @description Of the job that it is about */
+            correlation_id?: string;
             /**
              * Format: int32
              * @description Which one the node leads, or led
@@ -1633,7 +2542,12 @@ export interface components {
          * @description What has happened
          * @enum {string}
          */
-        EventKind: "unknown" | "registered" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "acknowledged" | "retried" | "dead" | "missed" | "leads" | "leads_no_more" | "node_up" | "node_down" | "worker_up" | "worker_dead";
+        EventKind: "unknown" | "registered" | "changed" | "paused" | "resumed" | "cancelled" | "dispatched" | "acknowledged" | "retried" | "dead" | "missed" | "leads" | "leads_no_more" | "node_up" | "node_down" | "worker_up" | "worker_dead" | "run_started" | "run_changed" | "run_ended";
+        /** @description Instants at a fixed distance from each other */
+        Every: {
+            interval: components["schemas"]["Span"];
+            phase?: components["schemas"]["Span"] | null;
+        };
         /** @description A lease after a heartbeat */
         Extended: {
             /**
@@ -1663,6 +2577,8 @@ export interface components {
             class?: string | null;
             /** @description Whose names begin so */
             name?: string | null;
+            /** @description Whose callback has exactly this URL, as a group shows it */
+            callback?: string | null;
             /**
              * Format: int32
              * @description By one request
@@ -1713,6 +2629,8 @@ export interface components {
         History: {
             /** @description The latest first */
             occurrences: components["schemas"]["Occurrence"][];
+            /** @description The `cursor` of the next, older page; absent on the last one */
+            next?: string | null;
         };
         Instant: string | number;
         /** @description A job as it stands now */
@@ -1774,11 +2692,16 @@ export interface components {
             correlation_id: string;
         };
         /**
-         * @description The recurrence of a job, with the fields that a task has for it. The first job is due after one interval, unless `delay` or `due`
-         *     says when
+         * @description The recurrence of a job, with the fields that a task has for it. It needs `every`, `cron` or `timetable`. With `every`, the first job is
+         *     due after one interval, unless `delay` or `due` says when
          */
         JobSchedule: {
-            every: components["schemas"]["Span"];
+            every?: components["schemas"]["Span"] | null;
+            /** @description A cron line of five fields, or six with seconds first, instead of `delay`, `due` and `every` */
+            cron?: string | null;
+            /** @description The zone of `cron`, like `Europe/Berlin`; UTC by default */
+            zone?: string | null;
+            timetable?: components["schemas"]["Timetable"] | null;
             missed?: components["schemas"]["Missed"] | null;
             /** Format: uint32 */
             missed_max?: number | null;
@@ -1921,6 +2844,13 @@ export interface components {
             /** @description It is from standard error */
             stderr?: boolean;
         };
+        /** @description How to get in */
+        LoginWays: {
+            /** @description The node lets everybody in, as `boomerang dev` does */
+            open: boolean;
+            /** @description People can log in at an identity provider */
+            oidc: boolean;
+        };
         /**
          * @description What becomes of due instants at which a task could not start: the node was down, or the one before still out
          * @enum {string}
@@ -1956,6 +2886,21 @@ export interface components {
             callback?: components["schemas"]["Callback"] | null;
             retry?: components["schemas"]["Retry"] | null;
             dead_letters?: string | null;
+        };
+        /**
+         * @description The whole content of a date list
+         * @example {
+         *       "dates": [
+         *         "2030-12-25",
+         *         "2031-01-01"
+         *       ],
+         *       "note": "The office is closed"
+         *     }
+         */
+        NewDateList: {
+            /** @description Like `2030-12-25`; each timetable reads them in its own zone */
+            dates: string[];
+            note?: string | null;
         };
         /**
          * @description Work for a worker: a command, a container, a handler, or only a payload
@@ -2081,6 +3026,11 @@ export interface components {
             delay?: components["schemas"]["Span"] | null;
             due?: components["schemas"]["Instant"] | null;
             every?: components["schemas"]["Span"] | null;
+            /** @description A cron line of five fields, or six with seconds first, instead of `delay`, `due` and `every` */
+            cron?: string | null;
+            /** @description The zone of `cron`, like `Europe/Berlin`; UTC by default */
+            zone?: string | null;
+            timetable?: components["schemas"]["Timetable"] | null;
             missed?: components["schemas"]["Missed"] | null;
             /**
              * Format: int32
@@ -2114,10 +3064,36 @@ export interface components {
             /** @description They are stored one by one: some may be refused */
             tasks: components["schemas"]["NewTask"][];
         };
-        /** @description When a task is due */
+        /**
+         * @description What a run starts with
+         * @example {
+         *       "input": {
+         *         "order": 7
+         *       }
+         *     }
+         */
+        NewWorkflowRun: {
+            /** @description At most 64 KiB; `{}` unless given */
+            input?: unknown;
+            /**
+             * Format: uint32
+             * @description The latest unless given, or if 0
+             */
+            version?: number | null;
+            /** @description The same key gives the same run for as long as that is kept; as the header `Idempotency-Key` */
+            idempotency_key?: string | null;
+        };
+        /** @description When a task is due. Of one without a timetable there are only `times` */
         NextTimes: {
-            /** @description In their order, as far as they are known now; none while the task is paused */
+            /** @description In their order and before any spread, as far as they are known now; none while the task is paused */
             times: components["schemas"]["Instant"][];
+            /** @description The same in detail, also while it is paused, and among them up to as many that are excluded */
+            instants?: components["schemas"]["PreviewedInstant"][] | null;
+            /** @description The timetable in words */
+            explanation?: string;
+            zone?: string;
+            /** @description The version of the zone data */
+            zones_version?: string;
         };
         /** @description One node of it */
         Node: {
@@ -2182,11 +3158,20 @@ export interface components {
             count: number;
             outcome: components["schemas"]["Outcome"];
             due: components["schemas"]["Instant"];
+            last_due?: components["schemas"]["Instant"] | null;
+            spread?: components["schemas"]["Span"] | null;
+            fired?: components["schemas"]["Instant"] | null;
+            reason?: components["schemas"]["OccurrenceReason"] | null;
             ended: components["schemas"]["Instant"];
             /** Format: int32 */
             attempts: number;
             failure?: components["schemas"]["AttemptFailure"] | null;
         };
+        /**
+         * @description Why due instants were skipped, merged or cancelled
+         * @enum {string}
+         */
+        OccurrenceReason: "missed" | "overlap" | "paused" | "over_cap" | "superseded";
         OneOfBatch: components["schemas"]["Registered"] | {
             problem: components["schemas"]["Problem"];
         };
@@ -2195,6 +3180,11 @@ export interface components {
          * @enum {string}
          */
         Outcome: "unknown" | "acknowledged" | "dead" | "cancelled" | "skipped" | "merged";
+        /**
+         * @description What becomes of a due instant while the occurrence before is out or being retried; by default one waits
+         * @enum {string}
+         */
+        Overlap: "buffer_one" | "skip" | "buffer_all" | "allow" | "cancel_previous";
         /** @description A page of events */
         Page: {
             /** @description In the order of their time */
@@ -2235,6 +3225,44 @@ export interface components {
             correlation_id?: string | null;
             /** @description The trace and span in which it was registered */
             traceparent?: string | null;
+        };
+        /**
+         * @description A timetable that is not stored, as `cron` and `zone` or in full
+         * @example {
+         *       "count": 3,
+         *       "cron": "30 2 * * *",
+         *       "from": "2030-03-09T00:00:00Z",
+         *       "zone": "America/New_York"
+         *     }
+         */
+        PreviewRequest: {
+            cron?: string | null;
+            zone?: string | null;
+            timetable?: components["schemas"]["Timetable"] | null;
+            /** @description The name that the schedule will have, which decides `H`, `~` and the spread */
+            name?: string | null;
+            from?: components["schemas"]["Instant"] | null;
+            /**
+             * Format: int32
+             * @description Due instants to show; 10 by default
+             */
+            count?: number | null;
+            /** @description A second zone to show them in */
+            viewer_zone?: string | null;
+        };
+        /** @description An instant that a timetable names */
+        PreviewedInstant: {
+            due: components["schemas"]["Instant"];
+            /** @description RFC 3339 with the offset of the timetable's zone */
+            local: string;
+            /** @description The same in `viewer_zone` */
+            viewer_local?: string;
+            /** @description Like `CEST` */
+            abbreviation: string;
+            dst?: components["schemas"]["DstMark"] | null;
+            /** @description `cron:`, `schedule:` or `dates:`, and the line or name that excludes it; absent if it is due */
+            excluded_by?: string;
+            spread?: components["schemas"]["Span"] | null;
         };
         /** @description What is wrong, and what to do about it */
         Problem: {
@@ -2316,6 +3344,7 @@ export interface components {
             name: string;
             settings: components["schemas"]["QueueSettings"];
             counts: components["schemas"]["QueueCounts"];
+            oldest?: components["schemas"]["Instant"] | null;
         };
         /** @description Jobs by their state; of those that have ended, the ones that are still kept */
         QueueCounts: {
@@ -2443,6 +3472,30 @@ export interface components {
              */
             registrations_per_second?: number | null;
         };
+        /** @description Means of the last ten seconds */
+        Rates: {
+            /** Format: double */
+            registered: number;
+            /** Format: double */
+            fired: number;
+            /** Format: double */
+            retried: number;
+            /** Format: double */
+            dead: number;
+        };
+        /**
+         * @description How many shards there are to be
+         * @example {
+         *       "shards": 16
+         *     }
+         */
+        Rebalance: {
+            /**
+             * Format: int32
+             * @description No fewer than now, and at most eight times as many
+             */
+            shards: number;
+        };
         /** @description A task that is stored by a majority */
         Registered: {
             id: string;
@@ -2451,9 +3504,27 @@ export interface components {
             /** @description It was there already, under the same idempotency key */
             duplicate: boolean;
         };
+        /**
+         * @description These, or all that a filter names; and how they are played again
+         * @example {
+         *       "filter": {
+         *         "class": "timeout"
+         *       }
+         *     }
+         */
+        ReplayChoice: {
+            ids?: string[] | null;
+            filter?: components["schemas"]["Filtered"] | null;
+            /** @description Changes nothing, and answers with those that would be played again */
+            dry_run?: boolean | null;
+            /** @description Delivered in place of the stored payload; only with exactly one id */
+            payload?: string | null;
+            /** @description The same for bytes that are no text */
+            payload_base64?: string | null;
+        };
         ReplayedLetter: {
             id: string;
-            /** @description The task that delivers it; absent when the dead letter was not there any more */
+            /** @description The task that delivers it; absent when the dead letter was not there any more, and in a dry run */
             task?: string | null;
         };
         /** @description What was played again */
@@ -2469,11 +3540,45 @@ export interface components {
             /** Format: int64 */
             node: number;
             voter: boolean;
+            /** @description It is to join the group, and has not yet */
+            coming: boolean;
+            /** @description It is a member still, and is to go */
+            leaving: boolean;
             /**
              * Format: int64
              * @description Entries that its node has not stored yet; absent when nobody knows
              */
             lag?: number | null;
+        };
+        /** @description The state of one replica */
+        ReplicaDigest: {
+            /** Format: int64 */
+            id: number;
+            /** Format: int64 */
+            node: number;
+            /** Format: int64 */
+            rows: number;
+            /**
+             * Format: int64
+             * @description The entry of the log at which the digest was made
+             */
+            applied: number;
+            digest: string;
+            /** @description Why it has no digest */
+            failed?: string | null;
+        };
+        /**
+         * @description From which node to which
+         * @example {
+         *       "from": 1,
+         *       "to": 4
+         *     }
+         */
+        ReplicaMove: {
+            /** Format: uint64 */
+            from: number;
+            /** Format: uint64 */
+            to: number;
         };
         /** @description What a job needs, or a worker has. A job fits if the worker has at least as much, and each of these labels */
         Resources: {
@@ -2504,6 +3609,17 @@ export interface components {
              * @description Lengthens each pause by a random part of it, up to so many percent
              */
             jitter_percent?: number;
+        };
+        /** @description What all its roles allow together; see `GET /v1/roles` */
+        Rights: {
+            register: boolean;
+            see: components["schemas"]["Extent"];
+            change: components["schemas"]["Extent"];
+            work: boolean;
+            operate: boolean;
+            administer: boolean;
+            /** @description It may look at the cluster and change it */
+            steer: boolean;
         };
         /** @description What a client with this role may do in a namespace; the roles of one client add up */
         Role: {
@@ -2596,6 +3712,17 @@ export interface components {
         Runs: {
             runs: components["schemas"]["Run"][];
         };
+        /** @description Who asks */
+        Session: {
+            client: string;
+            /** @description The one that `roles` and `rights` are about */
+            namespace: string;
+            /** @description All in which it has a role */
+            namespaces: string[];
+            roles: string[];
+            rights: components["schemas"]["Rights"];
+            expires?: components["schemas"]["Instant"] | null;
+        };
         /** @description One of its settings */
         Setting: {
             /**
@@ -2614,6 +3741,11 @@ export interface components {
             node: number;
             settings: components["schemas"]["Setting"][];
         };
+        /**
+         * @description How urgent it is
+         * @enum {string}
+         */
+        Severity: "critical" | "warning";
         Span: string | number;
         /**
          * @description What a task waits for
@@ -2627,6 +3759,53 @@ export interface components {
             namespace?: components["schemas"]["Usage"] | null;
             /** @description With `each`: its clients that are registered, or have a quota; at most 1,000 */
             clients?: components["schemas"]["Usage"][];
+        };
+        /**
+         * @description The end of a step that waits for its token
+         * @example {
+         *       "output": {
+         *         "paid": true
+         *       },
+         *       "token": "01a1fcdf-d301-7000-838b-2ee828ed8c5d.0.0"
+         *     }
+         */
+        StepCompletion: {
+            /** @description As another step has handed it out. It is not part of the path, which proxies log */
+            token: string;
+            /** @description At most 64 KiB */
+            output?: unknown;
+            /** @description If given, the step fails for this reason; at most 1,024 bytes */
+            error?: string | null;
+        };
+        /** @description The steps of a run by state, children included */
+        StepCounts: {
+            /**
+             * Format: int32
+             * @description Waiting or ready
+             */
+            waiting: number;
+            /** Format: int32 */
+            running: number;
+            /** Format: int32 */
+            succeeded: number;
+            /** Format: int32 */
+            failed: number;
+            /** Format: int32 */
+            skipped: number;
+            /** Format: int32 */
+            omitted: number;
+            /** Format: int32 */
+            cancelled: number;
+        };
+        /**
+         * @description What is recorded with a decision, besides who has made it
+         * @example {
+         *       "comment": "checked by phone"
+         *     }
+         */
+        StepDecision: {
+            /** @description At most 1,024 bytes */
+            comment?: string | null;
         };
         /** @description A job, or the task of a job with a schedule, that is stored by a majority */
         Submitted: {
@@ -2673,6 +3852,9 @@ export interface components {
             /** Format: int64 */
             count?: number | null;
             until?: components["schemas"]["Instant"] | null;
+            timetable?: components["schemas"]["Timetable"] | null;
+            /** @description Why it is paused */
+            pause_note?: string;
             /**
              * Format: int64
              * @description The occurrence that is due next, counted from 0
@@ -2706,6 +3888,13 @@ export interface components {
             retry?: components["schemas"]["Retry"] | null;
             /** @description Empty is nowhere */
             dead_letters?: string | null;
+        };
+        /** @description How many tasks there are */
+        TaskCount: {
+            /** Format: int64 */
+            count: number;
+            accuracy: components["schemas"]["Accuracy"];
+            buckets: components["schemas"]["DueBucket"][];
         };
         /** @description Which tasks; at least one thing must be said */
         TaskFilter: {
@@ -2754,8 +3943,60 @@ export interface components {
         /** @description A page of tasks */
         Tasks: {
             tasks: components["schemas"]["Task"][];
+            /** @description The `cursor` of the page before; absent on the first one. That page may turn out to be empty */
+            previous?: string | null;
             /** @description The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last */
             next?: string | null;
+        };
+        /**
+         * @description When a task is due: at every instant that `cron`, `every` or `at` names and no exclusion does
+         * @example {
+         *       "cron": [
+         *         "0 9 * * MON-FRI"
+         *       ],
+         *       "except_cron": [
+         *         "* * 24-26 DEC *"
+         *       ],
+         *       "zone": "Europe/Berlin"
+         *     }
+         */
+        Timetable: {
+            cron?: components["schemas"]["CronLines"] | null;
+            /** @description At most 16 intervals and cron lines together */
+            every?: components["schemas"]["Every"][];
+            /** @description Explicit instants */
+            at?: components["schemas"]["Instant"][];
+            /** @description Local times at which nothing is due; a line of five fields covers whole minutes */
+            except_cron?: string[];
+            /** @description Names of schedules of the same client at whose instants nothing is due */
+            except_schedules?: string[];
+            /** @description Names of date lists on whose local dates nothing is due */
+            except_dates?: string[];
+            /** @description Like `Europe/Berlin`; by default what `CRON_TZ=` in a line says, or else UTC */
+            zone?: string | null;
+            dst_gap?: components["schemas"]["DstGap"] | null;
+            dst_overlap?: components["schemas"]["DstOverlap"] | null;
+            spread?: components["schemas"]["Span"] | null;
+            start?: components["schemas"]["Instant"] | null;
+            end?: components["schemas"]["Instant"] | null;
+            /**
+             * Format: uint64
+             * @description The task ends after so many due instants
+             */
+            count?: number | null;
+            missed?: components["schemas"]["Missed"] | null;
+            /**
+             * Format: int32
+             * @description With `missed` of `all`: the latest so many are run; 100 by default
+             */
+            missed_max?: number | null;
+            grace?: components["schemas"]["Span"] | null;
+            overlap?: components["schemas"]["Overlap"] | null;
+            /**
+             * Format: int32
+             * @description With `overlap` of `buffer_all`: so many may wait; 100 by default
+             */
+            buffer_max?: number | null;
         };
         /** @description What is due now */
         Triggered: {
@@ -2777,6 +4018,16 @@ export interface components {
             dead_letter_bytes: number;
             /** @description The most that there may be */
             quota: components["schemas"]["Quota"];
+        };
+        /** @description Whether the replicas of a group hold the same */
+        Verdict: {
+            /** Format: int32 */
+            group: number;
+            /** @description All have answered, and with the same digest */
+            agree: boolean;
+            /** @description Why they could not be compared */
+            failed?: string | null;
+            replicas: components["schemas"]["ReplicaDigest"][];
         };
         /** @description A worker as it stands now */
         Worker: {
@@ -2875,6 +4126,288 @@ export interface components {
             workers: components["schemas"]["Worker"][];
             /** @description The `cursor` of the next page; absent on the last one */
             next?: string | null;
+        };
+        /** @description One version of a workflow */
+        Workflow: {
+            name: string;
+            /**
+             * Format: int64
+             * @description Counted from 1; 0 if it was only validated
+             */
+            version: number;
+            /** Format: int64 */
+            latest_version: number;
+            description: string;
+            /** @description Who has stored this version */
+            client: string;
+            created?: components["schemas"]["Instant"] | null;
+            /** Format: int32 */
+            step_count: number;
+            /** @description The events that start it */
+            events: string[];
+            definition?: components["schemas"]["WorkflowDefinition"] | null;
+            /** @description When one workflow is shown or validated: its steps, each behind those that it waits for */
+            graph?: components["schemas"]["WorkflowNode"][] | null;
+        };
+        /**
+         * @description What is cancelled, and why
+         * @example {
+         *       "reason": "the order was withdrawn"
+         *     }
+         */
+        WorkflowCancellation: {
+            /** @description Only this step with its children; the whole run unless given */
+            step?: string | null;
+            /** @description At most 1,024 bytes */
+            reason?: string | null;
+        };
+        /** @description The steps that were cancelled. The lists may be cut short; the counts are of all */
+        WorkflowCancelled: {
+            /** @description They have not left, and never will */
+            not_begun: string[];
+            /** @description An attempt may have reached its receiver or worker */
+            may_be_out: string[];
+            /** Format: int32 */
+            not_begun_count: number;
+            /** Format: int32 */
+            may_be_out_count: number;
+        };
+        /**
+         * @description Steps and what they wait for, in the language of docs/WORKFLOWS.md
+         * @example {
+         *       "steps": [
+         *         {
+         *           "id": "doze",
+         *           "sleep": "1s"
+         *         }
+         *       ]
+         *     }
+         */
+        WorkflowDefinition: {
+            [key: string]: unknown;
+        };
+        /**
+         * @description What the runs that an event starts begin with
+         * @example {
+         *       "input": {
+         *         "order": 7
+         *       }
+         *     }
+         */
+        WorkflowEvent: {
+            /** @description At most 64 KiB; `{}` unless given */
+            input?: unknown;
+            /** @description With the same key, no workflow is started twice; as the header `Idempotency-Key` */
+            idempotency_key?: string | null;
+        };
+        WorkflowEventRun: {
+            workflow: string;
+            /** @description The run, unless there is an `error` */
+            id?: string;
+            duplicate: boolean;
+            /** @description Why the workflow has refused the input */
+            error?: string;
+        };
+        /** @description One entry for each workflow that names the event */
+        WorkflowEventRuns: {
+            runs: components["schemas"]["WorkflowEventRun"][];
+        };
+        /** @description A page of a run's history */
+        WorkflowHistory: {
+            entries: components["schemas"]["WorkflowHistoryEntry"][];
+            /** @description The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last */
+            next?: string | null;
+        };
+        /** @description Something that has happened to a run */
+        WorkflowHistoryEntry: {
+            at: components["schemas"]["Instant"];
+            /** @description Absent if it is about the run itself */
+            step?: string;
+            /** @description The new state, or what was done, such as `resumed`, `retried` or `signalled` */
+            what: string;
+            reason?: string;
+            /** @description Who did it, if a client did */
+            client?: string;
+        };
+        /** @description A step as the definition has it */
+        WorkflowNode: {
+            id: string;
+            /** @description `callback`, `queue`, `command`, `container`, `workflow`, `sleep`, `signal`, `token`, `approval` or `children` */
+            kind: string;
+            after: string[];
+            when: string;
+            fans_out: boolean;
+            finally: boolean;
+        };
+        /**
+         * @description From where a run is taken up
+         * @example {
+         *       "step": "doze"
+         *     }
+         */
+        WorkflowRetry: {
+            /** @description This step and all that follows it run again as well, even if they have succeeded */
+            step?: string | null;
+        };
+        /** @description A run of a workflow as it stands now */
+        WorkflowRun: {
+            id: string;
+            workflow: string;
+            /** Format: int64 */
+            version: number;
+            state: components["schemas"]["WorkflowRunState"];
+            /** @description Why it has failed or was cancelled; already there while `finally` runs */
+            reason?: string;
+            /** @description Whose it is */
+            client: string;
+            created: components["schemas"]["Instant"];
+            started?: components["schemas"]["Instant"] | null;
+            ended?: components["schemas"]["Instant"] | null;
+            /** @description Not in lists */
+            input?: unknown;
+            /** @description Not in lists */
+            output?: unknown;
+            concurrency_key?: string;
+            /** @description `request`, `event:NAME`, `task:ID` (a task or a schedule) or `run:ID` (its parent) */
+            started_by: string;
+            steps: components["schemas"]["StepCounts"];
+        };
+        /**
+         * @description Where a run stands; `queued` is behind other runs with its concurrency key
+         * @enum {string}
+         */
+        WorkflowRunState: "queued" | "running" | "paused" | "succeeded" | "failed" | "cancelled";
+        /** @description A page of runs */
+        WorkflowRuns: {
+            runs: components["schemas"]["WorkflowRun"][];
+            /** @description The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last */
+            next?: string | null;
+        };
+        /**
+         * @description What a signal carries
+         * @example {
+         *       "payload": {
+         *         "parcel": 7
+         *       }
+         *     }
+         */
+        WorkflowSignal: {
+            /** @description The output of the step that waits for it; at most 64 KiB */
+            payload?: unknown;
+        };
+        /** @description A run that is stored by a majority */
+        WorkflowStarted: {
+            id: string;
+            /** Format: int64 */
+            version: number;
+            /** @description It was there already, under the same idempotency key */
+            duplicate: boolean;
+        };
+        /** @description A step of a run, or a child of one */
+        WorkflowStep: {
+            /** @description That of a child is like `resize[3]` */
+            id: string;
+            kind: string;
+            /** @description The steps that it waits for */
+            after: string[];
+            /** @description Of a child: the step that has fanned out */
+            parent?: string;
+            state: components["schemas"]["WorkflowStepState"];
+            /** @description Why it has ended as it has, or what it waits for; of an open approval, its prompt */
+            reason?: string;
+            started?: components["schemas"]["Instant"] | null;
+            ended?: components["schemas"]["Instant"] | null;
+            /** Format: int32 */
+            attempts: number;
+            /** @description Only with `outputs=true` */
+            output?: unknown;
+            /** @description The task that carries it out; `/v1/jobs?task=` lists its jobs */
+            task?: string;
+            job?: string;
+            child_run?: string;
+            /**
+             * Format: int32
+             * @description Number of its children
+             */
+            children: number;
+            finally: boolean;
+        };
+        /**
+         * @description Where a step stands. `ready`: held back by a pause or a limit; `skipped`: by its `if`; `omitted`: by its `when`
+         * @enum {string}
+         */
+        WorkflowStepState: "waiting" | "ready" | "running" | "succeeded" | "failed" | "skipped" | "omitted" | "cancelled";
+        /** @description A page of a run's steps */
+        WorkflowSteps: {
+            steps: components["schemas"]["WorkflowStep"][];
+            /** @description The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last */
+            next?: string | null;
+        };
+        /** @description A page of workflows */
+        Workflows: {
+            workflows: components["schemas"]["Workflow"][];
+            /** @description The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last */
+            next?: string | null;
+        };
+        /** @description A task whose next due instant was moved by new zone data */
+        ZoneChange: {
+            task: string;
+            client: string;
+            name: string;
+            zone: string;
+            /**
+             * Format: int64
+             * @description The revision of the zone data that moved it
+             */
+            revision: number;
+            old_due: components["schemas"]["Instant"];
+            new_due?: components["schemas"]["Instant"] | null;
+        };
+        /** @description A page of moved tasks */
+        ZoneChanges: {
+            changes: components["schemas"]["ZoneChange"][];
+            /** @description The `cursor` of the next page; absent on the last one */
+            next?: string | null;
+        };
+        /**
+         * @description New zone data
+         * @example {
+         *       "dry_run": true
+         *     }
+         */
+        ZoneUpdate: {
+            /** @description TZif files in base64, by the names of their zones; other zones stay. By default all that the node's release has */
+            zones?: {
+                [key: string]: string;
+            };
+            /** @description The version of `zones`, at most 32 bytes */
+            version?: string | null;
+            /** @description Only says what would change */
+            dry_run?: boolean;
+        };
+        /** @description The zone data of the cluster */
+        Zones: {
+            /** @description Like `2026f`; empty while the cluster has stored none */
+            version: string;
+            /**
+             * Format: int64
+             * @description Grows with each update that changes something
+             */
+            revision: number;
+            updated?: components["schemas"]["Instant"] | null;
+            /** @description The version in the release of the node that answers */
+            bundled_version: string;
+            /** @description The names of all zones, sorted */
+            zones: string[];
+            /** @description Those whose data the latest update changed */
+            changed_zones: string[];
+        };
+        /** @description The zone data after an update */
+        ZonesUpdated: {
+            version: string;
+            /** Format: int64 */
+            revision: number;
+            changed_zones: string[];
         };
     };
     responses: never;
@@ -3070,8 +4603,10 @@ export interface operations {
                 callback?: string;
                 /** @description Tasks on a page; 100 unless it is said */
                 limit?: number;
-                /** @description `next` of the page before, with the same filter */
+                /** @description `next` or `previous` of another page, with the same filter */
                 cursor?: string;
+                /** @description Without a cursor, the page begins with what is due then; not for lists in the order of names */
+                at?: components["schemas"]["Instant"];
             };
             header?: never;
             path?: never;
@@ -4962,10 +6497,14 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @description Where to look; by itself, where the client has a role
                  * @example default
                  */
                 namespace?: string;
+                /** @description Entries on a page; 100 by default */
+                limit?: number;
+                /** @description `next` of the page before */
+                cursor?: string;
             };
             header?: never;
             path: {
@@ -5099,6 +6638,13 @@ export interface operations {
                 namespace?: string;
                 /** @description Of them, the next so many; 10 unless it is said */
                 limit?: number;
+                /** @description With a timetable: instants strictly after this one; by default after now */
+                from?: components["schemas"]["Instant"];
+                /**
+                 * @description With a timetable: a second zone to show them in
+                 * @example Europe/Berlin
+                 */
+                viewer_zone?: string;
             };
             header?: never;
             path: {
@@ -5495,10 +7041,12 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @description Where to look; by itself, where the client has a role
                  * @example default
                  */
                 namespace?: string;
+                /** @description Shown as `pause_note` until it is resumed */
+                note?: string;
             };
             header?: never;
             path: {
@@ -5778,8 +7326,10 @@ export interface operations {
                 callback?: string;
                 /** @description Tasks on a page; 100 unless it is said */
                 limit?: number;
-                /** @description `next` of the page before, with the same filter */
+                /** @description `next` or `previous` of another page, with the same filter */
                 cursor?: string;
+                /** @description Without a cursor, the page begins with what is due then; not for lists in the order of names */
+                at?: components["schemas"]["Instant"];
             };
             header?: never;
             path?: never;
@@ -6308,10 +7858,12 @@ export interface operations {
         parameters: {
             query?: {
                 /**
-                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @description Where to look; by itself, where the client has a role
                  * @example default
                  */
                 namespace?: string;
+                /** @description Shown as `pause_note` until it is resumed */
+                note?: string;
             };
             header?: never;
             path: {
@@ -6691,6 +8243,1432 @@ export interface operations {
             };
         };
     };
+    get_schedule_history: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Entries on a page; 100 by default */
+                limit?: number;
+                /** @description `next` of the page before */
+                cursor?: string;
+            };
+            header?: never;
+            path: {
+                /** @example nightly */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description What became of the due instants of the task that has the name now */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["History"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_schedule_next_times: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Of them, the next so many; 10 unless it is said */
+                limit?: number;
+                /** @description With a timetable: instants strictly after this one; by default after now */
+                from?: components["schemas"]["Instant"];
+                /**
+                 * @description With a timetable: a second zone to show them in
+                 * @example Europe/Berlin
+                 */
+                viewer_zone?: string;
+            };
+            header?: never;
+            path: {
+                /** @example nightly */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Its next due instants */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["NextTimes"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    backfill_schedule: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @example nightly */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Past"];
+            };
+        };
+        responses: {
+            /** @description They are due now */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Backfilled"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    preview_schedule: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["PreviewRequest"];
+            };
+        };
+        responses: {
+            /** @description Its next due instants */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["NextTimes"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_zones: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Their version and names */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Zones"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    update_zones: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ZoneUpdate"];
+            };
+        };
+        responses: {
+            /** @description What has changed */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ZonesUpdated"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    list_zone_changes: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Entries on a page; 100 by default */
+                limit?: number;
+                /** @description `next` of the page before */
+                cursor?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of them */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ZoneChanges"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    list_date_lists: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description `next` of the page before */
+                cursor?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of them, by name */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DateLists"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_date_list: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @example holidays */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description As it stands now */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DateList"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    put_date_list: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @example holidays */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewDateList"];
+            };
+        };
+        responses: {
+            /** @description It is stored */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DateList"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    delete_date_list: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @example holidays */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It is gone */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
     list_dead_letters: {
         parameters: {
             query?: {
@@ -6709,6 +9687,8 @@ export interface operations {
                 class?: string;
                 /** @description Whose names begin so */
                 name?: string;
+                /** @description Whose callback has exactly this URL, as a group shows it */
+                callback?: string;
                 /** @description On a page, or by one request */
                 limit?: number;
                 /** @description `next` of the page before, with the same filter */
@@ -7105,7 +10085,7 @@ export interface operations {
         };
         requestBody: {
             content: {
-                "application/json": components["schemas"]["Choice"];
+                "application/json": components["schemas"]["ReplayChoice"];
             };
         };
         responses: {
@@ -11226,6 +14206,2434 @@ export interface operations {
             };
         };
     };
+    list_workflows: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Entries on a page; 100 unless given */
+                limit?: number;
+                /** @description `next` of the page before */
+                cursor?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of them */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Workflows"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_workflow: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description The latest unless given, or if 0 */
+                version?: number;
+            };
+            header?: never;
+            path: {
+                /** @example nap */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description With its definition and its graph */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Workflow"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    put_workflow: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Check the definition and show its graph, but store nothing */
+                validate_only?: boolean;
+            };
+            header?: {
+                /** @description Signs the callbacks that say `signed`. Never shown */
+                "Boomerang-Secret"?: string | null;
+            };
+            path: {
+                /** @example nap */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["WorkflowDefinition"];
+                "application/yaml": components["schemas"]["WorkflowDefinition"];
+            };
+        };
+        responses: {
+            /** @description It is the latest version already, or was only validated */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Workflow"];
+                };
+            };
+            /** @description It is stored as a new version */
+            201: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Workflow"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    delete_workflow: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /** @example nap */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It is gone */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    start_workflow: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description The same key gives the same run, however often it is sent */
+                "Idempotency-Key"?: string | null;
+            };
+            path: {
+                /** @example nap */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewWorkflowRun"];
+            };
+        };
+        responses: {
+            /** @description It was there already, under the same idempotency key */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkflowStarted"];
+                };
+            };
+            /** @description It is stored */
+            201: {
+                headers: {
+                    /** @description The run */
+                    Location?: string;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkflowStarted"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    publish_workflow_event: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: {
+                /** @description The same key gives the same runs, however often it is sent */
+                "Idempotency-Key"?: string | null;
+            };
+            path: {
+                /**
+                 * @description Its name
+                 * @example order.placed
+                 */
+                event: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["WorkflowEvent"];
+            };
+        };
+        responses: {
+            /** @description What was started */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkflowEventRuns"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    list_workflow_runs: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                workflow?: string;
+                state?: components["schemas"]["WorkflowRunState"];
+                /** @description Entries on a page; 100 unless given */
+                limit?: number;
+                /** @description `next` of the page before, with the same filter */
+                cursor?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of them */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkflowRuns"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_workflow_run: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description The answer comes when the run has ended, or after so long; 0 unless given, 50s at most */
+                wait?: components["schemas"]["Span"];
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description As it stands now */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkflowRun"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    list_workflow_steps: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Only the one with this id */
+                step?: string;
+                state?: components["schemas"]["WorkflowStepState"];
+                /** @description With their outputs */
+                outputs?: boolean;
+                /** @description Entries on a page; 100 unless given */
+                limit?: number;
+                /** @description `next` of the page before, with the same filter */
+                cursor?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of them */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkflowSteps"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_workflow_history: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Entries on a page; 100 unless given */
+                limit?: number;
+                /** @description `next` of the page before */
+                cursor?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A page of it */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkflowHistory"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    cancel_workflow_run: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["WorkflowCancellation"];
+            };
+        };
+        responses: {
+            /** @description It is cancelled */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkflowCancelled"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    pause_workflow_run: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It is paused */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkflowRun"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    resume_workflow_run: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It goes on */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkflowRun"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    retry_workflow_run: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["WorkflowRetry"];
+            };
+        };
+        responses: {
+            /** @description It goes on */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["WorkflowRun"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    signal_workflow_run: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+                /**
+                 * @description As a step names it
+                 * @example collected
+                 */
+                signal: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["WorkflowSignal"];
+            };
+        };
+        responses: {
+            /** @description The run has it */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    approve_step: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+                /**
+                 * @description Its id
+                 * @example review
+                 */
+                step: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["StepDecision"];
+            };
+        };
+        responses: {
+            /** @description The step has succeeded */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    reject_step: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description As it was answered
+                 * @example 01a1fcdf-d301-7000-838b-2ee828ed8c5d
+                 */
+                id: string;
+                /**
+                 * @description Its id
+                 * @example review
+                 */
+                step: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["StepDecision"];
+            };
+        };
+        responses: {
+            /** @description The step has failed */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    complete_step: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["StepCompletion"];
+            };
+        };
+        responses: {
+            /** @description The run has it */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
     list_events: {
         parameters: {
             query?: {
@@ -13455,6 +18863,2070 @@ export interface operations {
                 content: {
                     "application/json": components["schemas"]["Settings"];
                 };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    drain_node: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description The number of the node
+                 * @example 1
+                 */
+                id: number;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It is stored */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    undrain_node: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description The number of the node
+                 * @example 1
+                 */
+                id: number;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It is stored */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    forget_node: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description The number of the node
+                 * @example 1
+                 */
+                id: number;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description It is stored */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    move_replica: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description 0 is the cluster's own; group n holds shard n - 1
+                 * @example 1
+                 */
+                id: number;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ReplicaMove"];
+            };
+        };
+        responses: {
+            /** @description It has begun */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    verify_group: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description 0 is the cluster's own; group n holds shard n - 1
+                 * @example 1
+                 */
+                id: number;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The digest of each */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Verdict"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    rebalance_cluster: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Rebalance"];
+            };
+        };
+        responses: {
+            /** @description It has begun */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_activity: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The last minute */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Activity"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    count_tasks: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                client?: string;
+                state?: components["schemas"]["State"];
+                recurring?: boolean;
+                due_after?: components["schemas"]["Instant"];
+                due_before?: components["schemas"]["Instant"];
+                name?: string;
+                name_part?: string;
+                label?: string[];
+                callback?: string;
+                /** @description For a histogram: the length of a bucket, 366 days at most. The first begins at `due_after`, or now */
+                bucket?: components["schemas"]["Span"];
+                /** @description The number of buckets; what is due after them is not counted */
+                buckets?: number;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Their number */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TaskCount"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    list_alarms: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description As the answering node sees it */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Alarms"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    group_dead_letters: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to look; by itself, where the client has a role
+                 * @example default
+                 */
+                namespace?: string;
+                /** @description Those of one client, by its name, or by its number, like `#17` */
+                client?: string;
+                /** @description Those of one task */
+                task?: string;
+                died_after?: components["schemas"]["Instant"];
+                died_before?: components["schemas"]["Instant"];
+                /** @description By how the last attempt failed, such as `refused` or `timeout` */
+                class?: string;
+                /** @description Whose names begin so */
+                name?: string;
+                /** @description Whose callback has exactly this URL, as a group shows it */
+                callback?: string;
+                /** @description On a page, or by one request */
+                limit?: number;
+                /** @description `next` of the page before, with the same filter */
+                cursor?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The groups */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DeadLetterGroups"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    get_login_ways: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Besides passwords and keys */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["LoginWays"];
+                };
+            };
+        };
+    };
+    get_session: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Whatever it has shown itself by */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Session"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    log_in: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Credentials"];
+            };
+        };
+        responses: {
+            /** @description With the cookie */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Session"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    log_out: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The login has ended, if there was one */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    refresh_session: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description With a new cookie, if one was shown */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Session"];
+                };
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    begin_oidc_login: {
+        parameters: {
+            query?: {
+                /** @description The fragment of the panel's address to come back to; ignored beyond 1,024 bytes */
+                to?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description To the provider, or to the panel with `login_error=provider` */
+            303: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
+            307: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The request is against the rules: `detail` begins with the path of the field */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody is known by what the header `Authorization` says */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Whoever asks may not do this */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no such thing, or none within reach of whoever asks */
+            404: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description An attempt may be out, it was changed since, or a lease is stale */
+            409: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is too large */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description The body is no JSON, by its header */
+            415: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more */
+            429: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After` */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+            /** @description Nobody knows whether it was done */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["Problem"];
+                };
+            };
+        };
+    };
+    finish_oidc_login: {
+        parameters: {
+            query?: {
+                /** @description Absent if the provider has refused */
+                code?: string;
+                state?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description To the panel: with the cookie, or with a `login_error` of `expired`, `refused` or `provider` */
+            303: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
             };
             /** @description With `Prefer: redirect`: another node leads what this is about, and answers at `Location` */
             307: {

@@ -45,6 +45,8 @@ class Container(TypedDict):
     image: str
     pull: NotRequired[Pull]
 
+CronLines = str | list[str]
+
 class DeadLetter(TypedDict):
     payload: NotRequired[Any]
     payload_base64: NotRequired[str | None]
@@ -70,6 +72,12 @@ class DeadLetters(TypedDict):
     dead_letters: list[DeadLetter]
     next: NotRequired[str | None]
 
+DstGap = Literal["shift", "skip"]
+
+DstMark = Literal["shifted", "first", "second", "offset_changed"]
+
+DstOverlap = Literal["first", "both"]
+
 class Event(TypedDict):
     id: str
     event: EventKind
@@ -84,11 +92,16 @@ class Event(TypedDict):
     attempt: NotRequired[int | None]
     due: NotRequired[Instant | None]
     failure: NotRequired[str]
+    correlation_id: NotRequired[str]
     group: NotRequired[int | None]
     about_node: NotRequired[int | None]
     worker: NotRequired[str]
 
-EventKind = Literal["unknown", "registered", "changed", "paused", "resumed", "cancelled", "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more", "node_up", "node_down", "worker_up", "worker_dead"]
+EventKind = Literal["unknown", "registered", "changed", "paused", "resumed", "cancelled", "dispatched", "acknowledged", "retried", "dead", "missed", "leads", "leads_no_more", "node_up", "node_down", "worker_up", "worker_dead", "run_started", "run_changed", "run_ended"]
+
+class Every(TypedDict):
+    interval: Span
+    phase: NotRequired[Span | None]
 
 class Extended(TypedDict):
     valid_for_ms: int
@@ -104,6 +117,7 @@ Filtered = TypedDict(
         "died_before": NotRequired[Instant | None],
         "class": NotRequired[str | None],
         "name": NotRequired[str | None],
+        "callback": NotRequired[str | None],
         "limit": NotRequired[int | None],
         "cursor": NotRequired[str | None],
     },
@@ -111,6 +125,7 @@ Filtered = TypedDict(
 
 class History(TypedDict):
     occurrences: list[Occurrence]
+    next: NotRequired[str | None]
 
 Instant = str | int
 
@@ -188,6 +203,9 @@ class NewTask(TypedDict):
     delay: NotRequired[Span | None]
     due: NotRequired[Instant | None]
     every: NotRequired[Span | None]
+    cron: NotRequired[str | None]
+    zone: NotRequired[str | None]
+    timetable: NotRequired[Timetable | None]
     missed: NotRequired[Missed | None]
     missed_max: NotRequired[int | None]
     overlap: NotRequired[bool]
@@ -206,19 +224,31 @@ class NewTasks(TypedDict):
 
 class NextTimes(TypedDict):
     times: list[Instant]
+    instants: NotRequired[list[PreviewedInstant] | None]
+    explanation: NotRequired[str]
+    zone: NotRequired[str]
+    zones_version: NotRequired[str]
 
 class Occurrence(TypedDict):
     occurrence: int
     count: int
     outcome: Outcome
     due: Instant
+    last_due: NotRequired[Instant | None]
+    spread: NotRequired[Span | None]
+    fired: NotRequired[Instant | None]
+    reason: NotRequired[OccurrenceReason | None]
     ended: Instant
     attempts: int
     failure: NotRequired[AttemptFailure | None]
 
+OccurrenceReason = Literal["missed", "overlap", "paused", "over_cap", "superseded"]
+
 OneOfBatch = Registered | Refused
 
 Outcome = Literal["unknown", "acknowledged", "dead", "cancelled", "skipped", "merged"]
+
+Overlap = Literal["buffer_one", "skip", "buffer_all", "allow", "cancel_previous"]
 
 class Page(TypedDict):
     events: list[Event]
@@ -243,6 +273,15 @@ class Payload(TypedDict):
     content_type: NotRequired[str | None]
     correlation_id: NotRequired[str | None]
     traceparent: NotRequired[str | None]
+
+class PreviewedInstant(TypedDict):
+    due: Instant
+    local: str
+    viewer_local: NotRequired[str]
+    abbreviation: str
+    dst: NotRequired[DstMark | None]
+    excluded_by: NotRequired[str]
+    spread: NotRequired[Span | None]
 
 class Problem(TypedDict):
     type: str
@@ -274,6 +313,7 @@ class Queue(TypedDict):
     name: str
     settings: QueueSettings
     counts: QueueCounts
+    oldest: NotRequired[Instant | None]
 
 class QueueCounts(TypedDict):
     waiting: int
@@ -352,6 +392,15 @@ Span = str | int
 
 State = Literal["scheduled", "retrying", "out", "paused"]
 
+class StepCounts(TypedDict):
+    waiting: int
+    running: int
+    succeeded: int
+    failed: int
+    skipped: int
+    omitted: int
+    cancelled: int
+
 class Submitted(TypedDict):
     id: NotRequired[str | None]
     task: NotRequired[str | None]
@@ -378,6 +427,8 @@ class Task(TypedDict):
     overlap: NotRequired[bool]
     count: NotRequired[int | None]
     until: NotRequired[Instant | None]
+    timetable: NotRequired[Timetable | None]
+    pause_note: NotRequired[str]
     occurrence: int
     attempt: int
     callback: NotRequired[Callback | None]
@@ -397,7 +448,28 @@ class TaskChange(TypedDict):
 
 class Tasks(TypedDict):
     tasks: list[Task]
+    previous: NotRequired[str | None]
     next: NotRequired[str | None]
+
+class Timetable(TypedDict):
+    cron: NotRequired[CronLines | None]
+    every: NotRequired[list[Every]]
+    at: NotRequired[list[Instant]]
+    except_cron: NotRequired[list[str]]
+    except_schedules: NotRequired[list[str]]
+    except_dates: NotRequired[list[str]]
+    zone: NotRequired[str | None]
+    dst_gap: NotRequired[DstGap | None]
+    dst_overlap: NotRequired[DstOverlap | None]
+    spread: NotRequired[Span | None]
+    start: NotRequired[Instant | None]
+    end: NotRequired[Instant | None]
+    count: NotRequired[int | None]
+    missed: NotRequired[Missed | None]
+    missed_max: NotRequired[int | None]
+    grace: NotRequired[Span | None]
+    overlap: NotRequired[Overlap | None]
+    buffer_max: NotRequired[int | None]
 
 class Triggered(TypedDict):
     id: str
@@ -408,3 +480,94 @@ class WorkerOrders(TypedDict):
     terminate: bool
 
 WorkerState = Literal["active", "draining", "dead"]
+
+class Workflow(TypedDict):
+    name: str
+    version: int
+    latest_version: int
+    description: str
+    client: str
+    created: NotRequired[Instant | None]
+    step_count: int
+    events: list[str]
+    definition: NotRequired[WorkflowDefinition | None]
+    graph: NotRequired[list[WorkflowNode] | None]
+
+class WorkflowCancelled(TypedDict):
+    not_begun: list[str]
+    may_be_out: list[str]
+    not_begun_count: int
+    may_be_out_count: int
+
+WorkflowDefinition = dict[str, Any]
+
+class WorkflowEventRun(TypedDict):
+    workflow: str
+    id: NotRequired[str]
+    duplicate: bool
+    error: NotRequired[str]
+
+class WorkflowHistoryEntry(TypedDict):
+    at: Instant
+    step: NotRequired[str]
+    what: str
+    reason: NotRequired[str]
+    client: NotRequired[str]
+
+WorkflowNode = TypedDict(
+    "WorkflowNode",
+    {
+        "id": str,
+        "kind": str,
+        "after": list[str],
+        "when": str,
+        "fans_out": bool,
+        "finally": bool,
+    },
+)
+
+class WorkflowRun(TypedDict):
+    id: str
+    workflow: str
+    version: int
+    state: WorkflowRunState
+    reason: NotRequired[str]
+    client: str
+    created: Instant
+    started: NotRequired[Instant | None]
+    ended: NotRequired[Instant | None]
+    input: NotRequired[Any]
+    output: NotRequired[Any]
+    concurrency_key: NotRequired[str]
+    started_by: str
+    steps: StepCounts
+
+WorkflowRunState = Literal["queued", "running", "paused", "succeeded", "failed", "cancelled"]
+
+class WorkflowStarted(TypedDict):
+    id: str
+    version: int
+    duplicate: bool
+
+WorkflowStep = TypedDict(
+    "WorkflowStep",
+    {
+        "id": str,
+        "kind": str,
+        "after": list[str],
+        "parent": NotRequired[str],
+        "state": WorkflowStepState,
+        "reason": NotRequired[str],
+        "started": NotRequired[Instant | None],
+        "ended": NotRequired[Instant | None],
+        "attempts": int,
+        "output": NotRequired[Any],
+        "task": NotRequired[str],
+        "job": NotRequired[str],
+        "child_run": NotRequired[str],
+        "children": int,
+        "finally": bool,
+    },
+)
+
+WorkflowStepState = Literal["waiting", "ready", "running", "succeeded", "failed", "skipped", "omitted", "cancelled"]
