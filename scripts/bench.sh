@@ -82,6 +82,11 @@ done
 echo "== from due to claimed at 1,000 jobs a second, with 1,000,000 not yet due and 1,000,000 in a paused queue" >&2
 one work --rate 1000 --pending 1000000 --paused 1000000 || FAILED=1
 
+echo "== workflows; 100,000 cron schedules, without and with a spread" >&2
+bench workflow --nodes 1 || FAILED=1
+bench cron --nodes 1 || FAILED=1
+bench cron --nodes 1 --spread 50s || FAILED=1
+
 echo "== the wheel alone" >&2
 cargo bench --quiet -p boomerang --bench wheel -- --timers 1000000
 

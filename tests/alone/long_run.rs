@@ -98,7 +98,6 @@ fn succeeded(runtime: &Runtime, client: &Client, run_id: String) -> String {
 }
 
 fn finishes(steps: usize, kills: usize) {
-    let _alone = alone();
     let (mut cluster, runtime) = (Cluster::with_peers(3, &[]), Runtime::new().unwrap());
     let (width, share) = (steps / STAGES, steps.div_ceil(kills + 1));
     let seen = Arc::new(Mutex::new(Seen { allowed: share, ..Seen::default() }));
@@ -139,12 +138,14 @@ fn finishes(steps: usize, kills: usize) {
 
 #[test]
 fn a_run_finishes_though_its_leader_is_killed() {
+    let _alone = alone();
     finishes(600, 2);
 }
 
 #[test]
 #[ignore = "takes a minute: make long-run"]
 fn a_run_of_ten_thousand_steps_finishes_though_its_leader_is_killed_ten_times() {
+    let _alone = alone();
     finishes(10_000, 10);
 }
 

@@ -103,8 +103,9 @@ fn count(
         }
     }
     let mut found = counter.found;
-    if left_out > 0 {
-        found.set_accuracy(found.accuracy().max(Accuracy::Estimated));
+    // A lower bound stays one only if nothing is guessed on top of it.
+    if left_out > 0 && found.accuracy() != Accuracy::AtLeast {
+        found.set_accuracy(Accuracy::Estimated);
         for number in found.buckets.iter_mut().chain([&mut found.count]) {
             *number += u64::saturating_mul(*number, left_out) / u64::max(walked, 1);
         }
@@ -230,6 +231,7 @@ mod tests {
         assert_eq!(counted("post", BUDGET), (0, Accuracy::Exact));
         assert_eq!(counted("", Budget { enough: 1, ..BUDGET }), (21, Accuracy::Estimated));
         assert_eq!(counted("mail", Budget { sample: 4, ..BUDGET }), (21, Accuracy::Estimated));
-        assert_eq!(counted("", Budget { enough: 1, most: LOOKUP_COST + 4, ..BUDGET }), (6, Accuracy::AtLeast));
+        // Two lanes: the namespace has a row of usage as well as the client.
+        assert_eq!(counted("", Budget { enough: 1, most: 2 * LOOKUP_COST + 4, ..BUDGET }), (4, Accuracy::AtLeast));
     }
 }

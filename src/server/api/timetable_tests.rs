@@ -155,7 +155,8 @@ async fn an_older_format_takes_no_timetable() {
 #[tokio::test(start_paused = true)]
 async fn what_has_run_is_not_brought_again_by_new_zones() {
     let rig = Rig::start().await.with_all_shards().await;
-    let daily = schedule(&Timetable::cron("CRON_TZ=Europe/Berlin 20 0 9 * * *"));
+    let soon_s = rig.service.clock.now_ms() % HOUR_MS / 1_000 + 5;
+    let daily = schedule(&Timetable::cron(&format!("CRON_TZ=Europe/Berlin {} {} 9 * * *", soon_s % 60, soon_s / 60)));
     let ran_ms = rig.ask(&rig.client(), daily.clone()).await.unwrap().scheduled_time_ms;
     reached(&rig, 1).await;
     move_berlin_to_london(&rig).await;

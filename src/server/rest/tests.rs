@@ -459,7 +459,8 @@ async fn whatever_is_wrong_is_told_with_its_path() {
         (json!({"every": 0}), "every: "),
         (json!({"labels": {"a": 1}}), "labels.a: "),
         (json!({"content_type": "json"}), "content_type: "),
-        (json!({"cron": "* * * * *"}), "cron: "),
+        (json!({"crontab": "* * * * *"}), "crontab: "),
+        (json!({"cron": "* * * * *"}), "delay, due, every: "),
         (json!({"name": "x".repeat(200)}), "name: "),
     ] {
         let refused = world.post("/v1/tasks", with(task(), more.clone())).await;
@@ -823,7 +824,7 @@ async fn a_wrong_type_in_any_field_is_refused_with_its_path() {
     let (mut tried, mut mismatches) = (Vec::new(), Vec::new());
     for (path, operations) in described["paths"].as_object().unwrap() {
         // Query and body are read before anything is looked up.
-        let path = path.replace(['{', '}'], "");
+        let path = path.replace("groups/{id}", "groups/1").replace(['{', '}'], "");
         for (method, operation) in operations.as_object().unwrap() {
             let method: Method = method.to_uppercase().parse().unwrap();
             let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
@@ -832,7 +833,15 @@ async fn a_wrong_type_in_any_field_is_refused_with_its_path() {
             let parameters = operation["parameters"].as_array().into_iter().flatten();
             let queries = parameters.filter(|one| one["in"] == "query").filter_map(|one| wrong_query(&described, one));
             for (field, query, body) in bodies.chain(queries.map(|(field, query)| (field, query, Value::Null))) {
-                let answer = world.ask("keeper", method.clone(), &format!("{path}{query}"), &[], &body).await;
+                let answer = world
+                    .ask(
+                        "keeper",
+                        method.clone(),
+                        &format!("{path}{query}"),
+                        &[("sec-fetch-site", "same-origin")],
+                        &body,
+                    )
+                    .await;
                 if !matches!(answer.status.as_u16(), 400 | 422) || answer.body["field"] != field {
                     let (status, detail) = (answer.status, &answer.body["detail"]);
                     mismatches.push(format!("{field}: {method} {path}{query} with {body} gets {status}, {detail}"));

@@ -21,6 +21,15 @@ use crate::task::{Grants, GroupId};
 const OWN: (&str, &str) = ("origin", "http://node:1");
 
 impl World {
+    /// For tests in real time, which a provider's socket needs. Only the start, which waits for long, is in paused time.
+    async fn trusting(tokens: Tokens, panel: PanelSettings) -> Self {
+        tokio::time::pause();
+        let rig = Rig::start_with_tokens(Format::NEWEST, Default::default(), Some(tokens)).await;
+        let world = Self::on(rig, panel).await.founded().await;
+        tokio::time::resume();
+        world
+    }
+
     /// With the secret that a cluster gets with its first client.
     async fn founded(self) -> Self {
         let act = Act::PutClient(PutClient {
@@ -184,8 +193,7 @@ async fn oidc_lets_in_only_the_browser_that_set_out_with_the_token_made_for_it()
         ..Default::default()
     };
     let panel = flags.check(Some(&tokens)).unwrap();
-    let rig = Rig::start_with_tokens(Format::NEWEST, Default::default(), Some(Tokens::new(tokens).unwrap())).await;
-    let world = World::on(rig, panel).await.founded().await;
+    let world = Box::pin(World::trusting(Tokens::new(tokens).unwrap(), panel)).await;
 
     let set_out = world.browse("GET /v1/login/oidc?to=//evil.example", &[], Value::Null).await;
     let asked = fields(Url::parse(set_out.header("location")).unwrap().query().unwrap());
@@ -234,8 +242,7 @@ async fn a_login_by_token_ends_when_its_roles_are_mapped_differently() {
             ..Default::default()
         };
         let tokens = Tokens::new(flags.check().unwrap().unwrap()).unwrap();
-        let rig = Rig::start_with_tokens(Format::NEWEST, Default::default(), Some(tokens)).await;
-        World::on(rig, PanelSettings::default()).await.founded().await
+        Box::pin(World::trusting(tokens, PanelSettings::default())).await
     };
     let first = Box::pin(node("admin@*")).await;
     let expires = first.rig.service.clock.now_ms() / 1_000 + 600;

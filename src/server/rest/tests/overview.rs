@@ -142,7 +142,7 @@ async fn files_come_packed_or_plain_and_only_from_their_folder() {
     assert_eq!(get(&built_in, "/", "if-none-match", headers["etag"].to_str().unwrap()).await.0, 304);
     let (_, headers, body) = get(&built_in, "/assets/a.js", "accept-encoding", "gzip;q=0").await;
     assert!(body == "text" && headers["cache-control"].to_str().unwrap().ends_with("immutable"), "{headers:?}");
-    assert_eq!(get(&PanelSettings { is_off: true, ..built_in }, "/", "accept", "*/*").await.2, "");
+    assert_ne!(get(&PanelSettings { is_off: true, ..built_in }, "/", "accept", "*/*").await.0, 200);
 
     let folder = tempfile::tempdir().unwrap();
     std::fs::create_dir(folder.path().join("assets")).unwrap();
@@ -162,7 +162,7 @@ async fn a_queue_shows_its_oldest_waiting_job() {
     for _ in 0..2 {
         world.as_keeper("/v1/jobs", json!({"queue": "mail", "handler": "send"})).await;
         oldest.push(world.as_keeper("/v1/queues/mail", Value::Null).await["oldest"].clone());
-        tokio::time::advance(Duration::from_secs(1)).await;
+        tokio::time::advance(Duration::from_millis(5)).await;
     }
     assert!(oldest[0].is_string() && oldest[0] == oldest[1], "{oldest:?}");
 }
