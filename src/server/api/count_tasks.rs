@@ -18,7 +18,7 @@ use crate::server::scan::{Part, Place, Room, slot_at};
 use crate::store::format::Format;
 use crate::store::keys::Key;
 use crate::store::overlay::get_row;
-use crate::store::rows::ShardMetaRow;
+use crate::store::rows::{NEVER, ShardMetaRow};
 use crate::task::{GroupId, InstantMs};
 use crate::wire::proto::count_tasks_response::Accuracy;
 use crate::wire::proto::{CountTasksRequest, CountTasksResponse};
@@ -150,7 +150,10 @@ impl Counter {
                 let place = &key[lane.prefix.as_ref().len()..];
                 match filter.may_take(place, row) {
                     Ok(true) if slot_at(place).is_some_and(|slot| owned.contains(slot)) => match place.first_chunk() {
-                        Some(due) if is_decided => self.add(InstantMs::from_be_bytes(*due), 1),
+                        // A run that waits has a task among the paused ones, which no list shows.
+                        Some(due) if is_decided && InstantMs::from_be_bytes(*due) != NEVER => {
+                            self.add(InstantMs::from_be_bytes(*due), 1);
+                        }
                         _ => sample.offer(place, self.budget.sample),
                     },
                     Ok(_) => {}

@@ -30,9 +30,9 @@ use crate::shard;
 use crate::store::format::Format;
 use crate::store::keys::{Key, Parsed, TagKind, parse_state};
 use crate::store::overlay::{Rows, get_row};
-use crate::store::rows::{CursorRow, LabelUseRow, NEVER, PolicyRow, ShardMetaRow, TaskRow, TimelineRow};
+use crate::store::rows::{CursorRow, LabelUseRow, NEVER, PolicyRow, ScheduleRow, ShardMetaRow, TaskRow, TimelineRow};
 use crate::store::{Store, StoreError, codec};
-use crate::task::{GroupId, InstantMs, Invalid, Owner, PolicyId, Reach, Right, Tags, TaskId};
+use crate::task::{DedupHash, GroupId, InstantMs, Invalid, Owner, PolicyId, Reach, Right, Tags, TaskId};
 use crate::wire::convert::url_shown;
 use crate::wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskState};
 
@@ -47,6 +47,8 @@ const CLIENTS_MAX: usize = 1_000;
 const WALKED_MAX: usize = 20_000;
 /// Policies of a shard that are looked through for a destination, before its tasks are.
 const POLICIES_MAX: usize = 64;
+/// Schedules of a shard that are read for every page. With more, they are looked for among the names of all its tasks.
+const SCHEDULES_MAX: usize = 256;
 
 impl Operation for ListTasksRequest {
     fn least_format(&self) -> Option<Format> {
@@ -344,6 +346,9 @@ impl Filter {
         if !self.may_go_there(store, group)? {
             return Ok(Vec::new());
         }
+        if let Some(lanes) = self.schedule_lanes(store, group)? {
+            return Ok(lanes);
+        }
         // What was removed at the beginning of a timeline is not looked at.
         let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(group))?;
         let begins = meta.unwrap_or_default().begins.due_ms.to_be_bytes().to_vec();
@@ -378,6 +383,30 @@ impl Filter {
             }
         }
         Ok(lanes)
+    }
+
+    /// For a list of schedules, a lane of one row for each, so that a few are found at once among a million other names.
+    fn schedule_lanes(&self, store: &Store, group: GroupId) -> Result<Option<Vec<Lane>>, StoreError> {
+        if self.is_schedule != Some(true) || !matches!(self.order, Order::Text(_, TagKind::Name, _)) {
+            return Ok(None);
+        }
+        let [first, last] = [0, u8::MAX].map(|byte| Key::schedule(group, DedupHash([byte; 16])));
+        let rows = store.scan_state(&first, &last.join(&[0]), SCHEDULES_MAX + 1)?;
+        if rows.len() > SCHEDULES_MAX {
+            return Ok(None);
+        }
+        let mut lanes = Vec::new();
+        for (_, row) in &rows {
+            let ScheduleRow(id) = codec::decode::<ScheduleRow>(row)?;
+            let found = shard::read_task(store, group, id)?;
+            let Some((task, _)) = found.filter(|(task, at)| self.takes(task, at)) else { continue };
+            let name = task.tags.as_ref().and_then(Tags::name).unwrap_or_default();
+            let prefix = Key::by_tag_prefix(group, task.owner, TagKind::Name);
+            let key = Key::by_tag(group, task.owner, TagKind::Name, name, id);
+            let from = key.as_ref()[prefix.as_ref().len()..].to_vec();
+            lanes.push(Lane { group, prefix, until: after(&from), from });
+        }
+        Ok(Some(lanes))
     }
 
     /// The places to look at where they begin with the due instant: from the first and before the second.

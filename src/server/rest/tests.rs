@@ -201,6 +201,18 @@ async fn a_task_lives_by_http() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_schedule_is_on_the_first_page_however_many_names_come_before_it() {
+    let world = World::start().await;
+    let tasks = vec![with(task(), json!({"name": "invoice"})); 1_000];
+    let batch = world.post("/v1/tasks/batch", json!({"tasks": tasks})).await;
+    assert!(batch.body["results"][999]["id"].is_string(), "{}", batch.body);
+    let nightly = json!({"payload": "report", "every": "1d", "callback": {"url": "http://10.0.0.2:9000/due"}});
+    world.ask("shop", Method::PUT, "/v1/schedules/nightly", &[], &nightly).await;
+    let page = world.get("/v1/schedules?limit=2").await.body;
+    assert_eq!((&page["tasks"][0]["name"], page.get("next")), (&json!("nightly"), None), "{page}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_schedule_can_be_put_as_often_as_one_likes() {
     let world = World::start().await;
     let nightly = json!({"payload": "report", "every": "1d", "callback": {"url": "http://10.0.0.2:9000/due"}});
