@@ -33,4 +33,5 @@ for operation, statuses in operations.items():
         missed.append(operation)
 if missed:
     sys.exit("FAILED: no valid request reached " + ", ".join(missed))
-print(f"all {len(operations)} operations were reached")
+exempt = sum(bool(ELSEWHERE.fullmatch(operation)) for operation in operations)
+print(f"{len(operations) - exempt} operations were reached; {exempt} are left to other tests")
