@@ -6,7 +6,7 @@ import { PAGES } from "./seed.mjs";
 import { PANEL, RECEIVER } from "./servers.mjs";
 
 const CHANGES =
-  /^(Register|Create|Submit|Start|Edit|Pause|Run now|Cancel|Change all|Replay|Discard|Purge|Drain|Delete|Retry|Set quota|Send)/;
+  /^(Register|Create|Submit|Start|Edit|Pause|Run now|Cancel|Change all|Replay|Discard|Purge|Drain|Delete|Retry|Set quota|Send|Approve|Reject)/;
 
 export function access() {
   story(

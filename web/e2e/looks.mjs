@@ -1,6 +1,7 @@
 // Every page in both themes: accessible, much like its picture in docs/img, and no wider than a phone.
 import assert from "node:assert/strict";
-import { existsSync, readFileSync } from "node:fs";
+import { execFileSync } from "node:child_process";
+import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import axe from "axe-core";
 import { story } from "./browser.mjs";
@@ -38,7 +39,8 @@ async function changedShare(pictures) {
 
 async function checkPicture(page, name) {
   const path = fileURLToPath(new URL(`../../docs/img/${name}.png`, import.meta.url));
-  const now = await page.screenshot(process.env.UPDATE_PICTURES ? { path } : {});
+  const now = await page.screenshot();
+  if (process.env.UPDATE_PICTURES) writeFileSync(path, execFileSync("pngquant", ["--nofs", "128"], { input: now }));
   assert(existsSync(path), `${path} is missing; UPDATE_PICTURES=1 writes it`);
   const changed = await page.evaluate(changedShare, [readFileSync(path, "base64"), now.toString("base64")]);
   assert(changed <= CHANGED_MAX, `${Math.round(changed * 100)} % of ${path} differ; UPDATE_PICTURES=1 accepts that`);

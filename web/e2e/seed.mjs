@@ -67,7 +67,7 @@ async function seedTasks() {
         );
     }),
   );
-  await registerAll(times(20, (n) => ({ name: `heartbeat-${n}`, payload: "beat", every: 900 + 170 * n, callback })));
+  await registerAll(times(4, (n) => ({ name: `heartbeat-${n}`, payload: "beat", every: 700 + 470 * n, callback })));
 }
 
 async function seedJobs() {
@@ -127,7 +127,8 @@ for (const [name, cron, zone] of [
 ]) {
   await api(`PUT schedules/${name}`, { cron, zone, payload: name, callback });
 }
-await api("POST tasks/resume", { filter: { name: "heartbeat" } });
+await registerAll(times(12, (n) => ({ name: `newsletter-${n}`, payload: "news", delay: "2d", callback })));
+await api("POST tasks/pause", { filter: { name: "newsletter" } });
 await bury("refund", 3);
 const [letter] = await bury("webhook", 6);
 const task = await register({ name: "trial-ends", labels: { plan: "pro" }, payload: { customer: 7 } });
@@ -161,5 +162,5 @@ export const PAGES = {
   "dead-letter": `dead-letters/${letter.id}`,
   job: loudJob.path,
   workflow: "workflows/order",
-  run,
+  run: `${run}?step=review`,
 };

@@ -1,8 +1,7 @@
 import type { components, paths } from "../../../sdk/typescript/src/openapi";
-import type { PendingOperations, PendingSchemas } from "./pending";
 
 /** The schemas of docs/openapi.json. They are generated once, for the SDK and the panel. */
-export type Api = Omit<components["schemas"], keyof PendingSchemas> & PendingSchemas;
+export type Api = components["schemas"];
 
 type Method = "get" | "put" | "post" | "patch" | "delete";
 type Json<T> = T extends { content: { "application/json": infer Content } } ? Content : undefined;
@@ -17,10 +16,9 @@ type Described<T> = T extends { parameters: infer P; responses: infer R }
 type Names = {
   [P in keyof paths]: { [M in Method]: paths[P][M] extends object ? `${M} ${P}` : never }[Method];
 }[keyof paths];
-type Generated = {
+type Operations = {
   [N in Names]: N extends `${infer M extends Method} ${infer P extends keyof paths}` ? Described<paths[P][M]> : never;
 };
-type Operations = Omit<Generated, keyof PendingOperations> & PendingOperations;
 
 /** A method and a path, like `get /v1/tasks/{id}`. */
 export type Operation = keyof Operations;

@@ -25,7 +25,7 @@ export class Values {
   }
 
   /** The value of a select, whose options are the caller's. */
-  choice<T extends string>(name: string) {
+  choice<T extends string | null>(name: string) {
     return this.text(name) as T | undefined;
   }
 

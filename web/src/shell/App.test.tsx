@@ -23,6 +23,7 @@ test("a login leads to the page that was asked for, and the end of the session b
       return session();
     },
   });
+  history.replaceState(null, "", "?login_error=__proto__");
   go("#/jobs");
   start();
   await screen.findByLabelText("Client");

@@ -28,8 +28,8 @@ export function Login({ ended }: { ended: boolean }) {
   const [byKey, setByKey] = useState(false);
   const ways = useApi("get /v1/login", {}, { every: false });
   const { mutate, error, isPending } = useMutation({ mutationFn: logIn });
-  const notice =
-    t.loginErrors[new URLSearchParams(location.search).get("login_error") ?? ""] ?? (ended && t.shell.sessionEnded);
+  const cause = new URLSearchParams(location.search).get("login_error") ?? "";
+  const notice = Object.hasOwn(t.loginErrors, cause) ? t.loginErrors[cause] : ended && t.shell.sessionEnded;
   return (
     <main className="login">
       <Brand />

@@ -10,6 +10,18 @@ import { Facts } from "../../ui/Page";
 
 type Verdict = AnswerOf<"post /v1/groups/{id}/verify">;
 
+const TRIES = 5;
+const PAUSE_MS = 500;
+
+/** Asks again if no replica was looked at, as happens whenever the group's leader is just changing. */
+async function verify(id: number, signal: AbortSignal): Promise<Verdict> {
+  for (let tries = 1; ; tries++) {
+    const verdict = await call("post /v1/groups/{id}/verify", { id }, undefined, { signal });
+    if (!verdict.failed || tries === TRIES) return verdict;
+    await new Promise((resolve) => setTimeout(resolve, tries * PAUSE_MS));
+  }
+}
+
 /** Compares the replicas of groups, one group at a time, for as long as it is open. */
 export function Verify({ ids }: { ids: number[] }) {
   const [verdicts, setVerdicts] = useState<Verdict[]>([]);
@@ -20,7 +32,7 @@ export function Verify({ ids }: { ids: number[] }) {
     async queryFn({ signal }) {
       const done: Verdict[] = [];
       for (const id of ids) {
-        done.push(await call("post /v1/groups/{id}/verify", { id }, undefined, { signal }));
+        done.push(await verify(id, signal));
         setVerdicts([...done]);
       }
       return done;

@@ -5,8 +5,9 @@ import { t } from "../../texts";
 import type { Filter } from "../../ui/Filters";
 
 export const TASK_FILTERS: Filter[] = [
-  { name: "name_part", label: t.nameContains },
-  { name: "name", label: t.nameBeginsWith, rare: true },
+  { name: "name", label: t.nameBeginsWith },
+  // No index helps with this one: among many tasks, most of its pages are empty.
+  { name: "name_part", label: t.nameContains, rare: true },
   { name: "label", label: t.labels, placeholder: t.labelExample },
   { name: "state", label: t.state, options: ["scheduled", "retrying", "out", "paused"] },
   { name: "client", label: t.client },
