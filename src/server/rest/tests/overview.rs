@@ -150,8 +150,10 @@ async fn files_come_packed_or_plain_and_only_from_their_folder() {
         std::fs::write(folder.path().join(name), name).unwrap();
     }
     let developed = PanelSettings { folder: Some(folder.path().into()), ..Default::default() };
-    for (path, body) in [("/", "index.html"), ("/assets/../secret", ""), ("/assets/..%2Fsecret", "")] {
-        assert_eq!(get(&developed, path, "accept", "*/*").await.2, body, "{path}");
+    assert_eq!(get(&developed, "/", "accept", "*/*").await.2, "index.html");
+    for path in ["/assets/../secret", "/assets/..%2Fsecret"] {
+        let (status, _, body) = get(&developed, path, "accept", "*/*").await;
+        assert!(status >= 400 && body != "secret", "{path}: {status}, {body:?}");
     }
 }
 
