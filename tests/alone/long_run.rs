@@ -151,9 +151,9 @@ fn a_run_of_ten_thousand_steps_finishes_though_its_leader_is_killed_ten_times() 
 
 #[test]
 fn waiting_steps_outlast_a_move_of_their_slots_and_the_death_of_each_node() {
+    let _alone = alone();
     /// Half of the slots move, so some of these do.
     const RUNS: usize = 16;
-    let _alone = alone();
     let (mut cluster, runtime) = (Cluster::with_peers(3, &["--shards", "2"]), Runtime::new().unwrap());
     let client = connect(&runtime, &cluster);
     let mut steps = vec![
