@@ -9,6 +9,7 @@ mod cluster;
 mod destinations;
 mod few_files;
 mod long_run;
+mod races;
 mod recovery;
 mod sessions;
 mod stall;

@@ -31,7 +31,6 @@ mod panics;
 mod peer_network;
 mod placement;
 mod quotas;
-mod races;
 mod rest;
 mod routing;
 mod scenarios;

@@ -9,6 +9,7 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use crate::alone;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::tasks::register_all;
 use crate::common::{now_ms, until};
@@ -683,6 +684,7 @@ async fn race_once(spread_ms: u64, kills: &[u64], counts: &mut Counts) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_answer_is_false() {
+    let _alone = alone();
     let counts = race_all(4_000, &[]).await;
     let disturbed = (counts.of(UNKNOWN), counts.redelivered);
     assert_eq!(disturbed, (0, 0), "unknown answers and attempts that came again, while nobody disturbs the node");
@@ -690,6 +692,7 @@ async fn no_answer_is_false() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_answer_is_false_though_the_node_is_killed() {
+    let _alone = alone();
     let counts = race_all(6_000, &[0, 1_500, 3_000, 4_500]).await;
     assert!(counts.of(UNKNOWN) > 0, "no answer is unknown, so no kill was felt: {counts:?}");
     assert!(counts.redelivered > 0, "no attempt came again, so no kill was felt: {counts:?}");
