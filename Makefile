@@ -136,7 +136,7 @@ logins: release ## 2,000 wrong logins a second beside 5,000 registrations: exit 
 strangers: setup ## Send a node a million frames that are no requests, in about a minute
 	BOOMERANG_DAMAGED=1000000 cargo test --test it damaged_frames -- --nocapture
 
-rest: build ## Ask a node over HTTP what its description allows, and much that it does not, for two minutes (needs Python)
+rest: build ## Ask a node over HTTP what its description allows, and much that it does not, for about five minutes (needs Python)
 	@scripts/rest.sh
 
 sdk: build ## Check the SDKs of Python and TypeScript against a node, for a minute (needs Python and Node.js)

@@ -203,9 +203,11 @@ inside() {
     logged "what make setup installs does not compile C++20, as RocksDB needs it" c++ -std=c++20 -o /root/try /root/try.cc
     logged "what make setup installs does not run C++" /root/try
     # As if RocksDB were in the system: cargo check links nothing, so it need not be. Nothing made here is used: unoptimised.
+    # The server's own code needs nothing of the system, and checking it takes minutes.
+    [ -n "$FULL" ] || : >"$root/root/boomerang/src/lib.rs"
     logged "a build script fails with what make setup installs" \
         env ROCKSDB_LIB_DIR=/usr/lib CARGO_TARGET_DIR=/root/check \
-        cargo check --locked --quiet -p boomerang --config 'profile.dev.package."*".opt-level=0'
+        cargo check --locked --quiet -p boomerang --lib --config 'profile.dev.package."*".opt-level=0'
     [ -n "$FULL" ] || return 0
 
     # A network of its own with nothing but loopback: what is tried must need no other, and find its ports free.

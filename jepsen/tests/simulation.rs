@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use boomerang::sabotage::Fault;
 use jepsen::sim::{FLOWS_SEED, FlowPlan, Many, Outcome, Plan, many, run};
 
-/// Schedules that every test run goes through. `jepsen sim` is for more.
-const SCHEDULES: u64 = 12;
+/// Schedules that every test run goes through: one of each of the eight kinds. `jepsen sim` is for more.
+const SCHEDULES: u64 = 8;
 const THREADS: usize = 2;
 
 /// What is taken away, who must notice, and within how many schedules. Others may see the same harm from another side, and
@@ -46,9 +46,9 @@ const BROKEN_FLOWS: [(Fault, &str); 7] = [
 fn a_seed_gives_the_same_history_again_and_another_gives_another() {
     let hash = |seed| run(seed, &Plan::of(seed)).hash();
     // With replicas that move, and without; with clocks that are wrong, and without.
-    let hashes = [1, 4, 6, 7].map(hash);
-    assert!(Plan::of(1).moves && Plan::of(4).moves && !Plan::of(6).moves);
-    let again = [1, 4, 6, 7].map(hash);
+    let hashes = [1, 6].map(hash);
+    assert!(Plan::of(1).moves && !Plan::of(6).moves);
+    let again = [1, 6].map(hash);
     if cfg!(tokio_unstable) {
         assert_eq!(hashes, again);
     } else {

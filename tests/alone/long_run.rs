@@ -142,7 +142,7 @@ fn a_run_finishes_though_its_leader_is_killed() {
     finishes(600, 2);
 }
 
-#[ignore = "takes a minute: make long-run"]
+#[ignore = "takes two minutes: make long-run"]
 #[test]
 fn a_run_of_ten_thousand_steps_finishes_though_its_leader_is_killed_ten_times() {
     let _alone = alone();
