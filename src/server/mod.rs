@@ -131,7 +131,10 @@ impl Service {
             let (respond, answer) = oneshot::channel();
             let gone = CancellationToken::new();
             let _given_up = gone.drop_guard_ref();
-            api::answer(&self, session, request, &gone, move |payload| drop(respond.send(payload))).boxed().await;
+            if let Some(work) = api::answer(&self, session, request, &gone, move |payload| drop(respond.send(*payload)))
+            {
+                work.await;
+            }
             answer.await.ok()
         }
         .boxed()

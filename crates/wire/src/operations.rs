@@ -25,7 +25,7 @@ use crate::routing::{Access, Asker, Effect, Target, is_known_again};
 /// ```
 pub trait Request: Into<Payload> + Clone + Send + Sync + 'static {
     /// The message that answers it.
-    type Answer: Answer + Default + Send + 'static;
+    type Answer: Answer + Into<Payload> + Default + Send + 'static;
 
     /// What somebody must be allowed to, to ask for it.
     const RIGHT: Right;
@@ -228,6 +228,12 @@ macro_rules! implement {
             impl From<proto::$message> for Payload {
                 fn from(request: proto::$message) -> Self {
                     Payload::$request(request)
+                }
+            }
+
+            impl From<proto::$answer> for Payload {
+                fn from(answer: proto::$answer) -> Self {
+                    Payload::$answer(answer)
                 }
             }
 

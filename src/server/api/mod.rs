@@ -3,7 +3,7 @@
 //! Which operations there are is one table, [`crate::wire::for_each_operation!`]. A new one is a line there, its messages in
 //! `proto/client.proto`, and a file here with what it does, named below.
 //!
-//! - [`operation`]: what an operation is
+//! - [`operation`]: what an operation is; [`erased`]: all of them behind one type
 //! - tasks: [`register_task`], [`register_tasks`], [`cancel_task`], [`cancel_tasks`], [`update_task`], [`pause_task`],
 //!   [`trigger_task`], [`backfill_task`], [`get_task`], [`list_tasks`]; what they share: [`tasks`], [`gathered`]
 //! - timetables: [`preview_schedule`], [`zones`], [`list_zone_changes`], [`date_lists`]; what they share: [`timetables`]; the ledger:
@@ -37,6 +37,7 @@ mod create_key;
 mod date_lists;
 mod dead_letters;
 mod drain_worker;
+pub(super) mod erased;
 mod finish_job;
 mod gathered;
 mod get_dead_letter;
@@ -101,6 +102,7 @@ mod zones;
 use std::sync::Arc;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::Service;
@@ -114,7 +116,8 @@ use crate::wire::operations;
 use crate::wire::proto;
 use crate::wire::proto::boomerang_envelope::Payload;
 use crate::wire::routing::{Asker, Target};
-use operation::{Operation, PartRead, Respond, answered, done_here};
+use erased::{AnyAnswer, AnyRequest, AnyRespond, done_here, erase, typed};
+use operation::{Operation, PartRead, answered};
 
 /// What is no request, and why; in words for whoever sent it.
 fn no_request(payload: &Payload) -> Problem {
@@ -129,22 +132,9 @@ fn no_request(payload: &Payload) -> Problem {
 
 macro_rules! dispatch {
     ($($request:ident: $message:ident => $answer:ident $(($mark:ident))?, $effect:expr, $right:ident, $target:expr;)*) => {
-        /// Answers a request, wherever in the cluster it belongs. Returns when the next one may be read.
-        /// `gone` ends the requests that wait for long.
-        pub(super) async fn answer(
-            service: &Arc<Service>,
-            session: Arc<Session>,
-            payload: Payload,
-            gone: &CancellationToken,
-            respond: impl FnOnce(Payload) + Send + 'static,
-        ) {
+        fn request_in(payload: Payload) -> Result<AnyRequest, Problem> {
             match payload {
-                $(Payload::$request(request) => {
-                    let respond: Respond<proto::$message> = Box::new(move |answer| {
-                        respond(Payload::$answer(answer.unwrap_or_else(proto::$answer::refusing)));
-                    });
-                    ask_until(service, session, request, gone, respond).await;
-                })*
+                $(Payload::$request(request) => Ok(erase(request)),)*
                 // Named one by one, so that the compiler asks for the line of a new request.
                 Payload::AuthHandshake(_)
                 | Payload::AuthResponse(_)
@@ -153,31 +143,7 @@ macro_rules! dispatch {
                 | Payload::CallbackRequest(_)
                 | Payload::CallbackResponse(_)
                 | Payload::ErrorResponse(_)
-                $(| Payload::$answer(_))* => respond(misunderstood(no_request(&payload))),
-            }
-        }
-
-        /// Answers a request of another node's client on this node.
-        pub(super) async fn answer_here(service: &Arc<Service>, session: Arc<Session>, payload: Payload) -> Payload {
-            match payload {
-                $(Payload::$request(request) => {
-                    let answer = Box::pin(done_here(service, session, request)).await;
-                    Payload::$answer(answer.unwrap_or_else(proto::$answer::refusing))
-                })*
-                _ => misunderstood(no_request(&payload)),
-            }
-        }
-
-        /// This node's part of what several nodes answer together.
-        pub(super) fn part_here(
-            service: &Arc<Service>,
-            session: Arc<Session>,
-            payload: Payload,
-            groups: Vec<GroupId>,
-        ) -> PartRead {
-            match payload {
-                $(Payload::$request(request) => request.part(service, session, groups),)*
-                _ => Box::pin(async move { Err(no_request(&payload)) }),
+                $(| Payload::$answer(_))* => Err(no_request(&payload)),
             }
         }
 
@@ -193,6 +159,53 @@ macro_rules! dispatch {
 
 for_each_operation!(dispatch);
 
+/// Answers a request, wherever in the cluster it belongs. The next one may be read when the future, if there is one, has ended.
+/// `gone` ends the requests that wait for long.
+#[must_use]
+pub(super) fn answer<'a>(
+    service: &'a Arc<Service>,
+    session: Arc<Session>,
+    payload: Payload,
+    gone: &CancellationToken,
+    respond: impl FnOnce(Box<Payload>) + Send + 'static,
+) -> Option<BoxFuture<'a, ()>> {
+    match request_in(payload) {
+        Ok(request) => {
+            let refuse = request.refuser();
+            let respond = Box::new(move |answer: AnyAnswer| respond(answer.unwrap_or_else(refuse)));
+            ask_until(service, session, request, gone, respond)
+        }
+        Err(problem) => {
+            respond(Box::new(misunderstood(problem)));
+            None
+        }
+    }
+}
+
+/// Answers a request of another node's client on this node.
+pub(super) async fn answer_here(service: &Arc<Service>, session: Arc<Session>, payload: Payload) -> Payload {
+    match request_in(payload) {
+        Ok(request) => {
+            let refuse = request.refuser();
+            *done_here(service, session, request).await.unwrap_or_else(refuse)
+        }
+        Err(problem) => misunderstood(problem),
+    }
+}
+
+/// This node's part of what several nodes answer together.
+pub(super) fn part_here(
+    service: &Arc<Service>,
+    session: Arc<Session>,
+    payload: Payload,
+    groups: Vec<GroupId>,
+) -> PartRead {
+    match request_in(payload) {
+        Ok(request) => request.part(service, session, groups),
+        Err(problem) => Box::pin(async { Err(problem) }),
+    }
+}
+
 /// The answer to what is no request.
 pub(super) fn misunderstood(problem: Problem) -> Payload {
     Payload::ErrorResponse(proto::ErrorResponse::refusing(problem))
@@ -207,31 +220,42 @@ pub(super) fn refused(payload: &Payload, problem: Problem) -> Payload {
 }
 
 /// Asks as whoever brings a request, and waits for the answer.
-pub(super) async fn asked<O: Operation>(
+pub(super) fn asked<O: Operation>(
     service: &Arc<Service>,
     session: Arc<Session>,
     request: O,
-) -> Result<O::Answer, Problem> {
-    let (respond, answer) = answered::<O>();
-    let gone = CancellationToken::new();
-    let _given_up = gone.drop_guard_ref();
-    Box::pin(ask_until(service, session, request, &gone, respond)).await;
-    answer.await
+) -> impl Future<Output = Result<O::Answer, Problem>> + Send {
+    let answer = asked_any(service, session, erase(request));
+    async { typed::<O>(answer.await) }
+}
+
+fn asked_any(service: &Arc<Service>, session: Arc<Session>, request: AnyRequest) -> BoxFuture<'_, AnyAnswer> {
+    Box::pin(async move {
+        let (respond, answer) = answered();
+        let gone = CancellationToken::new();
+        let _given_up = gone.drop_guard_ref();
+        if let Some(work) = ask_until(service, session, request, &gone, respond) {
+            work.await;
+        }
+        answer.await
+    })
 }
 
 /// Where it is found out whether somebody may ask for this: other nodes trust that it was.
-async fn ask_until<O: Operation>(
-    service: &Arc<Service>,
+fn ask_until<'a>(
+    service: &'a Arc<Service>,
     session: Arc<Session>,
-    request: O,
+    request: AnyRequest,
     gone: &CancellationToken,
-    respond: Respond<O>,
-) {
-    if let Err(error) = session.caller.check(O::RIGHT) {
-        return respond(Err(error.into()));
+    respond: AnyRespond,
+) -> Option<BoxFuture<'a, ()>> {
+    if let Err(error) = session.caller.check(request.right()) {
+        respond(Err(error.into()));
+        return None;
     }
     if let Some(Err(problem)) = request.least_format().map(|format| tasks::since(service, format)) {
-        return respond(Err(problem));
+        respond(Err(problem));
+        return None;
     }
     let request = match request.attended(service, &session) {
         Err(request) => request,
@@ -239,20 +263,17 @@ async fn ask_until<O: Operation>(
             let closing = || Err(Problem::maybe_done("the connection is closing; the request was given up"));
             let answer = gone.clone().run_until_cancelled_owned(answer);
             tokio::spawn(answer.map(move |answer| respond(answer.unwrap_or_else(closing))).boxed());
-            return;
+            return None;
         }
     };
     if service.router.is_alone() {
-        return request.here(service, session, respond).await;
+        return Some(request.here(service, session, respond));
     }
     match request.target(&Asker { owner: Some(session.caller.owner), slots: &service.slots() }) {
-        Target::Any => request.here(service, session, respond).await,
-        // Apart, for each connection keeps room for the largest of all these.
-        Target::Leader(group, access) => {
-            Box::pin(leader::ask(service, session, request, group, access, respond)).await;
-        }
+        Target::Any => Some(request.here(service, session, respond)),
+        Target::Leader(group, access) => leader::ask(service, session, request, group, access, respond),
         Target::AnyLeader | Target::Batch | Target::Cancellations | Target::Page | Target::DeadLetters => {
-            Box::pin(request.among_nodes(service, session, respond)).await;
+            Some(request.among_nodes(service, session, respond))
         }
     }
 }

@@ -16,7 +16,9 @@ use crate::task::GroupId;
 use crate::wire::operations::Request;
 
 /// Takes the answer to a request; called once, on any thread.
-pub(in crate::server) type Respond<R> = Box<dyn FnOnce(Result<<R as Request>::Answer, Problem>) + Send>;
+pub(in crate::server) type Respond<R> = RespondWith<<R as Request>::Answer>;
+
+type RespondWith<A> = Box<dyn FnOnce(Result<A, Problem>) + Send>;
 
 /// The answer to a request that waits for long.
 pub(in crate::server) type Attended<R> = BoxFuture<'static, Result<<R as Request>::Answer, Problem>>;
@@ -73,19 +75,8 @@ pub(in crate::server) trait Operation: Request {
     }
 }
 
-/// Does a request on this node, and waits for the answer.
-pub(in crate::server) async fn done_here<O: Operation>(
-    service: &Arc<Service>,
-    session: Arc<Session>,
-    request: O,
-) -> Result<O::Answer, Problem> {
-    let (respond, answer) = answered::<O>();
-    request.here(service, session, respond).await;
-    answer.await
-}
-
 /// Takes the answer to one request, and has it for whoever waits.
-pub(super) fn answered<O: Operation>() -> (Respond<O>, impl Future<Output = Result<O::Answer, Problem>> + Send) {
+pub(super) fn answered<A: Send + 'static>() -> (RespondWith<A>, impl Future<Output = Result<A, Problem>> + Send) {
     let (out, answer) = oneshot::channel();
     let respond = Box::new(move |answer| {
         // Whoever asked may be gone.

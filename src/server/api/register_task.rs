@@ -53,11 +53,10 @@ impl Operation for Task {
         let other = service.clone();
         let work = async move {
             let room = other.quotas.room(&other, session.caller.owner, 1, self.payload.len()).await;
-            let (respond, answer) = answered::<Self>();
+            let (respond, answer) = answered();
             register_one(&other, &session, self, room, respond).await;
             answer.await
         };
-        let work = Box::pin(work);
         spawn_holding(service.quotas.permit().await, respond, work);
     }
 

@@ -45,11 +45,10 @@ impl Operation for RegistrationBatch {
         let work = async move {
             let bytes = self.tasks.iter().map(|task| task.payload.len()).sum();
             let room = other.quotas.room(&other, session.caller.owner, count, bytes).await;
-            let (respond, answer) = operation::answered::<Self>();
+            let (respond, answer) = operation::answered();
             register_all(&other, &session, self, first, room, respond).await;
             answer.await
         };
-        let work = Box::pin(work);
         spawn_holding(service.quotas.permit().await, respond, work);
     }
 

@@ -10,7 +10,8 @@ use super::leader::lost;
 use super::router::{Patience, Route};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
-use crate::server::api::operation::{Operation, done_here};
+use crate::server::api::erased::{done_here, erase, typed};
+use crate::server::api::operation::Operation;
 use crate::server::problem::Problem;
 use crate::task::GroupId;
 use crate::wire::answers::{Answer, Proof};
@@ -57,7 +58,7 @@ pub(in crate::server) async fn ask_each<B: Batch>(
     loop {
         let (by_node, leaderless) = open.sort(service, session, past.take());
         let asked = by_node.into_iter().map(|(node_id, places)| {
-            let request = B::of(places.iter().map(|place| open.items[place].clone()).collect());
+            let request = erase(B::of(places.iter().map(|place| open.items[place].clone()).collect()));
             async move {
                 let answer = match node_id {
                     None => Forwarded::Answer(done_here(service, session.clone(), request).await),
@@ -68,7 +69,7 @@ pub(in crate::server) async fn ask_each<B: Batch>(
         });
         for (node_id, places, answer) in join_all(asked).await {
             match answer {
-                Forwarded::Answer(answer) => open.take(&places, answer),
+                Forwarded::Answer(answer) => open.take(&places, typed::<B>(answer)),
                 Forwarded::Elsewhere => {}
                 Forwarded::NotSent => past = node_id,
                 Forwarded::Unknown(why) => {

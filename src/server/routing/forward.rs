@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -19,13 +20,13 @@ use crate::server::Service;
 use crate::server::access::auth::{Stored, Who};
 use crate::server::access::caller::Caller;
 use crate::server::access::sessions::Session;
+use crate::server::api::erased::{AnyAnswer, AnyRequest};
 use crate::server::problem::Problem;
 use crate::server::quotas::messages::{Given, LoadHere, Want, holder_to};
 use crate::server::scan::Part;
 use crate::shard::Seen;
 use crate::store::codec::{self, stored};
 use crate::task::{ClientLimits, GroupId, Owner, Policy, SlotSet};
-use crate::wire::operations::Request;
 use crate::wire::peer::requests_client::RequestsClient;
 use crate::wire::peer::{
     self, forward_response, identify_request, identify_response, log_response, part_response, room_response,
@@ -115,80 +116,85 @@ fn learn(service: &Service, elsewhere: &peer::Elsewhere) {
 }
 
 /// Asks another node, and waits for its answer.
-pub(super) async fn send<R: Request>(
-    service: &Service,
+pub(super) fn send<'a>(
+    service: &'a Service,
     node_id: u64,
-    session: &Session,
-    request: R,
-) -> Forwarded<Result<R::Answer, Problem>> {
-    let Ok(mut client) = client(service, node_id) else { return Forwarded::NotSent };
-    service.metrics.forwarded.inc();
-    let cluster = service.router.cluster().network().cluster().to_owned();
-    let request =
-        peer::ForwardRequest { cluster, caller: caller(service, session), envelope: envelope(request.into()) };
-    let answer = match timeout(ANSWER_WITHIN, client.forward(request)).await {
-        Err(_) => return Forwarded::Unknown(format!("node {node_id} does not answer")),
-        Ok(Err(status)) => return failed(&status),
-        Ok(Ok(answer)) => answer.into_inner(),
-    };
-    match answer.result {
-        Some(forward_response::Result::Elsewhere(elsewhere)) => {
-            learn(service, &elsewhere);
-            Forwarded::Elsewhere
-        }
-        Some(forward_response::Result::Envelope(bytes)) => {
-            match BoomerangEnvelope::decode(bytes).ok().and_then(|envelope| envelope.payload).map(read::<R>) {
-                Some(Ok(answer)) => Forwarded::Answer(answer),
-                Some(Err(())) | None => Forwarded::Unknown(format!("the answer of node {node_id} makes no sense")),
+    session: &'a Session,
+    request: AnyRequest,
+) -> BoxFuture<'a, Forwarded<AnyAnswer>> {
+    Box::pin(async move {
+        let Ok(mut client) = client(service, node_id) else { return Forwarded::NotSent };
+        service.metrics.forwarded.inc();
+        let read = request.reader();
+        let cluster = service.router.cluster().network().cluster().to_owned();
+        let request = peer::ForwardRequest {
+            cluster,
+            caller: caller(service, session),
+            envelope: envelope(request.into_payload()),
+        };
+        let answer = match timeout(ANSWER_WITHIN, client.forward(request)).await {
+            Err(_) => return Forwarded::Unknown(format!("node {node_id} does not answer")),
+            Ok(Err(status)) => return failed(&status),
+            Ok(Ok(answer)) => answer.into_inner(),
+        };
+        match answer.result {
+            Some(forward_response::Result::Elsewhere(elsewhere)) => {
+                learn(service, &elsewhere);
+                Forwarded::Elsewhere
             }
+            Some(forward_response::Result::Envelope(bytes)) => {
+                let answer = match BoomerangEnvelope::decode(bytes).ok().and_then(|envelope| envelope.payload) {
+                    Some(Payload::ErrorResponse(refusal)) => Problem::unless_done(refusal).err().map(Err),
+                    payload => payload.and_then(read),
+                };
+                match answer {
+                    Some(answer) => Forwarded::Answer(answer),
+                    None => Forwarded::Unknown(format!("the answer of node {node_id} makes no sense")),
+                }
+            }
+            None => Forwarded::Unknown(format!("the answer of node {node_id} is empty")),
         }
-        None => Forwarded::Unknown(format!("the answer of node {node_id} is empty")),
-    }
-}
-
-/// The answer to such a request; an error when it is none.
-fn read<R: Request>(payload: Payload) -> Result<Result<R::Answer, Problem>, ()> {
-    if let Payload::ErrorResponse(refusal) = payload {
-        return Problem::unless_done(refusal).map_or_else(|problem| Ok(Err(problem)), |_| Err(()));
-    }
-    R::answer_in(payload).map(Problem::unless_done).ok_or(())
+    })
 }
 
 /// Asks another node for its part of a list.
-pub(super) async fn part<R: Request>(
-    service: &Service,
+pub(super) fn part<'a>(
+    service: &'a Service,
     node_id: u64,
-    session: &Session,
-    request: R,
-    groups: &[GroupId],
-) -> Forwarded<Result<Part<Bytes>, Problem>> {
-    let Ok(mut client) = client(service, node_id) else { return Forwarded::NotSent };
-    let request = peer::PartRequest {
-        cluster: service.router.cluster().network().cluster().to_owned(),
-        caller: caller(service, session),
-        envelope: envelope(request.into()),
-        groups: groups.iter().map(|group| u32::from(group.0)).collect(),
-    };
-    let answer = match timeout(PART_WITHIN, client.list_part(request)).await {
-        Err(_) => return Forwarded::Unknown(format!("node {node_id} does not answer")),
-        Ok(Err(status)) => return failed(&status),
-        Ok(Ok(answer)) => answer.into_inner(),
-    };
-    match answer.result {
-        Some(part_response::Result::Part(part)) if part.places.len() == part.items.len() => {
-            let items = part.places.into_iter().map(|place| place.to_vec()).zip(part.items).collect();
-            let more_behind = (!part.more_behind.is_empty()).then(|| part.more_behind.to_vec());
-            let slots = part.slots.chunks_exact(2).map(|row| Some((row[0].try_into().ok()?, row[1].try_into().ok()?)));
-            let slots = slots.collect::<Option<Vec<(u16, u16)>>>().and_then(|rows| SlotSet::try_from(rows).ok());
-            Forwarded::Answer(Ok(Part { slots: slots.unwrap_or_default(), items, more_behind }))
+    session: &'a Session,
+    request: AnyRequest,
+    groups: &'a [GroupId],
+) -> BoxFuture<'a, Forwarded<Result<Part<Bytes>, Problem>>> {
+    Box::pin(async move {
+        let Ok(mut client) = client(service, node_id) else { return Forwarded::NotSent };
+        let request = peer::PartRequest {
+            cluster: service.router.cluster().network().cluster().to_owned(),
+            caller: caller(service, session),
+            envelope: envelope(request.into_payload()),
+            groups: groups.iter().map(|group| u32::from(group.0)).collect(),
+        };
+        let answer = match timeout(PART_WITHIN, client.list_part(request)).await {
+            Err(_) => return Forwarded::Unknown(format!("node {node_id} does not answer")),
+            Ok(Err(status)) => return failed(&status),
+            Ok(Ok(answer)) => answer.into_inner(),
+        };
+        match answer.result {
+            Some(part_response::Result::Part(part)) if part.places.len() == part.items.len() => {
+                let items = part.places.into_iter().map(|place| place.to_vec()).zip(part.items).collect();
+                let more_behind = (!part.more_behind.is_empty()).then(|| part.more_behind.to_vec());
+                let slots =
+                    part.slots.chunks_exact(2).map(|row| Some((row[0].try_into().ok()?, row[1].try_into().ok()?)));
+                let slots = slots.collect::<Option<Vec<(u16, u16)>>>().and_then(|rows| SlotSet::try_from(rows).ok());
+                Forwarded::Answer(Ok(Part { slots: slots.unwrap_or_default(), items, more_behind }))
+            }
+            Some(part_response::Result::Elsewhere(elsewhere)) => {
+                learn(service, &elsewhere);
+                Forwarded::Elsewhere
+            }
+            Some(part_response::Result::Problem(bytes)) => Forwarded::Answer(Err(read_problem(bytes))),
+            _ => Forwarded::Unknown(format!("the answer of node {node_id} makes no sense")),
         }
-        Some(part_response::Result::Elsewhere(elsewhere)) => {
-            learn(service, &elsewhere);
-            Forwarded::Elsewhere
-        }
-        Some(part_response::Result::Problem(bytes)) => Forwarded::Answer(Err(read_problem(bytes))),
-        _ => Forwarded::Unknown(format!("the answer of node {node_id} makes no sense")),
-    }
+    })
 }
 
 /// A refusal, as one node writes it for another.

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::forward::{self, Forwarded};
 use super::router::{Patience, Route};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
-use crate::server::api::operation::{Operation, Respond, done_here};
+use crate::server::api::erased::{AnyAnswer, AnyRequest, AnyRespond, done_here, erase, typed};
+use crate::server::api::operation::Operation;
 use crate::server::problem::Problem;
 use crate::task::GroupId;
 use crate::wire::routing::{Access, what_to_tell};
@@ -22,12 +24,16 @@ fn is_redirected(session: &Session, group: GroupId) -> bool {
 
 /// Gets the answer from others, as soon as there is room for one more. Not for [`Operation::here`], whose caller may hold
 /// such room already: once all of it is held that way, everybody waits for ever.
-pub(in crate::server) async fn in_the_background<A: 'static>(
+pub(in crate::server) fn in_the_background<A: 'static>(
     service: &Arc<Service>,
     respond: Box<dyn FnOnce(A) + Send>,
     work: impl Future<Output = A> + Send + 'static,
-) {
-    spawn_holding(service.router.room().await, respond, work);
+) -> BoxFuture<'_, ()> {
+    spawn_with_room(service, responding(respond, work))
+}
+
+fn spawn_with_room<'a>(service: &'a Service, work: BoxFuture<'static, ()>) -> BoxFuture<'a, ()> {
+    Box::pin(async { spawn(service.router.room().await, work) })
 }
 
 /// Answers from a task of its own, which holds `permit` until it has.
@@ -36,46 +42,59 @@ pub(in crate::server) fn spawn_holding<A: 'static>(
     respond: Box<dyn FnOnce(A) + Send>,
     work: impl Future<Output = A> + Send + 'static,
 ) {
-    // Boxed, as below, because tokio's part of a task is compiled for each type of future, and there are all operations.
-    let work = async move {
-        respond(work.await);
-        drop(permit);
-    };
-    tokio::spawn(work.boxed());
+    spawn(permit, responding(respond, work));
 }
 
-/// Answers a request for a group; returns when the next one may be read.
-pub(in crate::server) async fn ask<O: Operation>(
+// Inlined, the code of `work` would be compiled anew with each copy of the caller.
+#[inline(never)]
+fn responding<A: 'static>(
+    respond: Box<dyn FnOnce(A) + Send>,
+    work: impl Future<Output = A> + Send + 'static,
+) -> BoxFuture<'static, ()> {
+    let work: BoxFuture<'static, A> = Box::pin(work);
+    Box::pin(async move { respond(work.await) })
+}
+
+fn spawn(permit: OwnedSemaphorePermit, work: BoxFuture<'static, ()>) {
+    tokio::spawn(async move {
+        work.await;
+        drop(permit);
+    });
+}
+
+/// Answers a request for a group. The next one may be read when the future, if there is one, has ended.
+pub(in crate::server) fn ask(
     service: &Arc<Service>,
     session: Arc<Session>,
-    request: O,
+    request: AnyRequest,
     group: GroupId,
     access: Access,
-    respond: Respond<O>,
-) {
+    respond: AnyRespond,
+) -> Option<BoxFuture<'_, ()>> {
     if service.router.may_serve(group, access) {
         let respond = unless_led_elsewhere(service, &session, &request, group, access, respond);
-        return request.here(service, session, respond).await;
+        return Some(request.here(service, session, respond));
     }
     // It may lead and not know enough yet.
     if is_redirected(&session, group) && service.router.route(group, None) != Route::Here {
         service.metrics.redirected.inc();
-        return respond(Err(service.router.not_leader(group)));
+        respond(Err(service.router.not_leader(group)));
+        return None;
     }
     let other = service.clone();
-    let work = async move { seek(&other, &session, request, group, access).await };
-    in_the_background(service, respond, work).await;
+    let work = async move { seek_any(&other, &session, request, group, access).await };
+    Some(in_the_background(service, respond, work))
 }
 
 /// The leadership may be lost before the request comes to its turn; then nothing was done, and it goes another way.
-fn unless_led_elsewhere<O: Operation>(
+fn unless_led_elsewhere(
     service: &Arc<Service>,
     session: &Arc<Session>,
-    request: &O,
+    request: &AnyRequest,
     group: GroupId,
     access: Access,
-    respond: Respond<O>,
-) -> Respond<O> {
+    respond: AnyRespond,
+) -> AnyRespond {
     let service = service.clone();
     if is_redirected(session, group) {
         return Box::new(move |answer| match answer {
@@ -87,13 +106,13 @@ fn unless_led_elsewhere<O: Operation>(
             answer => respond(answer),
         });
     }
-    let (session, kept) = (session.clone(), request.clone());
+    let (session, kept) = (session.clone(), request.copy());
     Box::new(move |answer| match answer {
         Err(problem) if problem.is_not_leader() => {
             service.router.look_again();
             let work = async move {
                 let _room = service.router.room().await;
-                respond(seek(&service, &session, kept, group, access).await);
+                respond(seek_any(&service, &session, kept, group, access).await);
             };
             tokio::spawn(work.boxed());
         }
@@ -109,37 +128,50 @@ pub(in crate::server) async fn seek<O: Operation>(
     group: GroupId,
     access: Access,
 ) -> Result<O::Answer, Problem> {
-    let mut patience = Patience::new();
-    let mut past = None;
-    let mut unknown = None;
-    let tell = |answer, unknown: Option<Problem>| what_to_tell(answer, Result::is_ok, unknown.map(Err));
-    loop {
-        match service.router.route(group, past) {
-            Route::Here if service.router.can_serve(group, access).await => {
-                match done_here(service, session.clone(), request.clone()).await {
-                    Err(problem) if problem.is_not_leader() => {}
-                    answer => return tell(answer, unknown),
-                }
-            }
-            Route::Here | Route::Nobody => past = None,
-            Route::At(node_id) => match forward::send(service, node_id, session, request.clone()).await {
-                Forwarded::Answer(answer) => return tell(answer, unknown),
-                Forwarded::Elsewhere => past = None,
-                Forwarded::NotSent => past = Some(node_id),
-                Forwarded::Unknown(why) => {
-                    let effect = request.effect();
-                    if !effect.may_be_repeated() {
-                        return Err(lost(node_id, &why));
+    typed::<O>(seek_any(service, session, erase(request), group, access).await)
+}
+
+/// The same for a request of any kind.
+pub(in crate::server) fn seek_any<'a>(
+    service: &'a Arc<Service>,
+    session: &'a Arc<Session>,
+    request: AnyRequest,
+    group: GroupId,
+    access: Access,
+) -> BoxFuture<'a, AnyAnswer> {
+    Box::pin(async move {
+        let mut patience = Patience::new();
+        let mut past = None;
+        let mut unknown = None;
+        let tell = |answer, unknown: Option<Problem>| what_to_tell(answer, Result::is_ok, unknown.map(Err));
+        loop {
+            match service.router.route(group, past) {
+                Route::Here if service.router.can_serve(group, access).await => {
+                    match done_here(service, session.clone(), request.copy()).await {
+                        Err(problem) if problem.is_not_leader() => {}
+                        answer => return tell(answer, unknown),
                     }
-                    unknown = effect.changes_something().then(|| lost(node_id, &why));
-                    past = Some(node_id);
                 }
-            },
+                Route::Here | Route::Nobody => past = None,
+                Route::At(node_id) => match forward::send(service, node_id, session, request.copy()).await {
+                    Forwarded::Answer(answer) => return tell(answer, unknown),
+                    Forwarded::Elsewhere => past = None,
+                    Forwarded::NotSent => past = Some(node_id),
+                    Forwarded::Unknown(why) => {
+                        let effect = request.effect();
+                        if !effect.may_be_repeated() {
+                            return Err(lost(node_id, &why));
+                        }
+                        unknown = effect.changes_something().then(|| lost(node_id, &why));
+                        past = Some(node_id);
+                    }
+                },
+            }
+            if !patience.wait(&service.router, group).await {
+                return tell(Err(service.router.not_leader(group)), unknown);
+            }
         }
-        if !patience.wait(&service.router, group).await {
-            return tell(Err(service.router.not_leader(group)), unknown);
-        }
-    }
+    })
 }
 
 /// A request went out, and no answer came.

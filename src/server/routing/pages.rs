@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use prost::Message;
 
@@ -14,6 +15,7 @@ use super::leader::in_the_background;
 use super::router::{Patience, Route, shown};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
+use crate::server::api::erased::{AnyRequest, erase};
 use crate::server::api::operation::{Operation, PartRead, Respond};
 use crate::server::problem::Problem;
 use crate::server::scan::{Part, Room, merge};
@@ -125,7 +127,7 @@ pub(in crate::server) async fn gather<R: InParts>(
 ) -> Result<Part<R::Item>, Problem> {
     let (mut patience, mut spreads) = (Patience::new(), service.proposer.slots().changes());
     let part = loop {
-        let parts = parts(service, session, request).await?;
+        let parts = parts(service, session, erase(request.clone())).await?;
         let part = merge(parts, request.room(service), |item| ITEM_BYTES + item.len());
         if is_whole(service, &part.slots) {
             break part;
@@ -140,66 +142,68 @@ pub(in crate::server) async fn gather<R: InParts>(
     Ok(Part { slots: part.slots, items, more_behind: part.more_behind })
 }
 
-async fn parts<R: InParts>(
-    service: &Arc<Service>,
-    session: &Arc<Session>,
-    request: &R,
-) -> Result<Vec<Part<Bytes>>, Problem> {
-    if let Some(busy) = service.readers.busy() {
-        // Before others do their parts for nothing.
-        return Err(busy);
-    }
-    let mut patience = Patience::new();
-    let mut missing: BTreeSet<GroupId> = service.router.owners().into_iter().collect();
-    let mut parts = Vec::new();
-    let mut past = None;
-    loop {
-        let mut by_node: BTreeMap<Option<u64>, Vec<GroupId>> = BTreeMap::new();
-        for group in &missing {
-            match service.router.route(*group, past) {
-                Route::Here if service.router.can_serve(*group, Access::Read).await => {
-                    by_node.entry(None).or_default().push(*group);
-                }
-                Route::At(node_id) => by_node.entry(Some(node_id)).or_default().push(*group),
-                Route::Here | Route::Nobody => {}
-            }
+fn parts<'a>(
+    service: &'a Arc<Service>,
+    session: &'a Arc<Session>,
+    request: AnyRequest,
+) -> BoxFuture<'a, Result<Vec<Part<Bytes>>, Problem>> {
+    Box::pin(async move {
+        if let Some(busy) = service.readers.busy() {
+            // Before others do their parts for nothing.
+            return Err(busy);
         }
-        past = None;
-        let asked = by_node.into_iter().map(|(node_id, groups)| {
-            let (service, session, request) = (service.clone(), session.clone(), request.clone());
-            async move {
-                let its = groups.clone();
-                let answer = match node_id {
-                    None => Forwarded::Answer(encoded(&service, session, request, its).await),
-                    Some(node_id) => {
-                        // Run to its end even if another part is refused meanwhile: a peer ends the connection of who
-                        // takes back many requests.
-                        let part = async move { forward::part(&service, node_id, &session, request, &its).await };
-                        tokio::spawn(part).await.unwrap_or_else(|error| Forwarded::Unknown(error.to_string()))
+        let mut patience = Patience::new();
+        let mut missing: BTreeSet<GroupId> = service.router.owners().into_iter().collect();
+        let mut parts = Vec::new();
+        let mut past = None;
+        loop {
+            let mut by_node: BTreeMap<Option<u64>, Vec<GroupId>> = BTreeMap::new();
+            for group in &missing {
+                match service.router.route(*group, past) {
+                    Route::Here if service.router.can_serve(*group, Access::Read).await => {
+                        by_node.entry(None).or_default().push(*group);
                     }
-                };
-                (node_id, groups, answer)
-            }
-        });
-        let mut asked: FuturesUnordered<_> = asked.collect();
-        while let Some((node_id, groups, answer)) = asked.next().await {
-            match answer {
-                Forwarded::Answer(part) => {
-                    // Without one of them the others are worth nothing.
-                    parts.push(part?);
-                    missing.retain(|group| !groups.contains(group));
+                    Route::At(node_id) => by_node.entry(Some(node_id)).or_default().push(*group),
+                    Route::Here | Route::Nobody => {}
                 }
-                Forwarded::Elsewhere => {}
-                Forwarded::NotSent | Forwarded::Unknown(_) => past = node_id,
+            }
+            past = None;
+            let asked = by_node.into_iter().map(|(node_id, groups)| {
+                let (service, session, request) = (service.clone(), session.clone(), request.copy());
+                async move {
+                    let its = groups.clone();
+                    let answer = match node_id {
+                        None => Forwarded::Answer(request.part(&service, session, its).await),
+                        Some(node_id) => {
+                            // Run to its end even if another part is refused meanwhile: a peer ends the connection of who
+                            // takes back many requests.
+                            let part = async move { forward::part(&service, node_id, &session, request, &its).await };
+                            tokio::spawn(part).await.unwrap_or_else(|error| Forwarded::Unknown(error.to_string()))
+                        }
+                    };
+                    (node_id, groups, answer)
+                }
+            });
+            let mut asked: FuturesUnordered<_> = asked.collect();
+            while let Some((node_id, groups, answer)) = asked.next().await {
+                match answer {
+                    Forwarded::Answer(part) => {
+                        // Without one of them the others are worth nothing.
+                        parts.push(part?);
+                        missing.retain(|group| !groups.contains(group));
+                    }
+                    Forwarded::Elsewhere => {}
+                    Forwarded::NotSent | Forwarded::Unknown(_) => past = node_id,
+                }
+            }
+            let Some(group) = missing.first() else { return Ok(parts) };
+            if !patience.wait(&service.router, *group).await {
+                let mut problem = service.router.not_leader(*group);
+                problem.text = format!("{} does not answer; without it, this would not be complete", shown(*group));
+                return Err(problem);
             }
         }
-        let Some(group) = missing.first() else { return Ok(parts) };
-        if !patience.wait(&service.router, *group).await {
-            let mut problem = service.router.not_leader(*group);
-            problem.text = format!("{} does not answer; without it, this would not be complete", shown(*group));
-            return Err(problem);
-        }
-    }
+    })
 }
 
 /// The part that is one item for all of `groups`, such as a sum. Its place keeps it apart from those of other nodes.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::original;
@@ -14,17 +15,18 @@ use crate::wire::answers::{Answer, Verdict};
 use crate::wire::proto::boomerang_envelope::Payload;
 use crate::wire::proto::{self, Status};
 
-/// Answers one envelope, which came from there. Returns when the next one may be read: for what changes state that is
-/// before the answer.
-pub(super) async fn handle(
-    service: &Arc<Service>,
-    envelope: proto::BoomerangEnvelope,
-    from: &Origin,
+/// Answers one envelope, which came from there. The next one may be read when the future, if there is one, has ended: for
+/// what changes state that is before the answer.
+#[must_use]
+pub(super) fn handle<'a>(
+    service: &'a Arc<Service>,
+    envelope: &mut proto::BoomerangEnvelope,
+    from: &'a Origin,
     gone: &CancellationToken,
-    respond: impl FnOnce(Payload) + Send + 'static,
-) {
-    let proto::BoomerangEnvelope { session_id, payload, .. } = envelope;
-    let session = service.sessions.get(&session_id, service.clock.now_ms());
+    respond: impl FnOnce(Box<Payload>) + Send + 'static,
+) -> Option<BoxFuture<'a, ()>> {
+    let (session_id, payload) = (&envelope.session_id, envelope.payload.take());
+    let session = service.sessions.get(session_id, service.clock.now_ms());
     let extended = match &payload {
         Some(Payload::AuthHandshake(handshake)) => handshake.protocol >= PROTOCOL,
         _ => session.as_ref().is_ok_and(|session| session.extended),
@@ -35,7 +37,7 @@ pub(super) async fn handle(
         _ => 0,
     };
     let metrics = service.metrics.clone();
-    let respond = move |mut answer| {
+    let respond = move |mut answer: Box<Payload>| {
         if tasks > 0 {
             metrics.refusals.inc_by(refused(&answer, tasks));
         }
@@ -44,24 +46,30 @@ pub(super) async fn handle(
         }
         respond(answer);
     };
-    match (payload, session) {
-        (None, _) => respond(api::misunderstood(Problem::invalid("the envelope holds no request"))),
-        (Some(Payload::AuthHandshake(handshake)), _) => {
-            let answer = authenticate(service, handshake, from).await;
-            respond(Payload::AuthResponse(answer.unwrap_or_else(proto::AuthResponse::refusing)));
+    let answer = match payload {
+        None => api::misunderstood(Problem::invalid("the envelope holds no request")),
+        Some(Payload::AuthHandshake(handshake)) => {
+            return Some(Box::pin(async move {
+                let answer = authenticate(service, handshake, from).await;
+                respond(Box::new(Payload::AuthResponse(answer.unwrap_or_else(proto::AuthResponse::refusing))));
+            }));
         }
-        (Some(Payload::SessionRefresh(_)), _) => {
-            let answer = refresh(service, &session_id);
-            respond(Payload::SessionRefreshResponse(answer.unwrap_or_else(proto::SessionRefreshResponse::refusing)));
+        Some(Payload::SessionRefresh(_)) => {
+            let answer = refresh(service, session_id);
+            Payload::SessionRefreshResponse(answer.unwrap_or_else(proto::SessionRefreshResponse::refusing))
         }
-        (Some(payload), Ok(session)) if extended => api::answer(service, session, payload, gone, respond).await,
-        (Some(mut payload), Ok(session)) => {
-            original::meant(&mut payload, service.clock.now_ms());
-            let respond = original::in_time(&payload, respond);
-            api::answer(service, session, payload, gone, respond).await;
-        }
-        (Some(payload), Err(error)) => respond(api::refused(&payload, error.into())),
-    }
+        Some(mut payload) => match session {
+            Ok(session) if extended => return api::answer(service, session, payload, gone, respond),
+            Ok(session) => {
+                original::meant(&mut payload, service.clock.now_ms());
+                let respond = original::in_time(&payload, respond);
+                return api::answer(service, session, payload, gone, respond);
+            }
+            Err(error) => api::refused(&payload, error.into()),
+        },
+    };
+    respond(Box::new(answer));
+    None
 }
 
 fn refresh(service: &Service, session_id: &str) -> Result<proto::SessionRefreshResponse, Problem> {

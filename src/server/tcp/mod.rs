@@ -123,7 +123,7 @@ enum Place {
 
 struct Answer {
     place: Place,
-    payload: Payload,
+    payload: Box<Payload>,
     /// Room in the window; given back when the answer is written.
     room: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
 }
@@ -280,7 +280,7 @@ async fn read_loop(
                     let payload = misunderstood(format!("the frame does not hold a BoomerangEnvelope: {error}"));
                     let _ = answers.send(Answer { place: place(0), payload, room: (room, None) });
                 }
-                Ok(envelope) => {
+                Ok(mut envelope) => {
                     let was_known = known.is_some();
                     if !was_known && is_session(&envelope.session_id) {
                         known = Some(envelope.session_id.clone());
@@ -298,7 +298,7 @@ async fn read_loop(
                             let Ok(permit) = waiting.clone().try_acquire_owned() else {
                                 let text =
                                     format!("{WAITING_MAX} requests wait on this connection already; open another");
-                                let payload = api::refused(payload, Problem::new(Code::LimitReached, text));
+                                let payload = Box::new(api::refused(payload, Problem::new(Code::LimitReached, text)));
                                 let _ = answers.send(Answer { place, payload, room: (room, None) });
                                 continue;
                             };
@@ -311,8 +311,8 @@ async fn read_loop(
                     };
                     let out = answers.clone();
                     let (let_in, is_let_in) = oneshot::channel();
-                    let respond = move |payload| {
-                        let session = match &payload {
+                    let respond = move |payload: Box<Payload>| {
+                        let session = match &*payload {
                             Payload::AuthResponse(answer) if answer.status == Status::Ok as i32 => {
                                 Some(answer.session_id.clone())
                             }
@@ -321,7 +321,9 @@ async fn read_loop(
                         let _ = let_in.send(session);
                         let _ = out.send(Answer { place, payload, room: (room, large) });
                     };
-                    handle(service, envelope, from, &gone, respond).await;
+                    if let Some(work) = handle(service, &mut envelope, from, &gone, respond) {
+                        work.await;
+                    }
                     // A stranger asks for one thing at a time.
                     if !was_known {
                         if known.is_none() {
@@ -339,8 +341,8 @@ async fn read_loop(
     }
 }
 
-fn misunderstood(text: impl Into<String>) -> Payload {
-    api::misunderstood(Problem::invalid(text))
+fn misunderstood(text: impl Into<String>) -> Box<Payload> {
+    Box::new(api::misunderstood(Problem::invalid(text)))
 }
 
 /// What to tell a client whose bytes are no frames; nothing when it has gone.
@@ -407,7 +409,7 @@ fn put(
     buffer: &mut BytesMut,
     rooms: &mut Vec<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)>,
 ) {
-    let envelope = BoomerangEnvelope { session_id: String::new(), request_id, payload: Some(answer.payload) };
+    let envelope = BoomerangEnvelope { session_id: String::new(), request_id, payload: Some(*answer.payload) };
     buffer.reserve(envelope.encoded_len() + SMALL_ANSWER_BYTES);
     encode_frame(&envelope, buffer);
     rooms.push(answer.room);

@@ -79,10 +79,10 @@ fn old(status: &mut i32) {
 /// Answers before they give up, whatever becomes of the request.
 pub(super) fn in_time(
     request: &Payload,
-    respond: impl FnOnce(Payload) + Send + 'static,
-) -> impl FnOnce(Payload) + Send + 'static {
+    respond: impl FnOnce(Box<Payload>) + Send + 'static,
+) -> impl FnOnce(Box<Payload>) + Send + 'static {
     let text = "no answer within four seconds; it may have been done, or may be done yet";
-    let late = api::refused(request, Problem::maybe_done(text));
+    let late = Box::new(api::refused(request, Problem::maybe_done(text)));
     let waiting = Arc::new(Mutex::new(Some(respond)));
     let given_up = waiting.clone();
     let clock = tokio::spawn(async move {
@@ -163,7 +163,7 @@ mod tests {
             let begun = tokio::time::Instant::now();
             tokio::spawn(async move {
                 tokio::time::sleep(Duration::from_secs(answers_after_s)).await;
-                respond(Payload::CancellationResponse(CancellationResponse::default()));
+                respond(Box::new(Payload::CancellationResponse(CancellationResponse::default())));
             });
             let answer = answers.recv().await.unwrap();
             assert_eq!(Verdict::of(&answer).unwrap().status, i32::from(expected));

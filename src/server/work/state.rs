@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::propose::{Ask, Refused};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
-use crate::server::api::operation::{Operation, done_here};
+use crate::server::api::erased::{AnyAnswer, AnyRequest, done_here, erase, typed};
+use crate::server::api::operation::Operation;
 use crate::server::api::tasks::since;
 use crate::server::problem::Problem;
-use crate::server::routing::leader::seek;
+use crate::server::routing::leader::seek_any;
 use crate::shard::work::{WorkRefusal, WorkReply, WorkRequest};
 use crate::shard::{Reply, Request};
 use crate::store::codec::{self, Stored};
@@ -130,18 +132,30 @@ pub(in crate::server) async fn from_leader<O: Operation>(
     request: O,
     places: &Arc<Semaphore>,
 ) -> Result<O::Answer, Problem> {
-    if service.router.may_serve(group, Access::Read) {
-        match Box::pin(done_here(service, session.clone(), request.clone())).await {
-            Err(problem) if problem.is_not_leader() => {}
-            answer => return answer,
+    typed::<O>(any_from_leader(service, session, group, erase(request), places).await)
+}
+
+fn any_from_leader<'a>(
+    service: &'a Arc<Service>,
+    session: &'a Arc<Session>,
+    group: GroupId,
+    request: AnyRequest,
+    places: &'a Arc<Semaphore>,
+) -> BoxFuture<'a, AnyAnswer> {
+    Box::pin(async move {
+        if service.router.may_serve(group, Access::Read) {
+            match done_here(service, session.clone(), request.copy()).await {
+                Err(problem) if problem.is_not_leader() => {}
+                answer => return answer,
+            }
         }
-    }
-    let busy = |_| Problem::overloaded("this node has too many requests under way at other nodes", BUSY_RETRY);
-    let (place, service, session) =
-        (places.clone().try_acquire_owned().map_err(busy)?, service.clone(), session.clone());
-    let sought = async move {
-        let _place = place;
-        seek(&service, &session, request, group, Access::Read).await
-    };
-    tokio::spawn(sought.boxed()).await.unwrap_or_else(|_| Err(Refused::Stopping.into()))
+        let busy = |_| Problem::overloaded("this node has too many requests under way at other nodes", BUSY_RETRY);
+        let (place, service, session) =
+            (places.clone().try_acquire_owned().map_err(busy)?, service.clone(), session.clone());
+        let sought = async move {
+            let _place = place;
+            seek_any(&service, &session, request, group, Access::Read).await
+        };
+        tokio::spawn(sought.boxed()).await.unwrap_or_else(|_| Err(Refused::Stopping.into()))
+    })
 }
