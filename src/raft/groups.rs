@@ -506,41 +506,43 @@ impl Groups {
     }
 
     /// `members`: whom it begins a new group with, if it does.
-    async fn start_group(
+    fn start_group(
         &self,
         id: GroupId,
         replica: ReplicaId,
         members: Option<BTreeMap<ReplicaId, Member>>,
-    ) -> Result<Group, GroupError> {
-        let parts = &self.inner.parts;
-        let error = |verb| move |why: String| GroupError::Raft { group: id, verb, why };
-        let lease = self.lease_state(id).await?;
-        let log = LogStore::new(id, parts.writer.clone());
-        let machine = StateMachine::open(id, parts.writer.clone(), parts.staging.clone(), parts.observer.clone())?;
-        let machine = machine.with_lease(lease);
-        check_no_gap(&log, &machine)?;
-        let network = parts.network.for_group(id).with_log(log.last());
-        let (promise, pieces) = (log.promise()?, log.pieces());
-        let raft = Raft::new(replica, Arc::new(config(&parts.cluster, id)), network, log, machine)
-            .await
-            .map_err(|fatal| error("start")(fatal.to_string()))?;
-        let known = raft.is_initialized().await.map_err(|fatal| error("start")(fatal.to_string()))?;
-        if known {
-            // A lone voter need not wait for an election timeout to find out that nobody else wants to lead.
-            let lone = raft.voter_ids().eq([replica]);
-            if lone {
-                raft.trigger().elect(false).await.map_err(|fatal| error("elect a leader")(fatal.to_string()))?;
+    ) -> BoxFuture<'_, Result<Group, GroupError>> {
+        Box::pin(async move {
+            let parts = &self.inner.parts;
+            let error = |verb| move |why: String| GroupError::Raft { group: id, verb, why };
+            let lease = self.lease_state(id).await?;
+            let log = LogStore::new(id, parts.writer.clone());
+            let machine = StateMachine::open(id, parts.writer.clone(), parts.staging.clone(), parts.observer.clone())?;
+            let machine = machine.with_lease(lease);
+            check_no_gap(&log, &machine)?;
+            let network = parts.network.for_group(id).with_log(log.last());
+            let (promise, pieces) = (log.promise()?, log.pieces());
+            let raft = Raft::new(replica, Arc::new(config(&parts.cluster, id)), network, log, machine)
+                .await
+                .map_err(|fatal| error("start")(fatal.to_string()))?;
+            let known = raft.is_initialized().await.map_err(|fatal| error("start")(fatal.to_string()))?;
+            if known {
+                // A lone voter need not wait for an election timeout to find out that nobody else wants to lead.
+                let lone = raft.voter_ids().eq([replica]);
+                if lone {
+                    raft.trigger().elect(false).await.map_err(|fatal| error("elect a leader")(fatal.to_string()))?;
+                }
             }
-        }
-        static LIVES: AtomicU64 = AtomicU64::new(0);
-        let life = LIVES.fetch_add(1, Ordering::Relaxed);
-        let bound_until = known.then(|| Instant::now() + LEASE);
-        let clock_wrong = self.inner.clock_wrong.clone();
-        let (proof, giving_away) = (Proof::default(), Arc::default());
-        let group =
-            Group { id, replica, raft, life, promise, proof, giving_away, clock_wrong, bound_until, log: pieces };
-        self.begin(&group, members).await?;
-        Ok(group)
+            static LIVES: AtomicU64 = AtomicU64::new(0);
+            let life = LIVES.fetch_add(1, Ordering::Relaxed);
+            let bound_until = known.then(|| Instant::now() + LEASE);
+            let clock_wrong = self.inner.clock_wrong.clone();
+            let (proof, giving_away) = (Proof::default(), Arc::default());
+            let group =
+                Group { id, replica, raft, life, promise, proof, giving_away, clock_wrong, bound_until, log: pieces };
+            self.begin(&group, members).await?;
+            Ok(group)
+        })
     }
 
     /// A new group begins, unless it has begun already.

@@ -1,6 +1,8 @@
 //! How somebody gets in: whoever comes with a password, a ticket, a key, a token or a certificate gets a session. Besides
 //! logins by cookie, the one place that makes a [`Caller`].
 
+use futures::future::BoxFuture;
+
 use super::Origin;
 use super::auth::{AuthError, Identity};
 use super::caller::Caller;
@@ -27,43 +29,47 @@ use crate::wire::proto;
 const ASKED_AGAIN_AFTER_MS: u64 = 1_000;
 
 /// Opens a session for whoever the handshake names, or the certificate of the connection it came by.
-pub(in crate::server) async fn authenticate(
-    service: &Service,
+pub(in crate::server) fn authenticate<'a>(
+    service: &'a Service,
     request: proto::AuthHandshake,
-    from: &Origin,
-) -> Result<proto::AuthResponse, Problem> {
-    let client = request.client_id.clone();
-    let answer = let_in(service, request, from).await;
-    if answer.as_ref().is_err_and(|problem| problem.code == Code::Unauthorized) {
-        service.sightings.login_refused(from.address.ip(), &client, service.clock.now_ms());
-    }
-    answer
+    from: &'a Origin,
+) -> BoxFuture<'a, Result<proto::AuthResponse, Problem>> {
+    Box::pin(async move {
+        let client = request.client_id.clone();
+        let answer = let_in(service, request, from).await;
+        if answer.as_ref().is_err_and(|problem| problem.code == Code::Unauthorized) {
+            service.sightings.login_refused(from.address.ip(), &client, service.clock.now_ms());
+        }
+        answer
+    })
 }
 
 /// Who has sent a handshake, and how far the node that knew it had applied group 0.
-pub(super) async fn identify(
-    service: &Service,
-    request: &proto::AuthHandshake,
-    from: &Origin,
+pub(super) fn identify<'a>(
+    service: &'a Service,
+    request: &'a proto::AuthHandshake,
+    from: &'a Origin,
     now_ms: InstantMs,
-) -> Result<(Identity, u64), Problem> {
-    let certified = from.certified.as_ref().filter(|certified| comes_by_certificate(request, &certified.client));
-    let address = from.address.ip();
-    Ok(match &service.tokens {
-        // An API key has no dot in it.
-        Some(tokens) if request.token.contains('.') => {
-            (by_token(service, tokens.identify(&request.token, now_ms).await?)?, 0)
-        }
-        _ => {
-            // This node may not have heard yet of somebody who is new, so the leader is asked before anybody is turned away.
-            let is_behind = !service.router.is_alone() && service.router.leads(GroupId::CLUSTER).is_none();
-            let ask = |who| is_behind.then_some(async move { forward::stored(service, &who).await });
-            let identified = service.auth.identify(request, certified, address, now_ms, ask).await;
-            if let Err(AuthError::TooManyFailures(_)) = identified {
-                service.sightings.login_refused(address, &request.client_id, now_ms);
+) -> BoxFuture<'a, Result<(Identity, u64), Problem>> {
+    Box::pin(async move {
+        let certified = from.certified.as_ref().filter(|certified| comes_by_certificate(request, &certified.client));
+        let address = from.address.ip();
+        Ok(match &service.tokens {
+            // An API key has no dot in it.
+            Some(tokens) if request.token.contains('.') => {
+                (by_token(service, tokens.identify(&request.token, now_ms).await?)?, 0)
             }
-            identified?
-        }
+            _ => {
+                // This node may not have heard yet of somebody who is new, so the leader is asked before anybody is turned away.
+                let is_behind = !service.router.is_alone() && service.router.leads(GroupId::CLUSTER).is_none();
+                let ask = |who| is_behind.then_some(async move { forward::stored(service, &who).await });
+                let identified = service.auth.identify(request, certified, address, now_ms, ask).await;
+                if let Err(AuthError::TooManyFailures(_)) = identified {
+                    service.sightings.login_refused(address, &request.client_id, now_ms);
+                }
+                identified?
+            }
+        })
     })
 }
 

@@ -414,7 +414,7 @@ async fn open_session(shared: &Shared, address: SocketAddr) -> Result<(String, A
     let from = Origin { address, certified: Some(Certified { client: client.clone(), expires_at_ms: InstantMs::MAX }) };
     let namespace = settings.namespace.as_ref().map(ToString::to_string).unwrap_or_default();
     let handshake = proto::AuthHandshake { namespace, protocol: PROTOCOL, ..Default::default() };
-    let opened = Box::pin(authenticate(service, handshake, &from)).await.map_err(|problem| match problem.code {
+    let opened = authenticate(service, handshake, &from).await.map_err(|problem| match problem.code {
         Code::Unauthorized => Problem::unauthorized(format!(
             "client '{client}' of --faktory-client is not registered, or has no role in its namespace"
         )),

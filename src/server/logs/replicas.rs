@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -59,21 +60,23 @@ fn request(service: &Service, log: &LogId, offset: u64) -> LogRequest {
     }
 }
 
-async fn ask(service: &Service, node: u64, request: LogRequest) -> Result<LogPiece, Problem> {
-    if !is_passed_over(service, node) {
-        let within = ANSWER_WITHIN + Duration::from_millis(request.wait_ms.into());
-        let answer = Box::pin(async {
-            match node == service.cluster.node_id() {
-                true => Some(local::serve(service, request).await),
-                false => forward::log(service, node, request).await,
+fn ask(service: &Service, node: u64, request: LogRequest) -> BoxFuture<'_, Result<LogPiece, Problem>> {
+    Box::pin(async move {
+        if !is_passed_over(service, node) {
+            let within = ANSWER_WITHIN + Duration::from_millis(request.wait_ms.into());
+            let answer = Box::pin(async {
+                match node == service.cluster.node_id() {
+                    true => Some(local::serve(service, request).await),
+                    false => forward::log(service, node, request).await,
+                }
+            });
+            if let Ok(Some(answer)) = timeout(within, answer).await {
+                return answer;
             }
-        });
-        if let Ok(Some(answer)) = timeout(within, answer).await {
-            return answer;
+            service.logs.failed.lock().insert(node, Instant::now());
         }
-        service.logs.failed.lock().insert(node, Instant::now());
-    }
-    Err(Problem::overloaded(format!("node {node} does not answer for the logs of jobs"), RETRY_AFTER))
+        Err(Problem::overloaded(format!("node {node} does not answer for the logs of jobs"), RETRY_AFTER))
+    })
 }
 
 /// Stores bytes on as many nodes as are wanted. Fails only if no node takes them.

@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
@@ -318,35 +319,37 @@ impl Quotas {
     }
 
     /// One answer for each.
-    async fn ask(&self, service: &Service, number: u64, wants: &[Want]) -> Vec<Given> {
-        let until = Instant::now() + KEEPER_WITHIN;
-        let mut past = None;
-        loop {
-            let given = match service.router.route(GroupId::CLUSTER, past) {
-                Route::Here => self.keeper.give(service, service.cluster.node_id(), number, wants).await,
-                Route::Nobody => None,
-                Route::At(node_id) => match forward::room(service, node_id, number, wants).await {
-                    Forwarded::Answer(given) => Some(given),
-                    Forwarded::Elsewhere => None,
-                    Forwarded::NotSent | Forwarded::Unknown(_) => {
-                        past = Some(node_id);
-                        None
-                    }
-                },
-            };
-            if let Some(given) = given.filter(|given| given.len() == wants.len()) {
-                return given;
+    fn ask<'a>(&'a self, service: &'a Service, number: u64, wants: &'a [Want]) -> BoxFuture<'a, Vec<Given>> {
+        Box::pin(async move {
+            let until = Instant::now() + KEEPER_WITHIN;
+            let mut past = None;
+            loop {
+                let given = match service.router.route(GroupId::CLUSTER, past) {
+                    Route::Here => self.keeper.give(service, service.cluster.node_id(), number, wants).await,
+                    Route::Nobody => None,
+                    Route::At(node_id) => match forward::room(service, node_id, number, wants).await {
+                        Forwarded::Answer(given) => Some(given),
+                        Forwarded::Elsewhere => None,
+                        Forwarded::NotSent | Forwarded::Unknown(_) => {
+                            past = Some(node_id);
+                            None
+                        }
+                    },
+                };
+                if let Some(given) = given.filter(|given| given.len() == wants.len()) {
+                    return given;
+                }
+                if Instant::now() >= until {
+                    service.metrics.quota_guesses.inc();
+                    tracing::warn!(
+                        wants = wants.len(),
+                        "nobody says whether there is room for these: their quotas do not count now"
+                    );
+                    return wants.iter().map(|want| Given { amount: want.amount, lack: None }).collect();
+                }
+                tokio::time::sleep(KEEPER_AGAIN_AFTER).await;
             }
-            if Instant::now() >= until {
-                service.metrics.quota_guesses.inc();
-                tracing::warn!(
-                    wants = wants.len(),
-                    "nobody says whether there is room for these: their quotas do not count now"
-                );
-                return wants.iter().map(|want| Given { amount: want.amount, lack: None }).collect();
-            }
-            tokio::time::sleep(KEEPER_AGAIN_AFTER).await;
-        }
+        })
     }
 
     /// For another node. `None` when this one does not lead group 0.

@@ -13,6 +13,7 @@ use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::request::Parts;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit, Mac};
 use rand::Rng as _;
 use serde::Deserialize;
@@ -219,21 +220,27 @@ impl Asker {
     }
 
     /// By the header `Authorization`, or else by the cookie of a login.
-    async fn of_request(rest: &Rest, connected: &Connected, parts: &Parts) -> Result<Self, Failure> {
-        let shown = parts.headers.get(AUTHORIZATION).map_or(&[][..], |value| value.as_bytes());
-        // Only where no GET changes anything: over plain HTTP, a link on a foreign page looks like an address that was typed.
-        let is_for_panel = !rest.panel.is_off && parts.uri.path().starts_with("/v1/");
-        let takes_cookie = shown.is_empty() && !rest.askers.is_open && is_for_panel;
-        if takes_cookie && let Some(login) = Jar::new(rest, connected.scheme, parts).get::<Login>()? {
-            check_own_page(rest, parts)?;
-            let session = login.session(&rest.service, &namespace(parts)?, connected.from.address.ip())?;
-            return Ok(Self::new(rest, connected, Arc::new(session), Proof::Login(Arc::new(login))));
-        }
-        if !parts.method.is_safe() && is_of_a_foreign_page(parts, &rest.origins) {
-            let text = "a page of another site has sent this, with credentials that the browser knows";
-            return Err(Problem::unauthorized(text).into());
-        }
-        Self::shown(rest, connected, shown, namespace(parts)?).await
+    fn of_request<'a>(
+        rest: &'a Rest,
+        connected: &'a Connected,
+        parts: &'a Parts,
+    ) -> BoxFuture<'a, Result<Self, Failure>> {
+        Box::pin(async move {
+            let shown = parts.headers.get(AUTHORIZATION).map_or(&[][..], |value| value.as_bytes());
+            // Only where no GET changes anything: over plain HTTP, a link on a foreign page looks like an address that was typed.
+            let is_for_panel = !rest.panel.is_off && parts.uri.path().starts_with("/v1/");
+            let takes_cookie = shown.is_empty() && !rest.askers.is_open && is_for_panel;
+            if takes_cookie && let Some(login) = Jar::new(rest, connected.scheme, parts).get::<Login>()? {
+                check_own_page(rest, parts)?;
+                let session = login.session(&rest.service, &namespace(parts)?, connected.from.address.ip())?;
+                return Ok(Self::new(rest, connected, Arc::new(session), Proof::Login(Arc::new(login))));
+            }
+            if !parts.method.is_safe() && is_of_a_foreign_page(parts, &rest.origins) {
+                let text = "a page of another site has sent this, with credentials that the browser knows";
+                return Err(Problem::unauthorized(text).into());
+            }
+            Self::shown(rest, connected, shown, namespace(parts)?).await
+        })
     }
 
     fn new(rest: &Rest, connected: &Connected, session: Arc<Session>, proof: Proof) -> Self {

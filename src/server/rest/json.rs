@@ -12,6 +12,7 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use futures::future::BoxFuture;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
@@ -109,12 +110,14 @@ impl FromRequest<Rest> for Raw {
     }
 }
 
-pub(super) async fn whole(body: Body, bytes_max: usize) -> Result<Bytes, Failure> {
-    let body = tokio::time::timeout(BODY_WITHIN, to_bytes(body, bytes_max)).await;
-    let body = body.map_err(|_| Failure::invalid(format!("the body did not come within {BODY_WITHIN:?}")))?;
-    body.map_err(|_| {
-        let text = format!("the body has more than {bytes_max} bytes, or broke off");
-        Failure::invalid(text).with_status(StatusCode::PAYLOAD_TOO_LARGE)
+pub(super) fn whole(body: Body, bytes_max: usize) -> BoxFuture<'static, Result<Bytes, Failure>> {
+    Box::pin(async move {
+        let body = tokio::time::timeout(BODY_WITHIN, to_bytes(body, bytes_max)).await;
+        let body = body.map_err(|_| Failure::invalid(format!("the body did not come within {BODY_WITHIN:?}")))?;
+        body.map_err(|_| {
+            let text = format!("the body has more than {bytes_max} bytes, or broke off");
+            Failure::invalid(text).with_status(StatusCode::PAYLOAD_TOO_LARGE)
+        })
     })
 }
 
