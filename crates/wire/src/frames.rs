@@ -10,14 +10,12 @@ use bytes::{Buf, Bytes, BytesMut};
 use prost::encoding::{WireType, decode_key, decode_varint};
 use tokio_util::codec::Decoder;
 
-use super::LENGTH_BYTES;
+use super::{LENGTH_BYTES, SESSION_ID_FIELD};
 
 /// The largest frame of a stranger.
 pub const STRANGER_BYTES_MAX: usize = 8 * 1024;
 /// At the start of a frame: enough for the id of a session and what is before it.
 const BEGINNING_BYTES: usize = 128;
-/// Of an envelope.
-const SESSION_ID_FIELD: u32 = 1;
 
 /// The frame is larger than this.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -111,6 +109,20 @@ mod tests {
 
     fn frames() -> Frames<impl FnMut(&str) -> bool> {
         Frames::new(MAX, |id: &str| id == "good")
+    }
+
+    #[test]
+    fn frames_are_written_as_prost_writes_envelopes() {
+        let task = Payload::from(Task { payload: vec![b'x'; 300].into(), ..Default::default() });
+        let (mut written, mut expected) = (BytesMut::new(), Vec::new());
+        for (session_id, request_id, payload) in [("", 0, None), ("good", 300, Some(task.clone())), ("", 0, Some(task))]
+        {
+            let envelope = BoomerangEnvelope { session_id: session_id.into(), request_id, payload };
+            crate::encode_frame(&envelope, &mut written);
+            expected.extend(u32::try_from(envelope.encoded_len()).unwrap().to_be_bytes());
+            expected.extend(envelope.encode_to_vec());
+            assert_eq!(written, expected, "{envelope:?}");
+        }
     }
 
     #[test]

@@ -37,9 +37,11 @@ pub mod workflows;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint, uint64};
 use tokio_util::codec::LengthDelimitedCodec;
 
 use proto::BoomerangEnvelope;
+use proto::boomerang_envelope::Payload;
 // The generated `peer` looks for it here.
 use proto::LogChunk;
 
@@ -72,6 +74,9 @@ pub const FRAME_BYTES_MAX: usize = 1024 * 1024;
 pub const PROTOCOL: u32 = 20;
 
 const LENGTH_BYTES: usize = 4;
+/// Field numbers of an envelope.
+const SESSION_ID_FIELD: u32 = 1;
+const REQUEST_ID_FIELD: u32 = 20;
 
 /// Cuts what a node or a receiver answers into frames; one larger than `frame_bytes_max` is an error before it is read. A
 /// node reads its clients by [`frames::Frames`].
@@ -85,10 +90,28 @@ pub fn frame_codec(frame_bytes_max: usize) -> LengthDelimitedCodec {
 
 /// Appends one frame to `out`. Many can follow each other in one buffer and leave in one write.
 pub fn encode_frame(envelope: &BoomerangEnvelope, out: &mut BytesMut) {
-    let len = envelope.encoded_len();
-    out.reserve(LENGTH_BYTES + len);
-    out.put_u32(u32::try_from(len).expect("an envelope is far below 4 GiB"));
-    envelope.encode(out).expect("a BytesMut grows");
+    out.reserve(LENGTH_BYTES + envelope.encoded_len());
+    encode_parts(&envelope.session_id, envelope.request_id, envelope.payload.as_ref(), out);
+}
+
+/// The same from the fields of an envelope, which need not be moved into one.
+pub fn encode_parts(session_id: &str, request_id: u64, payload: Option<&Payload>, out: &mut BytesMut) {
+    // The length is filled in afterwards: to compute it would be another pass over all tasks of a batch.
+    out.put_u32(0);
+    let start = out.len();
+    if !session_id.is_empty() {
+        encode_key(SESSION_ID_FIELD, WireType::LengthDelimited, out);
+        encode_varint(session_id.len() as u64, out);
+        out.put_slice(session_id.as_bytes());
+    }
+    if let Some(payload) = payload {
+        payload.encode(out);
+    }
+    if request_id != 0 {
+        uint64::encode(REQUEST_ID_FIELD, &request_id, out);
+    }
+    let length = u32::try_from(out.len() - start).expect("an envelope is far below 4 GiB");
+    out[start - LENGTH_BYTES..start].copy_from_slice(&length.to_be_bytes());
 }
 
 /// Reads the envelope out of a frame. The payloads inside share the frame's memory.

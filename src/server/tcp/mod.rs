@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::StreamExt;
-use prost::Message;
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -44,9 +43,9 @@ use super::{Service, api};
 use crate::wire::frames::{Frames, TooLarge};
 use crate::wire::operations::wait_ms;
 use crate::wire::problems::Code;
+use crate::wire::proto::Status;
 use crate::wire::proto::boomerang_envelope::Payload;
-use crate::wire::proto::{BoomerangEnvelope, Status};
-use crate::wire::{decode_envelope, encode_frame};
+use crate::wire::{decode_envelope, encode_parts};
 use envelopes::handle;
 use quick::QuickReader;
 
@@ -409,8 +408,6 @@ fn put(
     buffer: &mut BytesMut,
     rooms: &mut Vec<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)>,
 ) {
-    let envelope = BoomerangEnvelope { session_id: String::new(), request_id, payload: Some(*answer.payload) };
-    buffer.reserve(envelope.encoded_len() + SMALL_ANSWER_BYTES);
-    encode_frame(&envelope, buffer);
+    encode_parts("", request_id, Some(&answer.payload), buffer);
     rooms.push(answer.room);
 }
