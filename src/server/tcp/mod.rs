@@ -25,7 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -184,12 +185,13 @@ async fn serve_frames(
     let (answers, queue) = mpsc::unbounded_channel();
     let broken = CancellationToken::new();
     let mut writing = tokio::spawn(write_loop(writer, queue, settings.write_timeout, peer, broken.clone()));
+    // In a set they are polled only when one has happened, not with each request: every poll takes locks, some shared by all.
+    let mut ends =
+        FuturesUnordered::from_iter([shown_out.boxed(), stop.cancelled().boxed(), broken.cancelled().boxed()]);
     tokio::select! {
         () = read_loop(reader, handshake_until, &from, &mut guest, service, settings, answers) => {}
-        () = shown_out => {}
         // Whatever was read is answered; nothing more is.
-        () = stop.cancelled() => {}
-        () = broken.cancelled() => {}
+        _ = ends.next() => {}
     }
     tokio::select! {
         biased;
@@ -309,15 +311,14 @@ async fn read_loop(
                         }
                     };
                     let out = answers.clone();
-                    let (let_in, is_let_in) = oneshot::channel();
+                    let (let_in, is_let_in) = known.is_none().then(oneshot::channel).unzip();
                     let respond = move |payload: Box<Payload>| {
-                        let session = match &*payload {
-                            Payload::AuthResponse(answer) if answer.status == Status::Ok as i32 => {
-                                Some(answer.session_id.clone())
-                            }
-                            _ => None,
-                        };
-                        let _ = let_in.send(session);
+                        if let Some(let_in) = let_in
+                            && let Payload::AuthResponse(answer) = &*payload
+                            && answer.status == Status::Ok as i32
+                        {
+                            let _ = let_in.send(answer.session_id.clone());
+                        }
                         let _ = out.send(Answer { place, payload, room: (room, large) });
                     };
                     if let Some(work) = handle(service, &mut envelope, from, &gone, respond) {
@@ -325,8 +326,8 @@ async fn read_loop(
                     }
                     // A stranger asks for one thing at a time.
                     if !was_known {
-                        if known.is_none() {
-                            known = is_let_in.await.ok().flatten();
+                        if let Some(is_let_in) = is_let_in {
+                            known = is_let_in.await.ok();
                         }
                         if let Some(session) = known.as_ref().and_then(|id| session(id)) {
                             frames.decoder_mut().set_known(true);
