@@ -60,11 +60,13 @@ pub struct Admission<'a> {
     proposer: &'a Proposer,
     busy: BTreeMap<GroupId, Option<Refused>>,
     taken: BTreeMap<GroupId, Message>,
+    /// Capacity of the next message that is begun.
+    expected: usize,
 }
 
 impl<'a> Admission<'a> {
     pub(super) fn new(proposer: &'a Proposer) -> Self {
-        Self { proposer, busy: BTreeMap::new(), taken: BTreeMap::new() }
+        Self { proposer, busy: BTreeMap::new(), taken: BTreeMap::new(), expected: 1 }
     }
 
     /// Why new work for a group is refused, if it is.
@@ -75,46 +77,71 @@ impl<'a> Admission<'a> {
     /// Takes `ask` on, or refuses it. `answer` is called once, perhaps at once, perhaps on another task, and must not
     /// block. Waits for room unless it is new work.
     pub async fn put(&mut self, group: GroupId, ask: Ask, answer: Answer) {
+        if ask.is_new() {
+            return self.put_new(group, ask, answer);
+        }
+        if let Some(refused) = self.refused_by_disks(group, &ask) {
+            return answer(Err(refused));
+        }
         let inner = &self.proposer.inner;
-        let refused = ask.refused_by(&inner.disk.borrow()).or_else(|| {
+        let place = self.permits(&inner.queue(group).others, 1).await;
+        let room = self.permits(&inner.room, room_for(&ask)).await;
+        self.take(group, ask, answer, place, room);
+    }
+
+    /// The same for what is known to be new work, which never waits.
+    pub fn put_new(&mut self, group: GroupId, ask: Ask, answer: Answer) {
+        debug_assert!(ask.is_new(), "{ask:?} must wait for room");
+        if let Some(refused) = self.refused_by_disks(group, &ask).or_else(|| self.busy(group)) {
+            return answer(Err(refused));
+        }
+        let inner = &self.proposer.inner;
+        let Ok(place) = inner.queue(group).new.clone().try_acquire_owned() else {
+            return answer(Err(busy("as many requests wait in this shard as may".into(), FULL_RETRY)));
+        };
+        let Ok(room) = inner.room.clone().try_acquire_many_owned(room_for(&ask)) else {
+            return answer(Err(busy("payloads fill the room for those that wait".into(), FULL_RETRY)));
+        };
+        self.take(group, ask, answer, place, room);
+    }
+
+    /// Announces so many asks for one group, so that their memory is allocated once.
+    pub fn reserve(&mut self, asks: usize) {
+        self.expected = asks;
+    }
+
+    fn refused_by_disks(&self, group: GroupId, ask: &Ask) -> Option<Refused> {
+        let inner = &self.proposer.inner;
+        let why = ask.refused_by(&inner.disk.borrow()).or_else(|| {
             let low = inner.groups.without_room(group)?;
             ask.refused_by(&DiskState::Low(format!(
                 "the disks of nodes {low:?} are nearly full, and without them no majority has room; new tasks are refused"
             )))
-        });
-        if let Some(why) = refused {
-            return answer(Err(Refused::Overloaded { why, retry_after_ms: FULL_DISK_RETRY_MS }));
-        }
-        let is_new = ask.is_new();
-        if is_new && let Some(refused) = self.busy(group) {
-            return answer(Err(refused));
-        }
-        let queue = inner.queue(group);
-        let places = if is_new { &queue.new } else { &queue.others };
-        let bytes = ask.payload_bytes();
-        let wanted = u32::try_from(bytes).expect("payloads are far below 4 GiB");
-        let Some(place) = self.permits(places, 1, is_new).await else {
-            return answer(Err(busy("as many requests wait in this shard as may".into(), FULL_RETRY)));
-        };
-        let Some(room) = self.permits(&inner.room, wanted, is_new).await else {
-            return answer(Err(busy("payloads fill the room for those that wait".into(), FULL_RETRY)));
-        };
-        let asked = Asked { ask, answer, room: Some(room) };
-        let waiting = Waiting { asked, _place: (Line::join(&queue.line, bytes), place) };
-        self.taken.entry(group).or_default().push(waiting);
+        })?;
+        Some(Refused::Overloaded { why, retry_after_ms: FULL_DISK_RETRY_MS })
     }
 
-    /// `None` if there are too few for new work.
-    async fn permits(&mut self, of: &Arc<Semaphore>, count: u32, is_new: bool) -> Option<OwnedSemaphorePermit> {
-        match of.clone().try_acquire_many_owned(count) {
-            Ok(permits) => Some(permits),
-            Err(_) if is_new => None,
-            Err(_) => {
-                // Others wait for what this message has, perhaps in the very same line.
-                self.hand_over();
-                Some(of.clone().acquire_many_owned(count).await.expect("the semaphore is never closed"))
-            }
+    fn take(
+        &mut self,
+        group: GroupId,
+        ask: Ask,
+        answer: Answer,
+        place: OwnedSemaphorePermit,
+        room: OwnedSemaphorePermit,
+    ) {
+        let in_line = Line::join(&self.proposer.inner.queue(group).line, room.num_permits());
+        let message =
+            self.taken.entry(group).or_insert_with(|| Vec::with_capacity(std::mem::replace(&mut self.expected, 1)));
+        message.push(Waiting { asked: Asked { ask, answer, room: Some(room) }, _place: (in_line, place) });
+    }
+
+    async fn permits(&mut self, of: &Arc<Semaphore>, count: u32) -> OwnedSemaphorePermit {
+        if let Ok(permits) = of.clone().try_acquire_many_owned(count) {
+            return permits;
         }
+        // Others wait for what this message has, perhaps in the very same line.
+        self.hand_over();
+        of.clone().acquire_many_owned(count).await.expect("the semaphore is never closed")
     }
 
     fn hand_over(&mut self) {
@@ -127,6 +154,11 @@ impl<'a> Admission<'a> {
     pub fn send(self) {
         drop(self);
     }
+}
+
+/// Permits of the room for payloads that `ask` takes: one per byte.
+fn room_for(ask: &Ask) -> u32 {
+    u32::try_from(ask.payload_bytes()).expect("payloads are far below 4 GiB")
 }
 
 impl Drop for Admission<'_> {

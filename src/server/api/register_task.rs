@@ -45,16 +45,16 @@ impl Operation for Task {
         self.timetable.is_some().then_some(Format::TIMETABLES)
     }
 
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+    async fn here(mut self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         if !service.quotas.limits(session.caller.owner) {
-            return register_one(service, &session, self, Room::unlimited(), respond).await;
+            return register_one(service, &session, &mut self, Room::unlimited(), respond).await;
         }
         // Another node may have to say whether there is room, and what this connection asks for next does not wait for that.
         let other = service.clone();
         let work = async move {
             let room = other.quotas.room(&other, session.caller.owner, 1, self.payload.len()).await;
             let (respond, answer) = answered();
-            register_one(&other, &session, self, room, respond).await;
+            register_one(&other, &session, &mut self, room, respond).await;
             answer.await
         };
         spawn_holding(service.quotas.permit().await, respond, work);
@@ -64,16 +64,16 @@ impl Operation for Task {
     async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let (keeper, other) = (session.clone(), service.clone());
         if !service.router.leads_any() {
-            let work = async move { register_elsewhere(&other, &keeper, self).await }.boxed();
+            let work = async move { register_elsewhere(&other, &keeper, self).await };
             return in_the_background(service, respond, work).await;
         }
-        let kept = self.clone();
+        let kept = Box::new(self.clone());
         let respond = Box::new(move |answer| match answer {
             Err(problem) if Problem::is_not_leader(&problem) => {
                 other.router.look_again();
                 tokio::spawn(async move {
                     let _room = other.router.room().await;
-                    respond(register_elsewhere(&other, &keeper, kept).await);
+                    respond(register_elsewhere(&other, &keeper, *kept).await);
                 });
             }
             answer => respond(answer),
@@ -82,7 +82,13 @@ impl Operation for Task {
     }
 }
 
-async fn register_one(service: &Arc<Service>, session: &Session, task: Task, mut room: Room, respond: Respond<Task>) {
+async fn register_one(
+    service: &Arc<Service>,
+    session: &Session,
+    task: &mut Task,
+    mut room: Room,
+    respond: Respond<Task>,
+) {
     let place = match &task.origin {
         None => Ok(Place::anywhere(service, 1)),
         Some(origin) => Place::of(service, session, origin),
@@ -154,24 +160,25 @@ impl Place {
 }
 
 /// `place` is where it goes unless it has a deduplication key, `room` what its client may have. `respond` is called once.
+/// Payload and labels are taken out of `task`, which is too large to be moved for each of a batch.
 pub(super) async fn register(
     service: &Arc<Service>,
     session: &Session,
-    task: Task,
+    task: &mut Task,
     place: Result<Place, Problem>,
     room: &mut Room,
     admission: &mut Admission<'_>,
     respond: impl FnOnce(Result<RegistrationResponse, Problem>) + Send + 'static,
 ) {
     // Its number may come from its batch.
-    let may_be_stored = is_known_again(&task) || place.as_ref().is_ok_and(|place| place.numbered.is_some());
+    let may_be_stored = is_known_again(task) || place.as_ref().is_ok_and(|place| place.numbered.is_some());
     let (has_room, lack) = match room.place(task.payload.len()) {
         Ok(has_room) => (Some(has_room), None),
         // If it was stored before, it is answered: whoever sends it again wants to know that.
         Err(lack) if may_be_stored && lack.limited != Limited::Registrations => (None, Some(lack)),
         Err(lack) => return respond(Err(lack.into())),
     };
-    let planned = if task.timetable.is_some() { first_plan(service, session, &task).boxed().await } else { Ok(None) };
+    let planned = if task.timetable.is_some() { first_plan(service, session, task).boxed().await } else { Ok(None) };
     let planned = match planned {
         Ok(planned) => planned,
         Err(problem) => return respond(Err(problem)),
@@ -200,10 +207,11 @@ pub(super) async fn register(
         respond(match result {
             Ok(Reply::Registered { id, due_ms, duplicate }) => {
                 metrics.registrations.inc();
-                let took = clock.now_us().saturating_sub(arrived_us);
+                let now_us = clock.now_us();
+                let took = now_us.saturating_sub(arrived_us);
                 metrics.registration_latency.observe(Duration::from_micros(took).as_secs_f64());
                 if !duplicate {
-                    tell(id, due_ms, clock.now_ms(), &metrics.events);
+                    tell(id, due_ms, now_us / 1_000, &metrics.events);
                 }
                 let (task_id, scheduled_time_ms) = (id.to_string(), due_or_zero(due_ms));
                 Ok(RegistrationResponse { task_id, scheduled_time_ms, duplicate, ..Default::default() })
@@ -236,13 +244,13 @@ pub(super) async fn register(
         });
     };
     let rider = planned.map(|(timed, timing)| Rider::Timetable(timed, timing));
-    admission.put(group, ask.with(rider), Box::new(reply)).await;
+    admission.put_new(group, ask.with(rider), Box::new(reply));
 }
 
 fn registration(
     service: &Service,
     session: &Session,
-    mut task: Task,
+    task: &mut Task,
     place: Place,
     without_room: bool,
     planned: Option<&(Box<Timed>, Timing)>,
@@ -293,7 +301,7 @@ fn registration(
         numbered = None;
         let name = DedupHash::of_schedule(session.caller.owner, &task.name)?;
         group = service.slots().group_of(name.slot());
-        let mut definition = definition(&task, &tags, policy.id());
+        let mut definition = definition(task, &tags, policy.id());
         if let Some((timed, _)) = planned {
             // It is another one when a schedule that it excludes has changed.
             let mut said = definition.to_vec();
@@ -315,13 +323,13 @@ fn registration(
                 Invalid::new(format!("dedup_ttl_ms: {ttl_ms}, the limit is {DEDUP_TTL_MS_MAX} (366 days)")).into()
             );
         }
-        let said = *definition(&task, &tags, policy.id()).first_chunk().expect("it is longer");
+        let said = *definition(task, &tags, policy.id()).first_chunk().expect("it is longer");
         dedup = Some((hash, ttl_ms, said));
         group = service.slots().group_of(hash.slot());
     }
     let tags = (!tags.is_empty()).then_some(tags);
     let (owner, client) = (session.caller.owner, session.caller.client.clone());
-    let payload = task.payload;
+    let payload = std::mem::take(&mut task.payload);
     let ask = Ask::Register {
         owner,
         client,

@@ -83,7 +83,7 @@ impl Operation for RegistrationBatch {
 async fn register_all(
     service: &Arc<Service>,
     session: &Session,
-    batch: RegistrationBatch,
+    mut batch: RegistrationBatch,
     first: Place,
     mut room: Room,
     respond: Respond<RegistrationBatch>,
@@ -93,8 +93,11 @@ async fn register_all(
     if together && let Some(refused) = admission.busy(first.group) {
         return respond(Err(refused.into()));
     }
+    if together {
+        admission.reserve(batch.tasks.len());
+    }
     let gathered = Gathered::new(batch.tasks.len(), |answers| respond(Ok(answered(answers))));
-    for (at, task) in batch.tasks.into_iter().enumerate() {
+    for (at, task) in batch.tasks.iter_mut().enumerate() {
         let place = match &task.origin {
             None => Ok(first.behind(at)),
             Some(origin) => Place::of(service, session, origin),
