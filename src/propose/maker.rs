@@ -111,6 +111,8 @@ pub(crate) struct Maker {
     pub armed_ms: InstantMs,
     history_each: u64,
     slots: Arc<SlotOwners>,
+    /// The slots that the group owned at the last registration, and the same as a list to pick from.
+    listed: Option<(Arc<SlotSet>, Vec<Slot>)>,
     random: SmallRng,
 }
 
@@ -136,7 +138,18 @@ impl Maker {
         history_each: u64,
         random: SmallRng,
     ) -> Self {
-        Self { group, clock, dispatches, term: 0, last_stamp: 0, armed_ms: 0, history_each, slots, random }
+        Self {
+            group,
+            clock,
+            dispatches,
+            term: 0,
+            last_stamp: 0,
+            armed_ms: 0,
+            history_each,
+            slots,
+            listed: None,
+            random,
+        }
     }
 
     /// What was known in an earlier term counts no more; the shard's time goes on from where it stands, which may be earlier than
@@ -155,6 +168,14 @@ impl Maker {
     /// What is made of a task lies in its slot, and goes where that goes.
     fn new_id(&mut self, now_ms: InstantMs, slot: Slot) -> TaskId {
         TaskId::new(now_ms, slot, self.random.next_u64())
+    }
+
+    /// One of `owned`, each as likely as the others.
+    fn any_slot(&mut self, owned: Option<&Arc<SlotSet>>) -> Option<Slot> {
+        let (random, owned) = (self.random.next_u32() as usize, owned?);
+        self.listed.take_if(|(listed, _)| !Arc::ptr_eq(listed, owned));
+        let (_, slots) = self.listed.get_or_insert_with(|| (owned.clone(), owned.iter().collect()));
+        Some(slots[random.checked_rem(slots.len())?])
     }
 
     /// In this format; `None` when nothing has to be written.
@@ -176,7 +197,9 @@ impl Maker {
             group: self.group,
             term: self.term,
         };
-        let any_slot = |random| owned.as_ref().and_then(|owned| owned.any(random)).unwrap_or(Slot(0));
+        let asked = asked.into_iter();
+        batch.requests.reserve(asked.size_hint().0);
+        entry.answers.reserve(asked.size_hint().0);
         let mut arm_up_to = 0;
         let mut set_back = None;
         let mut size = 0;
@@ -215,7 +238,7 @@ impl Maker {
                         }),
                     };
                     last_policy = Some((policy, position));
-                    let any = any_slot(self.random.next_u32());
+                    let any = self.any_slot(owned.as_ref()).unwrap_or(Slot(0));
                     let slot = schedule.map_or(any, |schedule| schedule.of.name.slot());
                     let (id, due_ms) = (self.new_id(now_ms, slot), due.at(now_ms));
                     let dedup = dedup.map(|(hash, ttl_ms, said)| Dedup {

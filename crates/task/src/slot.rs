@@ -239,20 +239,6 @@ impl SlotSet {
     pub fn iter(&self) -> impl Iterator<Item = Slot> {
         (0..SLOTS).map(Slot).filter(|slot| self.contains(*slot))
     }
-
-    /// One of them, each as likely as the others if `random` is; `None` when there is none.
-    pub fn any(&self, random: u32) -> Option<Slot> {
-        let mut place = random.checked_rem(self.len().into())?;
-        for (at, word) in (0..).zip(self.words.iter().copied()) {
-            if place < word.count_ones() {
-                let mut word = word;
-                (0..place).for_each(|_| word &= word - 1);
-                return Some(Slot(at * 64 + u16::try_from(word.trailing_zeros()).expect("a bit of a word")));
-            }
-            place -= word.count_ones();
-        }
-        None
-    }
 }
 
 impl FromIterator<Slot> for SlotSet {
@@ -327,13 +313,11 @@ mod tests {
             assert_eq!(slots.first_of(shard), Some(all[0]));
             let set = slots.of(shard);
             assert_eq!((set.iter().collect::<Vec<_>>(), usize::from(set.len())), (all.clone(), all.len()));
-            let found: Vec<Slot> = (0..).map_while(|random| set.any(random)).take(all.len()).collect();
-            assert_eq!(found, all, "{shard}");
             let stored: Vec<(u16, u16)> = set.clone().into();
             assert_eq!(SlotSet::try_from(stored).unwrap(), set);
         }
         assert_eq!(slots.first_of(ShardId(3)), None, "it owns nothing");
-        assert!(slots.of(ShardId(3)).is_empty() && slots.of(ShardId(3)).any(7).is_none());
+        assert!(slots.of(ShardId(3)).is_empty());
         assert!(SlotSet::try_from(vec![(4_000, 97)]).is_err());
     }
 
