@@ -166,8 +166,11 @@ impl Why {
         if lease_age > LEASE_AGE_MAX {
             return Some(Why::LeaseIsOld(lease_age));
         }
+        if line.is_short() {
+            return None;
+        }
         let wait = line.wait();
-        (wait > WAIT_MAX && !line.is_short()).then_some(Why::Waits(wait))
+        (wait > WAIT_MAX).then_some(Why::Waits(wait))
     }
 
     /// When it is worthwhile to come back: when what is here now has been done. Clients wait for up to two seconds by themselves.
