@@ -6,7 +6,7 @@
 
 pub mod activity;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use tokio::sync::watch;
@@ -120,7 +120,7 @@ struct Ring {
     /// The second that is counted.
     second: u64,
     told: u32,
-    told_each: HashMap<Owner, u32>,
+    told_each: BTreeMap<Owner, u32>,
     omitted: BTreeMap<(Owner, What), u64>,
     activity: Activity,
 }
