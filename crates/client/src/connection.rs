@@ -6,8 +6,7 @@
 //!
 //! Request ids grow, and all requests have the same timeout, so the first entry of `pending` is also the first to run
 //! out, apart from the few that ask the node to wait: one timer serves all of them.
-//! A caller encodes straight into the buffer the writer sends next; there is no
-//! channel, and no allocation per request other than the one-shot its answer comes through.
+//! A caller encodes straight into the buffer the writer sends next; there is no channel.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -24,8 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::session::Session;
 use super::{ClientError, waits};
-use boomerang_wire::proto::{BoomerangEnvelope, boomerang_envelope::Payload};
-use boomerang_wire::{decode_envelope, encode_frame, frame_codec};
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::{decode_envelope, encode_parts, frame_codec};
 
 /// A page of listed tasks carries their payloads, so an answer may be far larger than a request.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -39,12 +38,17 @@ const WRITE_BYTES_KEPT: usize = 1024 * 1024;
 /// What a request ends with.
 pub(super) type AnswerResult = Result<Payload, ClientError>;
 
-/// The same, and when it came: whoever asked may look much later.
-pub(super) type Answered = (AnswerResult, Instant);
+/// The same, and when it came: whoever asked may look much later. Boxed like requests, because a payload of any kind
+/// is as large as the largest.
+pub(super) type Answered = Box<(AnswerResult, Instant)>;
 
 /// Of a connection whose tasks are gone.
 pub(super) fn closed() -> Answered {
-    (Err(ClientError::Closed), Instant::now())
+    failed(ClientError::Closed)
+}
+
+fn failed(error: ClientError) -> Answered {
+    Box::new((Err(error), Instant::now()))
 }
 
 /// A connection and the requests that are under way on it.
@@ -83,14 +87,14 @@ struct Waiter {
 pub(super) struct Sent {
     pub answer: oneshot::Receiver<Answered>,
     /// Kept for the case that the session turns out to be gone.
-    pub payload: Payload,
+    pub payload: Box<Payload>,
     /// [`Session::number`] of the session it was sent in.
     pub session_number: u64,
 }
 
 /// A request that was not sent, because the connection is over.
 pub(super) struct Unsent {
-    pub payload: Payload,
+    pub payload: Box<Payload>,
     pub permit: Option<OwnedSemaphorePermit>,
     pub error: ClientError,
 }
@@ -124,7 +128,7 @@ impl Connection {
     }
 
     /// Puts a request into the buffer. Never waits.
-    pub fn send(&self, payload: Payload, permit: Option<OwnedSemaphorePermit>) -> Result<Sent, Box<Unsent>> {
+    pub fn send(&self, payload: Box<Payload>, permit: Option<OwnedSemaphorePermit>) -> Result<Sent, Box<Unsent>> {
         let mut state = self.state();
         if let Some(error) = &state.end {
             let error = error.clone();
@@ -133,29 +137,21 @@ impl Connection {
         let State { out, pending, request_id_last, session, .. } = &mut *state;
         *request_id_last += 1;
         let wait = waits::of(&payload);
-        let mut envelope = BoomerangEnvelope {
-            // Borrowed for the moment of encoding: a copy for each request would be its largest cost.
-            session_id: mem::take(&mut session.id),
-            payload: Some(payload),
-            request_id: *request_id_last,
-        };
-        encode_frame(&envelope, out);
-        session.id = mem::take(&mut envelope.session_id);
+        encode_parts(&session.id, *request_id_last, Some(&payload), out);
         let (sender, receiver) = oneshot::channel();
         let deadline = Instant::now() + self.request_timeout;
         pending.insert(*request_id_last, Waiter { answer: sender, deadline, wait, _permit: permit });
         let session_number = session.number;
         drop(state);
         self.filled.notify_one();
-        let payload = envelope.payload.take().expect("it was put there above");
         Ok(Sent { answer: receiver, payload, session_number })
     }
 
     /// Sends a request that belongs to the session itself, and waits for its answer. It takes no permit: otherwise
     /// requests that wait for a new session could keep it from being opened.
     pub async fn call(&self, payload: Payload) -> AnswerResult {
-        match self.send(payload, None) {
-            Ok(sent) => sent.answer.await.map_or_else(|_| Err(self.lost("its tasks are gone")), |(answer, _)| answer),
+        match self.send(Box::new(payload), None) {
+            Ok(sent) => sent.answer.await.map_or_else(|_| Err(self.lost("its tasks are gone")), |answered| answered.0),
             Err(unsent) => Err(unsent.error),
         }
     }
@@ -175,7 +171,7 @@ impl Connection {
         let told = if matches!(why, ClientError::Closed) { self.lost("the client was closed") } else { why };
         for waiter in pending.into_values() {
             // Whoever asked may have stopped waiting.
-            let _ = waiter.answer.send((Err(told.clone()), Instant::now()));
+            let _ = waiter.answer.send(failed(told.clone()));
         }
     }
 
@@ -271,8 +267,9 @@ impl Connection {
         &self,
         codec: &mut LengthDelimitedCodec,
         input: &mut BytesMut,
-        answers: &mut Vec<(u64, Payload)>,
+        answers: &mut Vec<(u64, Answered)>,
     ) -> Result<(), ClientError> {
+        let now = Instant::now();
         while let Some(frame) = codec.decode(input).map_err(|error| ClientError::Protocol(error.to_string()))? {
             let envelope = decode_envelope(frame.freeze()).map_err(|error| ClientError::Protocol(error.to_string()))?;
             match envelope.payload {
@@ -282,7 +279,7 @@ impl Connection {
                 _ if envelope.request_id == 0 => {
                     return Err(ClientError::Protocol("an answer without a request number".into()));
                 }
-                Some(payload) => answers.push((envelope.request_id, payload)),
+                Some(payload) => answers.push((envelope.request_id, Box::new((Ok(payload), now)))),
                 None => return Err(ClientError::Protocol("an envelope of a kind unknown to this client".into())),
             }
         }
@@ -290,33 +287,32 @@ impl Connection {
     }
 
     /// Gives each answer to the request with its number, all under one lock.
-    fn hand_out(&self, answers: &mut Vec<(u64, Payload)>) -> Result<(), ClientError> {
+    fn hand_out(&self, answers: &mut Vec<(u64, Answered)>) -> Result<(), ClientError> {
         let mut found = Vec::with_capacity(answers.len());
         let mut unwanted = Vec::new();
         let mut result = Ok(());
         {
             let mut state = self.state();
-            for (request_id, payload) in answers.drain(..) {
+            for (request_id, answered) in answers.drain(..) {
                 if request_id > state.request_id_last {
                     result = Err(ClientError::Protocol(format!("an answer to request {request_id}, never sent")));
                     break;
                 }
                 // One that is missing has run out of time before.
                 match state.pending.remove(&request_id) {
-                    Some(waiter) => found.push((waiter, payload)),
-                    None => unwanted.extend(waits::releases(payload)),
+                    Some(waiter) => found.push((waiter, answered)),
+                    None => unwanted.push(answered),
                 }
             }
         }
-        let now = Instant::now();
-        for (waiter, payload) in found {
-            if let Err((Ok(payload), _)) = waiter.answer.send((Ok(payload), now)) {
-                unwanted.extend(waits::releases(payload));
+        for (waiter, answered) in found {
+            if let Err(answered) = waiter.answer.send(answered) {
+                unwanted.push(answered);
             }
         }
-        for release in unwanted {
+        for release in unwanted.into_iter().filter_map(|answered| answered.0.ok()).flat_map(waits::releases) {
             // If it fails, the lease runs out.
-            let _ = self.send(release, None);
+            let _ = self.send(Box::new(release), None);
         }
         result
     }
@@ -344,7 +340,7 @@ impl Connection {
             };
             for waiter in late {
                 let timed_out = ClientError::Timeout { after: self.request_timeout + waiter.wait };
-                let _ = waiter.answer.send((Err(timed_out), Instant::now()));
+                let _ = waiter.answer.send(failed(timed_out));
             }
             tokio::select! {
                 () = self.ended.cancelled() => return,

@@ -44,7 +44,11 @@ impl Client {
     ///
     /// Waits while `inflight_max` requests are unanswered, and for a new connection when there is none. This is how to
     /// keep thousands of requests under way from one task. A permit comes back with the answer, even if nobody polls.
-    pub async fn submit(&self, payload: Payload) -> Result<InFlight, ClientError> {
+    pub fn submit(&self, payload: Payload) -> impl Future<Output = Result<InFlight, ClientError>> + Send {
+        self.submit_boxed(Box::new(payload))
+    }
+
+    async fn submit_boxed(&self, payload: Box<Payload>) -> Result<InFlight, ClientError> {
         let permit = self.permit(&payload).await?;
         if self.hub.is_cluster() {
             let (answer, found) = oneshot::channel();
@@ -55,7 +59,7 @@ impl Client {
                 // Whoever asked may have stopped waiting.
                 if let Err(Ok(unwanted)) = answer.send(following.await) {
                     for release in waits::releases(unwanted) {
-                        let _ = Box::pin(async { hub.clone().begin(release).await?.await }).await;
+                        let _ = Box::pin(async { hub.clone().begin(Box::new(release)).await?.await }).await;
                     }
                 }
                 drop(permit);
@@ -135,7 +139,6 @@ impl fmt::Debug for Client {
 #[must_use = "the answer says whether the request was executed"]
 pub struct InFlight(State);
 
-#[allow(clippy::large_enum_variant, reason = "nearly all are `Sent`, and a box would be an allocation per request")]
 enum State {
     Sent {
         hub: Arc<Hub>,

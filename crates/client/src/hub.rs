@@ -239,11 +239,11 @@ impl Hub {
     /// Sends a request, and returns what follows it until it has an answer.
     pub async fn begin(
         self: Arc<Self>,
-        mut payload: Payload,
+        mut payload: Box<Payload>,
     ) -> Result<impl Future<Output = AnswerResult> + Send + use<>, ClientError> {
         let deadline = self.home.deadline();
         let mut numbers = None;
-        if let Payload::RegistrationRequest(task) = &mut payload
+        if let Payload::RegistrationRequest(task) = &mut *payload
             && !routing::is_known_again(task)
         {
             let map = self.map(deadline).await?;
@@ -301,9 +301,10 @@ impl Hub {
     pub async fn again(
         self: Arc<Self>,
         (mut connection, mut sent): (Arc<Connection>, Sent),
-        (mut answer, mut came_at): Answered,
+        answered: Answered,
         deadline: Instant,
     ) -> AnswerResult {
+        let (mut answer, mut came_at) = *answered;
         let mut sessions = 0;
         while self.is_for_again(&sent.payload, &answer) {
             let judgement = Judgement::of(&sent.payload, &answer);
@@ -324,7 +325,7 @@ impl Hub {
             };
             let wait = waits::of(&sent.payload);
             (answer, came_at) = match timeout_at(deadline + wait, &mut sent.answer).await {
-                Ok(answered) => answered.unwrap_or_else(|_| closed()),
+                Ok(answered) => *answered.unwrap_or_else(|_| closed()),
                 Err(_) => return Err(ClientError::Timeout { after: self.options.request_timeout + wait }),
             };
         }
@@ -347,7 +348,7 @@ impl Hub {
                 if *sessions == SESSIONS_MAX {
                     return Ok(false);
                 }
-                match session::renew(connection, &self.options, &self.seen, sent.session_number).await {
+                match Box::pin(session::renew(connection, &self.options, &self.seen, sent.session_number)).await {
                     // A new connection brings a new session.
                     Ok(()) | Err(ClientError::ConnectionLost { .. } | ClientError::Protocol(_)) => Ok(true),
                     Err(error) => Err(error),
@@ -397,7 +398,7 @@ impl Hub {
             };
             // A failover late in a long wait leaves as much time for another try as one at its start.
             deadline = latest.min(deadline + sent_at.elapsed());
-            let (answer, came_at) = answer.unwrap_or_else(|_| closed());
+            let (answer, came_at) = *answer.unwrap_or_else(|_| closed());
             match Judgement::of(&sent.payload, &answer) {
                 Judgement::Final => return (answer, unknown),
                 // Once it may have been done, only another try tells, and the caller cannot make it: its number is ours.
@@ -440,7 +441,7 @@ impl Hub {
     /// Sends to whoever it is for, as soon as there is a connection.
     async fn send(
         self: &Arc<Self>,
-        mut payload: Payload,
+        mut payload: Box<Payload>,
         deadline: Instant,
     ) -> Result<(Arc<Connection>, Sent), ClientError> {
         loop {
@@ -462,7 +463,7 @@ impl Hub {
             let asked_at = Instant::now();
             let map = self.map(deadline).await?;
             let wished = match self.wish(payload, &map) {
-                Wish::Any => return self.home.connection(deadline).await,
+                Wish::Any => return Box::pin(self.home.connection(deadline)).await,
                 Wish::Shard(shard) => map.leader(shard),
                 Wish::AnyLeader => map.leader_in_turn(self.turn.fetch_add(1, Ordering::Relaxed)),
             };
@@ -472,7 +473,10 @@ impl Hub {
                     return Ok(home);
                 }
                 let link = self.link(address);
-                match timeout_at(deadline, link.try_connection()).await {
+                if let Some(connection) = link.open_connection() {
+                    return Ok(connection);
+                }
+                match timeout_at(deadline, Box::pin(link.try_connection())).await {
                     Ok(Ok(connection)) => return Ok(connection),
                     Ok(Err(error)) if error.is_final() => return Err(error),
                     Ok(Err(error)) => why = Some(error),
@@ -480,7 +484,7 @@ impl Hub {
                 }
                 // A node that was there once comes back, or another one leads soon.
                 if !link.was_reached()
-                    && let Ok(Ok(connection)) = timeout_at(deadline, self.detour.try_connection()).await
+                    && let Ok(Ok(connection)) = timeout_at(deadline, Box::pin(self.detour.try_connection())).await
                 {
                     return Ok(connection);
                 }
@@ -550,12 +554,12 @@ impl Hub {
             }
             return Ok(map);
         }
-        self.fetch_map(Instant::now(), deadline).await
+        Box::pin(self.fetch_map(Instant::now(), deadline)).await
     }
 
     /// Fetches the map, unless somebody has done so since `seen_at`. What goes wrong shows itself to the request.
     async fn refresh_map(&self, seen_at: Instant, deadline: Instant) {
-        let _ = self.fetch_map(seen_at, deadline).await;
+        let _ = Box::pin(self.fetch_map(seen_at, deadline)).await;
     }
 
     async fn fetch_map(&self, seen_at: Instant, deadline: Instant) -> Result<Arc<Map>, ClientError> {
@@ -647,7 +651,7 @@ impl Hub {
         let deadline = self.home.deadline();
         let origin = numbers.as_ref().map(|(origin, _)| origin.clone());
         let payload = Payload::RegistrationBatch(proto::RegistrationBatch { tasks: tasks.clone(), origin });
-        let first = self.send(payload, deadline).await?;
+        let first = self.send(Box::new(payload), deadline).await?;
         // Each may have to go on by itself.
         if let Some((origin, _)) = &numbers {
             for (task, place) in tasks.iter_mut().zip(0..) {
@@ -705,7 +709,7 @@ impl Hub {
                 return only_answer(worth_more(wrapped, unknown));
             }
         }
-        match self.send(payload, deadline).await {
+        match self.send(Box::new(payload), deadline).await {
             Ok(first) => only_answer(self.follow(first, deadline, unknown).await),
             Err(_) => only_answer(worth_more(wrapped, unknown)),
         }

@@ -122,7 +122,7 @@ impl Link {
     /// Sends on the connection there is, or on a new one. Nothing is sent twice: a connection that is over refuses.
     pub async fn send(
         &self,
-        mut payload: Payload,
+        mut payload: Box<Payload>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Result<(Arc<Connection>, Sent), ClientError> {
         let mut permit = permit;
@@ -130,7 +130,8 @@ impl Link {
         loop {
             let connection = match self.open_connection() {
                 Some(connection) => connection,
-                None => self.connection(*deadline.get_or_insert_with(|| self.deadline())).await?,
+                // Boxed, or the future of every request would have room for a handshake.
+                None => Box::pin(self.connection(*deadline.get_or_insert_with(|| self.deadline()))).await?,
             };
             match connection.send(payload, permit) {
                 Ok(sent) => return Ok((connection, sent)),

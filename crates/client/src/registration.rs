@@ -144,8 +144,8 @@ impl Client {
 
     /// Sends a registration; the answer is awaited apart from it, so that one task can keep thousands under way.
     pub async fn register_nowait(&self, registration: Registration) -> Result<PendingRegistration, ClientError> {
-        let request = Payload::RegistrationRequest(registration.into_task());
-        Ok(PendingRegistration(self.submit(request).await?))
+        let sent = self.submit(Payload::RegistrationRequest(registration.into_task()));
+        Ok(PendingRegistration(sent.await?))
     }
 
     /// Stores many tasks with one message. They are stored one by one, so each has a result of its own, in their order;
@@ -227,10 +227,6 @@ pub type BatchResult = Vec<Result<Registered, ClientError>>;
 #[must_use = "only the answer says which tasks are stored"]
 pub struct PendingBatch(Pending);
 
-#[allow(
-    clippy::large_enum_variant,
-    reason = "with one node all are `Whole`, and a box would be an allocation per batch"
-)]
 enum Pending {
     Whole {
         answer: InFlight,
