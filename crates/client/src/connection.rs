@@ -121,10 +121,22 @@ impl Connection {
             ended: CancellationToken::new(),
             renewing: tokio::sync::Mutex::new(()),
         });
-        tokio::spawn(connection.clone().write(write_half));
-        tokio::spawn(connection.clone().read(read_half));
-        tokio::spawn(connection.clone().expire());
+        connection.spawn(connection.clone().write(write_half));
+        connection.spawn(connection.clone().read(read_half));
+        connection.spawn(connection.clone().expire());
         connection
+    }
+
+    /// Runs `work` until the connection ends.
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let ended = self.ended.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = ended.cancelled() => {}
+                () = work => {}
+            }
+        });
     }
 
     /// Puts a request into the buffer. Never waits.
@@ -214,10 +226,7 @@ impl Connection {
         loop {
             mem::swap(&mut self.state().out, &mut taken);
             if taken.is_empty() {
-                tokio::select! {
-                    () = self.ended.cancelled() => return,
-                    () = self.filled.notified() => {}
-                }
+                self.filled.notified().await;
                 // Whoever is ready to send as well shall share this write.
                 tokio::task::yield_now().await;
                 continue;
@@ -226,11 +235,8 @@ impl Connection {
                 half.write_all(&taken).await?;
                 half.flush().await
             };
-            tokio::select! {
-                () = self.ended.cancelled() => return,
-                result = written => if let Err(error) = result {
-                    return self.end(self.lost(error));
-                }
+            if let Err(error) = written.await {
+                return self.end(self.lost(error));
             }
             taken.clear();
             if taken.capacity() > WRITE_BYTES_KEPT {
@@ -245,11 +251,7 @@ impl Connection {
         let mut answers = Vec::new();
         loop {
             input.reserve(READ_BYTES);
-            let read = tokio::select! {
-                () = self.ended.cancelled() => return,
-                read = half.read_buf(&mut input) => read,
-            };
-            match read {
+            match half.read_buf(&mut input).await {
                 Ok(0) => return self.end(self.lost("the node closed it")),
                 Ok(_) => {}
                 Err(error) => return self.end(self.lost(error)),
@@ -342,10 +344,7 @@ impl Connection {
                 let timed_out = ClientError::Timeout { after: self.request_timeout + waiter.wait };
                 let _ = waiter.answer.send(failed(timed_out));
             }
-            tokio::select! {
-                () = self.ended.cancelled() => return,
-                () = tokio::time::sleep_until(next) => {}
-            }
+            tokio::time::sleep_until(next).await;
         }
     }
 }
