@@ -17,6 +17,8 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -162,13 +164,19 @@ async fn connection(
         }
         std::future::pending::<()>().await;
     };
+    let ends_gently = async {
+        tokio::select! {
+            () = shown_out => false,
+            () = silent => false,
+            () = knowing => false,
+            () = tokio::time::sleep(CONNECTION_WITHIN) => true,
+            () = stop.cancelled() => true,
+        }
+    };
     let ended = tokio::select! {
         ended = connection.as_mut() => Some(ended),
-        () = shown_out => return,
-        () = silent => return,
-        () = knowing => return,
-        () = tokio::time::sleep(CONNECTION_WITHIN) => None,
-        () = stop.cancelled() => None,
+        // In a set it is polled only when something has happened to it, not with each request.
+        gently = FuturesUnordered::from_iter([ends_gently]).all(std::future::ready) => if gently { None } else { return },
     };
     // What it has asked is answered yet.
     let ended = match ended {

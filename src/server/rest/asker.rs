@@ -5,6 +5,7 @@
 //! shown, and used until it ends.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, Query};
@@ -63,8 +64,8 @@ pub(in crate::server) struct Connected {
 pub(super) struct Askers {
     /// The node lets everybody in.
     is_open: bool,
-    /// This process's own, and written nowhere.
-    key: [u8; 32],
+    /// With a key that is this process's own, and written nowhere.
+    mac: Hmac<Sha256>,
     sessions: Mutex<HashMap<[u8; 32], String>>,
 }
 
@@ -72,15 +73,20 @@ impl Askers {
     pub fn new(is_open: bool) -> Self {
         let mut key = [0; 32];
         rand::rng().fill_bytes(&mut key);
-        Self { is_open, key, sessions: Mutex::default() }
+        let mac = Hmac::new_from_slice(&key).expect("a key of any length will do");
+        Self { is_open, mac, sessions: Mutex::default() }
     }
 
     /// Stands for what is shown, and from where.
     fn mark(&self, from: &Origin, shown: &[u8], namespace: &str) -> [u8; 32] {
-        let mut mac = Hmac::<Sha256>::new_from_slice(&self.key).expect("a key of any length will do");
+        let mut mac = self.mac.clone();
         let certified = from.certified.as_ref().map_or("", |certified| certified.client.as_str());
+        let address = match from.address.ip() {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+            IpAddr::V6(ip) => ip,
+        };
         // Each with its length, so that no two of them can be mistaken for other two.
-        for part in [from.address.ip().to_string().as_bytes(), certified.as_bytes(), namespace.as_bytes(), shown] {
+        for part in [&address.octets()[..], certified.as_bytes(), namespace.as_bytes(), shown] {
             mac.update(&(part.len() as u64).to_be_bytes());
             mac.update(part);
         }
@@ -370,8 +376,8 @@ impl FromRequestParts<Rest> for Asker {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, rest: &Rest) -> Result<Self, Failure> {
-        let connected = parts.extensions.get::<Connected>().expect("whoever hears the connection says so").clone();
-        let asker = Self::of_request(rest, &connected, parts).await?;
+        let connected = parts.extensions.get::<Connected>().expect("whoever hears the connection says so");
+        let asker = Self::of_request(rest, connected, parts).await?;
         let redirected = Redirected::wanted(parts, connected.scheme, &asker.session);
         let Some(redirected) = redirected else { return Ok(asker) };
         // Others have the same session, and are forwarded.

@@ -71,6 +71,7 @@ mod workflow_verbs;
 mod workflows;
 mod zones;
 
+use std::ops::Deref;
 use std::sync::Arc;
 
 use axum::Router;
@@ -107,9 +108,19 @@ pub struct RestSettings {
     pub panel: PanelSettings,
 }
 
-/// What every handler has.
+/// What every handler has. One pointer, because each layer clones it for each request.
 #[derive(Clone)]
-pub(super) struct Rest {
+pub(super) struct Rest(Arc<RestParts>);
+
+impl Deref for Rest {
+    type Target = RestParts;
+
+    fn deref(&self) -> &RestParts {
+        &self.0
+    }
+}
+
+pub(super) struct RestParts {
     service: Arc<Service>,
     askers: Arc<Askers>,
     origins: Arc<[HeaderValue]>,
@@ -306,13 +317,13 @@ pub(super) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
     let routes = routes.merge(compat_jobs_timeout_ms.map(compat_jobs::routes).unwrap_or_default());
     let routes = if panel.is_off { routes } else { routes.merge(panel::routes(&panel)) };
     let provider = panel.oidc.clone().map(|settings| Arc::new(Provider::new(settings)));
-    let rest = Rest {
+    let rest = Rest(Arc::new(RestParts {
         service,
         askers: Arc::new(Askers::new(open)),
         origins,
         watchers: Arc::default(),
         panel: Arc::new(panel),
         provider,
-    };
+    }));
     routes.with_state(rest.clone()).merge(grpc::routes(rest))
 }
