@@ -25,8 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use futures::StreamExt;
-use prost::Message;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -44,9 +44,9 @@ use super::{Service, api};
 use crate::wire::frames::{Frames, TooLarge};
 use crate::wire::operations::wait_ms;
 use crate::wire::problems::Code;
+use crate::wire::proto::Status;
 use crate::wire::proto::boomerang_envelope::Payload;
-use crate::wire::proto::{BoomerangEnvelope, Status};
-use crate::wire::{decode_envelope, encode_frame};
+use crate::wire::{decode_envelope, encode_parts};
 use envelopes::handle;
 use quick::QuickReader;
 
@@ -123,7 +123,7 @@ enum Place {
 
 struct Answer {
     place: Place,
-    payload: Payload,
+    payload: Box<Payload>,
     /// Room in the window; given back when the answer is written.
     room: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
 }
@@ -185,12 +185,13 @@ async fn serve_frames(
     let (answers, queue) = mpsc::unbounded_channel();
     let broken = CancellationToken::new();
     let mut writing = tokio::spawn(write_loop(writer, queue, settings.write_timeout, peer, broken.clone()));
+    // In a set they are polled only when one has happened, not with each request: every poll takes locks, some shared by all.
+    let mut ends =
+        FuturesUnordered::from_iter([shown_out.boxed(), stop.cancelled().boxed(), broken.cancelled().boxed()]);
     tokio::select! {
         () = read_loop(reader, handshake_until, &from, &mut guest, service, settings, answers) => {}
-        () = shown_out => {}
         // Whatever was read is answered; nothing more is.
-        () = stop.cancelled() => {}
-        () = broken.cancelled() => {}
+        _ = ends.next() => {}
     }
     tokio::select! {
         biased;
@@ -280,7 +281,7 @@ async fn read_loop(
                     let payload = misunderstood(format!("the frame does not hold a BoomerangEnvelope: {error}"));
                     let _ = answers.send(Answer { place: place(0), payload, room: (room, None) });
                 }
-                Ok(envelope) => {
+                Ok(mut envelope) => {
                     let was_known = known.is_some();
                     if !was_known && is_session(&envelope.session_id) {
                         known = Some(envelope.session_id.clone());
@@ -298,7 +299,7 @@ async fn read_loop(
                             let Ok(permit) = waiting.clone().try_acquire_owned() else {
                                 let text =
                                     format!("{WAITING_MAX} requests wait on this connection already; open another");
-                                let payload = api::refused(payload, Problem::new(Code::LimitReached, text));
+                                let payload = Box::new(api::refused(payload, Problem::new(Code::LimitReached, text)));
                                 let _ = answers.send(Answer { place, payload, room: (room, None) });
                                 continue;
                             };
@@ -310,22 +311,23 @@ async fn read_loop(
                         }
                     };
                     let out = answers.clone();
-                    let (let_in, is_let_in) = oneshot::channel();
-                    let respond = move |payload| {
-                        let session = match &payload {
-                            Payload::AuthResponse(answer) if answer.status == Status::Ok as i32 => {
-                                Some(answer.session_id.clone())
-                            }
-                            _ => None,
-                        };
-                        let _ = let_in.send(session);
+                    let (let_in, is_let_in) = known.is_none().then(oneshot::channel).unzip();
+                    let respond = move |payload: Box<Payload>| {
+                        if let Some(let_in) = let_in
+                            && let Payload::AuthResponse(answer) = &*payload
+                            && answer.status == Status::Ok as i32
+                        {
+                            let _ = let_in.send(answer.session_id.clone());
+                        }
                         let _ = out.send(Answer { place, payload, room: (room, large) });
                     };
-                    handle(service, envelope, from, &gone, respond).await;
+                    if let Some(work) = handle(service, &mut envelope, from, &gone, respond) {
+                        work.await;
+                    }
                     // A stranger asks for one thing at a time.
                     if !was_known {
-                        if known.is_none() {
-                            known = is_let_in.await.ok().flatten();
+                        if let Some(is_let_in) = is_let_in {
+                            known = is_let_in.await.ok();
                         }
                         if let Some(session) = known.as_ref().and_then(|id| session(id)) {
                             frames.decoder_mut().set_known(true);
@@ -339,8 +341,8 @@ async fn read_loop(
     }
 }
 
-fn misunderstood(text: impl Into<String>) -> Payload {
-    api::misunderstood(Problem::invalid(text))
+fn misunderstood(text: impl Into<String>) -> Box<Payload> {
+    Box::new(api::misunderstood(Problem::invalid(text)))
 }
 
 /// What to tell a client whose bytes are no frames; nothing when it has gone.
@@ -407,8 +409,6 @@ fn put(
     buffer: &mut BytesMut,
     rooms: &mut Vec<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)>,
 ) {
-    let envelope = BoomerangEnvelope { session_id: String::new(), request_id, payload: Some(answer.payload) };
-    buffer.reserve(envelope.encoded_len() + SMALL_ANSWER_BYTES);
-    encode_frame(&envelope, buffer);
+    encode_parts("", request_id, Some(&answer.payload), buffer);
     rooms.push(answer.room);
 }
