@@ -18,13 +18,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::FiringParts;
 use super::ledger::Handed;
 use super::steps::{Attempt, Departure, Dispatcher, Done, Down, Means, Move};
+use super::{FiringParts, answers};
 use crate::callback::{Callbacks, Ticket};
 use crate::clock::Clock;
 use crate::metrics::Metrics;
@@ -44,6 +46,10 @@ const LEASE_LOOK_EVERY: Duration = Duration::from_millis(20);
 const SETTLE_AGAIN_AFTER: Duration = Duration::from_millis(500);
 /// Messages of the ledger that are dealt with together.
 pub(super) const MESSAGES_AT_ONCE: usize = 256;
+/// Most deliveries that share a task of the runtime. The first waits until the last has begun, some microseconds for each.
+const DELIVERED_TOGETHER: usize = 32;
+/// Payload size above which a delivery waits for no further ones: reading and sending it costs more than a task does.
+const TOGETHER_BYTES_MAX: usize = 16 * 1024;
 /// Attempts that fail without being sent are settled so many at a time, on the whole node.
 const FAILED_AT_ONCE: usize = 64;
 /// Those that cannot be stored for so long let the next ones have their turn.
@@ -93,13 +99,8 @@ async fn dispatch(group: &Group, term: u64, mut handed: mpsc::UnboundedReceiver<
             for (tickets, down) in dispatcher.take(&mut messages) {
                 parts.deliveries.spawn(fail(tickets, down, group.id, term, parts.clone()));
             }
-            work(&mut dispatcher, parts).map(|failed| {
-                // Those without a receiver; others that fail without being sent are settled in turns.
-                for failed in failed {
-                    let (group, parts) = (group.id, parts.clone());
-                    parts.deliveries.clone().spawn(async move { settle(&parts, group, term, failed, None).await });
-                }
-            })
+            // Those without a receiver; others that fail without being sent are settled in turns.
+            work(&mut dispatcher, parts).map(|failed| spawn_settling(parts, group.id, term, failed))
         } else if Fault::ForgetOut.is_on() {
             return;
         } else {
@@ -168,13 +169,19 @@ fn dispatcher(group: GroupId, term: u64, parts: &FiringParts) -> Dispatcher {
 /// Takes all steps there are, and sees to what comes of them. Returns who has failed, to be settled.
 fn work(dispatcher: &mut Dispatcher, parts: &Arc<FiringParts>) -> Result<Vec<Settle>, StoreError> {
     let Dispatcher { group, term, .. } = *dispatcher;
-    let mut failed = Vec::new();
+    let (mut failed, mut leaving) = (Vec::new(), Vec::new());
+    // A node that stops must also wait for attempts that have begun and have no task yet.
+    let _tracked = parts.deliveries.token();
     while let Some(done) = dispatcher.step()? {
         match done {
             Done::Here => {}
-            Done::Leaves(departure) if departure.job.is_some() => follow_job(group, term, *departure, parts.clone()),
+            Done::Leaves(departure) if departure.job.is_some() => follow_job(group, term, departure, parts.clone()),
             Done::Leaves(departure) => {
-                parts.deliveries.spawn(deliver(group, term, *departure, parts.clone()));
+                let is_large = departure.delivery.payload.len() > TOGETHER_BYTES_MAX;
+                leaving.push(departure);
+                if is_large || leaving.len() == DELIVERED_TOGETHER {
+                    parts.deliveries.spawn(deliver(group, term, std::mem::take(&mut leaving), parts.clone()));
+                }
             }
             Done::Fails(settle) => failed.push(settle),
             Done::MovesByPlan(id, way, mut standing) => {
@@ -194,6 +201,9 @@ fn work(dispatcher: &mut Dispatcher, parts: &Arc<FiringParts>) -> Result<Vec<Set
             }
         }
     }
+    if !leaving.is_empty() {
+        parts.deliveries.spawn(deliver(group, term, leaving, parts.clone()));
+    }
     Ok(failed)
 }
 
@@ -206,7 +216,7 @@ async fn plan(standing: &Standing, parts: &FiringParts) -> Option<Box<Rider>> {
 /// Moves a task on in the state instead of delivering it, and gives it back if it has moved by itself.
 async fn go_on(group: GroupId, term: u64, id: TaskId, ask: impl Fn() -> Ask, parts: Arc<FiringParts>) {
     let _alarm = parts.groups.alarm("who moves a task on");
-    if propose_until_stored(&parts, group, term, id, ask).await == Some(Reply::Stale)
+    if propose_until_stored(&parts, group, term, id, ask, None).await == Some(Reply::Stale)
         && let Err(error) = parts.ledger.put_back(group, term, id)
     {
         parts.groups.fail(&error.to_string());
@@ -231,7 +241,7 @@ async fn fail(tickets: Vec<Ticket>, down: Arc<Down>, group: GroupId, term: u64, 
             Ok(failed) => failed,
             Err(error) => return parts.groups.fail(&error.to_string()),
         };
-        let mut settled = join_all(failed.into_iter().map(|failed| settle(&parts, group, term, failed, None)));
+        let mut settled = Box::pin(settle_all(&parts, group, term, failed));
         let in_time = tokio::time::timeout(FAILING_MAX, &mut settled).await;
         tokio::time::sleep(began.elapsed()).await;
         drop(turn);
@@ -241,23 +251,71 @@ async fn fail(tickets: Vec<Ticket>, down: Arc<Down>, group: GroupId, term: u64, 
     }
 }
 
-async fn deliver(group: GroupId, term: u64, mut departure: Departure, parts: Arc<FiringParts>) {
-    let standing = departure.standing.take();
+/// Makes these attempts side by side. Those that end together are settled together; none waits for another to end.
+async fn deliver(
+    group: GroupId,
+    term: u64,
+    leaving: impl IntoIterator<Item = Box<Departure>>,
+    parts: Arc<FiringParts>,
+) {
     let _alarm = parts.groups.alarm("a delivery");
-    let ended = attempt(departure, &parts.callbacks, &parts.metrics, &*parts.clock).await;
-    let (work, deliveries) = (parts.work.clone(), parts.deliveries.clone());
-    deliveries.spawn_on(
-        async move {
-            let _alarm = parts.groups.alarm("who settles a delivery");
-            settle(&parts, group, term, ended, standing).await;
-        },
-        &work,
-    );
+    let out = FuturesUnordered::new();
+    for mut departure in leaving {
+        let standing = departure.standing.take();
+        out.push(attempt(departure, &parts.callbacks, &parts.metrics, &*parts.clock).map(|ended| (ended, standing)));
+    }
+    let mut out = out.ready_chunks(DELIVERED_TOGETHER);
+    while let Some(together) = out.next().await {
+        let mut plain = Vec::with_capacity(together.len());
+        for (ended, standing) in together {
+            if standing.is_none() {
+                plain.push(ended);
+                continue;
+            }
+            // By itself, because its plan may take a while.
+            let shared = parts.clone();
+            let settled = async move {
+                let _alarm = shared.groups.alarm("who settles a delivery");
+                settle(&shared, group, term, ended, standing, None).await;
+            };
+            parts.deliveries.spawn_on(settled, &parts.work);
+        }
+        spawn_settling(&parts, group, term, plain);
+    }
+}
+
+fn spawn_settling(parts: &Arc<FiringParts>, group: GroupId, term: u64, settles: Vec<Settle>) {
+    if settles.is_empty() {
+        return;
+    }
+    let shared = parts.clone();
+    let settled = async move {
+        let _alarm = shared.groups.alarm("who settles a delivery");
+        settle_all(&shared, group, term, settles).await;
+    };
+    parts.deliveries.spawn_on(settled, &parts.work);
+}
+
+/// Proposes these as one message. Each that is refused goes on by itself, in [`settle`].
+async fn settle_all(parts: &FiringParts, group: GroupId, term: u64, settles: Vec<Settle>) {
+    let (answers, refusals) = answers::gather(settles.len());
+    let mut admission = parts.proposer.admission();
+    for (ended, answer) in settles.iter().zip(answers) {
+        admission.put(group, Ask::Settle(ended.clone()), answer).await;
+    }
+    admission.send();
+    let mut again = Vec::new();
+    for (refused, ended) in refusals.await.into_iter().zip(settles) {
+        if refused.is_some() {
+            again.push(settle(parts, group, term, ended, None, refused));
+        }
+    }
+    join_all(again).await;
 }
 
 /// Delivers to a queue, and settles when the job has ended. An attempt that is abandoned before stays unsettled: whoever delivers it
 /// next finds the same job.
-fn follow_job(group: GroupId, term: u64, mut departure: Departure, parts: Arc<FiringParts>) {
+fn follow_job(group: GroupId, term: u64, mut departure: Box<Departure>, parts: Arc<FiringParts>) {
     let standing = departure.standing.take();
     let Attempt { id, occurrence, attempt: number, .. } = departure.attempt;
     let Some(abandoned) = parts.ledger.set_aside(group, term, OutAttempt { id, occurrence, attempt: number }) else {
@@ -268,7 +326,7 @@ fn follow_job(group: GroupId, term: u64, mut departure: Departure, parts: Arc<Fi
         let _alarm = parts.groups.alarm("who waits for a job");
         let ended = Box::pin(attempt(departure, &parts.callbacks, &parts.metrics, &*parts.clock));
         if let Some(ended) = abandoned.run_until_cancelled(ended).await {
-            settle(&parts, group, term, ended, standing).await;
+            settle(&parts, group, term, ended, standing, None).await;
         }
     };
     deliveries.spawn_on(followed, &work);
@@ -276,18 +334,18 @@ fn follow_job(group: GroupId, term: u64, mut departure: Departure, parts: Arc<Fi
 
 /// Returns how it ended.
 pub(super) async fn attempt(
-    departure: Departure,
+    departure: Box<Departure>,
     callbacks: &Callbacks,
     metrics: &Metrics,
     clock: &dyn Clock,
 ) -> Settle {
-    let Departure { attempt, delivery, permit, told, job, wants_output, .. } = departure;
-    let protocol = delivery.policy.callback.protocol;
-    let outcome = match job {
-        Some(origin) => callbacks.run_job(permit, *origin, delivery).await,
-        None => callbacks.attempt(permit, delivery, wants_output).await,
+    // Field by field: what stays in the box does not make this future larger.
+    let (attempt, protocol) = (departure.attempt, departure.delivery.policy.callback.protocol);
+    let outcome = match departure.job {
+        Some(origin) => callbacks.run_job(departure.permit, *origin, departure.delivery).await,
+        None => callbacks.attempt(departure.permit, departure.delivery, departure.wants_output).await,
     };
-    if let Some(told) = told {
+    if let Some(told) = departure.told {
         told.end(clock.now_ms(), &outcome, &metrics.events);
     }
     metrics.attempt_ended(protocol, !matches!(outcome, Outcome::Failed(_)));
@@ -298,8 +356,15 @@ pub(super) async fn attempt(
 }
 
 /// Stores how an attempt ended, however long that takes: until then the task counts as out. If the lead was given away meanwhile, whoever
-/// has it now is told.
-async fn settle(parts: &FiringParts, group: GroupId, term: u64, settle: Settle, standing: Option<Box<Standing>>) {
+/// has it now is told. `refused` is the answer to a first try, if one was made.
+async fn settle(
+    parts: &FiringParts,
+    group: GroupId,
+    term: u64,
+    settle: Settle,
+    standing: Option<Box<Standing>>,
+    refused: Option<Refused>,
+) {
     let Settle { id, occurrence, attempt, .. } = settle;
     let mut rider = None;
     if let Some(mut standing) = standing {
@@ -308,7 +373,7 @@ async fn settle(parts: &FiringParts, group: GroupId, term: u64, settle: Settle, 
         rider = plan(&standing, parts).await;
     }
     let ask = || Ask::Settle(settle.clone()).with(rider.as_deref().cloned());
-    let stored = propose_until_stored(parts, group, term, id, ask).await;
+    let stored = propose_until_stored(parts, group, term, id, ask, refused).await;
     if stored.is_none()
         && let Some(within) = parts.ledger.awaited_for(group, OutAttempt { id, occurrence, attempt })
     {
@@ -333,10 +398,15 @@ async fn propose_until_stored(
     term: u64,
     id: TaskId,
     ask: impl Fn() -> Ask,
+    mut refused: Option<Refused>,
 ) -> Option<Reply> {
     let mut once_more = false;
     loop {
-        match parts.proposer.ask(group, ask()).await {
+        let answer = match refused.take() {
+            Some(refused) => Err(refused),
+            None => parts.proposer.ask(group, ask()).await,
+        };
+        match answer {
             Ok(reply @ (Reply::Settled | Reply::Stale)) => return Some(reply),
             Ok(other) => unreachable!("a settle is never answered with {other:?}"),
             Err(Refused::Stopping) => return None,

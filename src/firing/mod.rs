@@ -21,11 +21,13 @@
 //! - [`lines`]: whose turn it is when more is due than there is room for
 //! - [`driver`]: what sleeps to the next busy slot
 //! - [`window`]: follows leadership, and reads the timeline ahead
-//! - [`dispatch`]: from a due id to a delivery and its outcome; [`steps`]: what of it needs no waiting
+//! - [`dispatch`]: from a due id to a delivery and its outcome; [`steps`]: what of it needs no waiting; [`answers`]: one wait
+//!   for many settles
 //! - [`forget`]: what has been kept long enough; [`dead_letters`]: those that are too old or too many
 //! - [`review`]: plans of timetables, when zones or date lists have changed
 //! - [`hand_over`]: when another replica is to lead; [`flags`]: its settings
 
+mod answers;
 pub mod dead_letters;
 mod dispatch;
 mod driver;

@@ -943,7 +943,7 @@ impl<'r> World<'r> {
             false => Err(Failure::new(FailureClass::BadStatus, "no")),
         };
         *self.receivers.0.lock() = answer;
-        let settle = attempt(departure, &self.callbacks, &self.metrics, &*self.clock)
+        let settle = attempt(Box::new(departure), &self.callbacks, &self.metrics, &*self.clock)
             .now_or_never()
             .expect("it is there at once");
         self.asks.push(Ask::Settle(term, settle));
