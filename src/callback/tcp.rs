@@ -122,6 +122,11 @@ impl Destination {
                 return self.deliver_shared(&shared, request, within).await;
             }
         }
+        // Boxed, or every request on a shared connection would carry room for it.
+        Box::pin(self.deliver_single(request, within)).await
+    }
+
+    async fn deliver_single(self: &Arc<Self>, request: Request, within: Duration) -> Attempt {
         let permit = timeout(within, self.connections.acquire()).await;
         let permit = permit.map_err(|_| failures::no_connection(self.place(), within))?;
         let permit = permit.expect("the semaphore is never closed");
@@ -223,7 +228,6 @@ impl Destination {
             answer.await
         };
         let answered = timeout(within, asked).await;
-        shared.waiting.lock().remove(&number);
         match answered {
             Ok(Ok(said)) => verdict(self.place(), said),
             Ok(Err(_)) => {
@@ -231,6 +235,7 @@ impl Destination {
                 Err(Failure::new(FailureClass::Broken, text))
             }
             Err(_) => {
+                shared.waiting.lock().remove(&number);
                 if asked_at.elapsed() >= SILENT_AFTER && !shared.was_heard_since(asked_at) {
                     self.retire(shared);
                 }
