@@ -11,7 +11,7 @@
 //! What is in the wheel may be stale (the window is read beside `apply`), what is not loaded is never dispatched: the
 //! dispatcher checks each id against the state before it goes out.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
@@ -21,6 +21,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::FiringSettings;
 use super::held::Held;
+use super::ids::{IdMap, IdSet};
 use super::lines::{Lines, Pace, Timer};
 use crate::callback::{DestinationName, Permit, Ticket, Waiters};
 use crate::clock::Clock;
@@ -123,15 +124,15 @@ struct Leading {
     /// What was stored before here is in the wheel, or out, or done. While more is being read, that is not yet the whole window.
     loaded: Horizon,
     /// Handed to the dispatcher and not settled.
-    in_flight: HashMap<TaskId, Stage>,
+    in_flight: IdMap<Stage>,
     /// Attempts that are out as jobs, and not in flight: they take no room, and no hand-over waits for them. Removing one ends the wait
     /// for its job.
-    aside: HashMap<TaskId, (OutAttempt, DropGuard)>,
+    aside: IdMap<(OutAttempt, DropGuard)>,
     /// Of those in flight, the attempts that somebody else has sent, and until when it is waited for how they end.
     awaits: BTreeMap<TaskId, (OutAttempt, InstantMs)>,
     /// Who waits for a destination, neither in the wheel nor in flight. Tasks that ended while they waited are kept until
     /// it would have been their turn. Released after they were held, they can be in line more than once.
-    waiting: HashSet<TaskId>,
+    waiting: IdSet,
     /// What lies in others is not dispatched, though it may be stored here still, or already: those that the shard owns, but
     /// for some that it is about to give away.
     slots: Arc<SlotSet>,
@@ -458,7 +459,7 @@ impl Ledger {
             *until_ms > now_ms && owned.slots.contains(id.slot())
         });
         let awaits = shard.awaited.clone();
-        let in_flight: HashMap<TaskId, Stage> = awaits.iter().map(|(id, (out, _))| (*id, Stage::of(*out))).collect();
+        let in_flight: IdMap<Stage> = awaits.iter().map(|(id, (out, _))| (*id, Stage::of(*out))).collect();
         self.take_room(in_flight.len());
         let (fences_of, fences) = shard.fence;
         shard.leading = Some(Box::new(Leading {
@@ -471,9 +472,9 @@ impl Ledger {
             horizon: begins,
             loaded: begins,
             in_flight,
-            aside: HashMap::new(),
+            aside: IdMap::default(),
             awaits,
-            waiting: HashSet::new(),
+            waiting: IdSet::default(),
             slots: owned.slots.clone(),
             owned,
             is_new_to_read: false,

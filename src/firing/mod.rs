@@ -18,6 +18,7 @@
 //! the node's end ([`Alarm`](crate::raft::groups::Alarm)).
 //!
 //! - [`ledger`]: what this node knows as leader, shard by shard; it hears what is applied. [`held`]: what is held back
+//! - [`ids`]: tables by task id
 //! - [`lines`]: whose turn it is when more is due than there is room for
 //! - [`driver`]: what sleeps to the next busy slot
 //! - [`window`]: follows leadership, and reads the timeline ahead
@@ -36,6 +37,7 @@ mod forget;
 pub mod hand_over;
 mod held;
 mod history;
+mod ids;
 mod ledger;
 mod lines;
 #[cfg(test)]
