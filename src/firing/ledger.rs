@@ -23,6 +23,7 @@ use super::FiringSettings;
 use super::held::Held;
 use super::ids::{IdMap, IdSet};
 use super::lines::{Lines, Pace, Timer};
+use super::rows::{KEPT_BYTES_MAX, KeptRows};
 use crate::callback::{DestinationName, Permit, Ticket, Waiters};
 use crate::clock::Clock;
 use crate::propose::Dispatches;
@@ -133,6 +134,7 @@ struct Leading {
     /// Who waits for a destination, neither in the wheel nor in flight. Tasks that ended while they waited are kept until
     /// it would have been their turn. Released after they were held, they can be in line more than once.
     waiting: IdSet,
+    rows: KeptRows,
     /// What lies in others is not dispatched, though it may be stored here still, or already: those that the shard owns, but
     /// for some that it is about to give away.
     slots: Arc<SlotSet>,
@@ -475,6 +477,7 @@ impl Ledger {
             aside: IdMap::default(),
             awaits,
             waiting: IdSet::default(),
+            rows: KeptRows::default(),
             slots: owned.slots.clone(),
             owned,
             is_new_to_read: false,
@@ -781,6 +784,24 @@ impl Ledger {
             if let Some(Stage::Handed { marked } | Stage::Admitted { marked }) = leading.in_flight.get_mut(id) {
                 *marked = true;
             }
+        }
+    }
+
+    /// Takes the rows that are kept of these tasks; the others are about to be read. `may_wait`: [`Ledger::keep_row`] may follow, until
+    /// the next such call. Only the shard's own dispatcher says so.
+    pub(super) fn take_rows(&self, group: GroupId, term: u64, due: &DueIds, may_wait: bool) -> Vec<Option<Vec<u8>>> {
+        let mut shard = self.shard(group);
+        let Some((leading, held)) = shard.led_and_held(term) else { return vec![None; due.len()] };
+        if may_wait {
+            leading.rows.watch(due.iter().map(|(_, id)| *id).filter(|id| !held.is_held(term, *id)));
+        }
+        due.iter().map(|(_, id)| leading.rows.take(*id)).collect()
+    }
+
+    /// Keeps the row of a task that has to wait, if there is room and it cannot have changed since it was read.
+    pub(super) fn keep_row(&self, group: GroupId, term: u64, id: TaskId, row: Vec<u8>) {
+        if let Some(leading) = self.shard(group).led(term) {
+            leading.rows.keep(id, row, KEPT_BYTES_MAX / self.led.load(Ordering::Relaxed).max(1));
         }
     }
 
@@ -1147,6 +1168,7 @@ impl Observer for Ledger {
         let mut settled = 0;
         for effect in effects {
             if let Effect::Owns { slots, fence_base, armed_ms } = effect {
+                leading.rows = KeptRows::default();
                 leading.slots = slots.clone();
                 leading.owned = Owned { slots: slots.clone(), fence_base: *fence_base };
                 match armed_ms {
@@ -1167,6 +1189,7 @@ impl Observer for Ledger {
             // Either way the attempt before is settled.
             settled += usize::from(leading.in_flight.remove(id).is_some());
             leading.aside.remove(id);
+            leading.rows.forget(*id);
             match effect {
                 Effect::Scheduled { id, due_ms, client } => {
                     if !held.is_held(leading.term, *id) && is_before(*due_ms, *id, leading.horizon) {
@@ -1221,6 +1244,7 @@ impl Dispatches for Ledger {
                 // This node leads the shard, but what it knows is of another term, or not there yet.
                 return if ignored { Claim::NotDispatched } else { Claim::Unknown };
             };
+            leading.rows.forget(id);
             self.remove_timers(usize::from(leading.wheel.cancel(&id.into()).is_some()));
             if let Some((out, _)) = leading.aside.get(&id) {
                 return Claim::MayBeOut { occurrence: out.occurrence, attempt: out.attempt };

@@ -18,7 +18,7 @@
 //! the node's end ([`Alarm`](crate::raft::groups::Alarm)).
 //!
 //! - [`ledger`]: what this node knows as leader, shard by shard; it hears what is applied. [`held`]: what is held back
-//! - [`ids`]: tables by task id
+//! - [`ids`]: tables by task id; [`rows`]: what was read of tasks that wait for their destination
 //! - [`lines`]: whose turn it is when more is due than there is room for
 //! - [`driver`]: what sleeps to the next busy slot
 //! - [`window`]: follows leadership, and reads the timeline ahead
@@ -45,6 +45,7 @@ mod panics;
 #[cfg(test)]
 mod races;
 mod review;
+mod rows;
 pub mod runs;
 mod steps;
 #[cfg(test)]

@@ -19,6 +19,7 @@ use bytes::Bytes;
 
 use super::ledger::{DueIds, Handed, Ledger};
 use super::lines::Timer;
+use super::rows::is_keepable;
 use crate::blocking;
 use crate::callback::{Callbacks, DestinationName, JobOrigin, Permit, StepOrigin, Ticket};
 use crate::clock::Clock;
@@ -114,6 +115,8 @@ pub(super) struct Ready {
     pub task: TaskRow,
     pub at: CursorRow,
     pub policy: Arc<Policy>,
+    /// The task as it is stored, if that may be kept while it waits.
+    row: Option<Vec<u8>>,
 }
 
 /// What comes of a step, for whoever can wait for what follows.
@@ -304,7 +307,7 @@ impl Dispatcher {
                 }
             }
             Work::Read(due, hows) => {
-                let standing = self.read(&due)?;
+                let standing = self.read(&due, matches!(hows.first(), Some(How::Due)))?;
                 for (((_, id), ready), how) in due.into_iter().zip(standing).zip(hows).rev() {
                     self.work.push_front(match (ready, how) {
                         (None, _) => Work::PutBack(id),
@@ -364,7 +367,12 @@ impl Dispatcher {
                 };
                 self.work.push_front(match permit {
                     Some(permit) => Work::Begin(ready, permit),
-                    None => Work::Wait(id),
+                    None => {
+                        if let Some(row) = ready.row {
+                            ledger.keep_row(group, term, id, row);
+                        }
+                        Work::Wait(id)
+                    }
                 });
             }
             Work::Begin(ready, permit) => {
@@ -447,7 +455,7 @@ impl Dispatcher {
     }
 
     fn leave(&self, ready: Ready, payload: Bytes, fence: Fence, mut permit: Permit) -> Departure {
-        let Ready { id, due_ms, task, at, policy } = ready;
+        let Ready { id, due_ms, task, at, policy, .. } = ready;
         let CursorRow { occurrence, attempt, .. } = at;
         let standing = Standing::of(&task, &at);
         let Means { clock, metrics, .. } = &self.with;
@@ -506,12 +514,13 @@ impl Dispatcher {
     }
 
     /// What still stands at, or before, the instants that were handed over, which are armed.
-    fn read(&mut self, due: &DueIds) -> Result<Vec<Option<Box<Ready>>>, StoreError> {
+    fn read(&mut self, due: &DueIds, may_wait: bool) -> Result<Vec<Option<Box<Ready>>>, StoreError> {
         let (group, store, policies) = (self.group, &self.with.store, &mut self.policies);
+        let kept = self.with.ledger.take_rows(group, self.term, due, may_wait);
         // To tell the runtime costs more than to read a few rows.
-        match due.len() {
-            ..=READ_WITHOUT_A_WORD_MAX => read(store, group, due, policies),
-            _ => blocking::in_place(|| read(store, group, due, policies)),
+        match kept.iter().filter(|row| row.is_none()).count() {
+            ..=READ_WITHOUT_A_WORD_MAX => read(store, group, due, kept, policies),
+            _ => blocking::in_place(|| read(store, group, due, kept, policies)),
         }
     }
 }
@@ -533,20 +542,25 @@ fn read(
     store: &Store,
     group: GroupId,
     due: &DueIds,
+    kept: Vec<Option<Vec<u8>>>,
     policies: &mut Policies,
 ) -> Result<Vec<Option<Box<Ready>>>, StoreError> {
-    let tasks = due.iter().map(|(_, id)| Key::task(group, *id));
-    let cursors = due.iter().map(|(_, id)| Key::cursor(group, *id));
+    let unknown = due.iter().zip(&kept).filter(|(_, row)| row.is_none()).map(|((_, id), _)| *id);
+    let tasks = unknown.clone().map(|id| Key::task(group, id));
     // Together: a task that is cancelled between two reads would be seen without its cursor, at its first occurrence.
-    let mut tasks = store.get_state_many(&tasks.chain(cursors).collect::<Vec<_>>())?;
-    let cursors = tasks.split_off(due.len());
+    let keys: Vec<Key> = tasks.chain(unknown.map(|id| Key::cursor(group, id))).collect();
+    let mut tasks = if keys.is_empty() { Vec::new() } else { store.get_state_many(&keys)? };
+    let cursors = tasks.split_off(keys.len() / 2);
+    let mut stored = tasks.into_iter().zip(cursors);
     let mut standing = Vec::with_capacity(due.len());
-    for (((due_ms, id), task), cursor) in due.iter().copied().zip(tasks).zip(cursors) {
-        let Some(task) = task else {
+    for ((due_ms, id), kept) in due.iter().copied().zip(kept) {
+        let (row, cursor) = if kept.is_some() { (kept, None) } else { stored.next().expect("one value per key") };
+        let Some(row) = row else {
             standing.push(None);
             continue;
         };
-        let task: TaskRow = codec::decode(&task)?;
+        let task: TaskRow = codec::decode(&row)?;
+        let row = (cursor.is_none() && is_keepable(&task)).then_some(row);
         let at: CursorRow = match cursor {
             Some(cursor) => codec::decode(&cursor)?,
             None => shard::first_cursor(&task),
@@ -556,7 +570,7 @@ fn read(
             Some(policy) if policy.callback.is_of_client() => Some(with_callback_of_client(store, &task, policy)?),
             policy => policy,
         };
-        standing.push(policy.map(|policy| Box::new(Ready { id, due_ms, task, at, policy })));
+        standing.push(policy.map(|policy| Box::new(Ready { id, due_ms, task, at, policy, row })));
     }
     Ok(standing)
 }
@@ -707,6 +721,28 @@ mod tests {
         let done = bench.dispatch();
         assert!(matches!(done[..], [Done::Leaves(_)]), "there is room for one: {} came of it", done.len());
         assert_eq!(bench.ledger.counts().in_flight, 1, "the others wait in the line of their destination");
+    }
+
+    #[tokio::test]
+    async fn a_task_that_waited_is_read_again_only_if_it_may_have_changed() {
+        use crate::propose::Dispatches;
+
+        for was_held in [false, true] {
+            let mut bench = Bench::new();
+            let ids = bench.due(2, NOW_MS, None);
+            let Some(Done::Leaves(first)) = bench.dispatch().pop() else { panic!("there is room for one") };
+            let waits = ids.into_iter().find(|id| *id != first.attempt.id).unwrap();
+            // As a pause does it, which `apply` does not tell of.
+            let (_, at) = shard::read_task(&bench.store, GROUP, waits).unwrap().unwrap();
+            let later = codec::encode(Format::NEWEST, &CursorRow { due_ms: NOW_MS + 1_000, ..at });
+            bench.store.write_state([(Key::cursor(GROUP, waits), Write::Put(later))]).unwrap();
+            if was_held {
+                bench.ledger.hold(GROUP, TERM, waits);
+                bench.ledger.release(GROUP, TERM, waits);
+            }
+            drop(first);
+            assert_eq!(bench.dispatch().is_empty(), was_held, "the store is asked after a hold, and only then");
+        }
     }
 
     #[tokio::test]
