@@ -11,7 +11,7 @@
 //! What is in the wheel may be stale (the window is read beside `apply`), what is not loaded is never dispatched: the
 //! dispatcher checks each id against the state before it goes out.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, MutexGuard, OnceLock};
 use std::time::Duration;
@@ -21,7 +21,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::FiringSettings;
 use super::held::Held;
+use super::ids::{IdMap, IdSet};
 use super::lines::{Lines, Pace, Timer};
+use super::rows::{KEPT_BYTES_MAX, KeptRows};
 use crate::callback::{DestinationName, Permit, Ticket, Waiters};
 use crate::clock::Clock;
 use crate::propose::Dispatches;
@@ -123,15 +125,16 @@ struct Leading {
     /// What was stored before here is in the wheel, or out, or done. While more is being read, that is not yet the whole window.
     loaded: Horizon,
     /// Handed to the dispatcher and not settled.
-    in_flight: HashMap<TaskId, Stage>,
+    in_flight: IdMap<Stage>,
     /// Attempts that are out as jobs, and not in flight: they take no room, and no hand-over waits for them. Removing one ends the wait
     /// for its job.
-    aside: HashMap<TaskId, (OutAttempt, DropGuard)>,
+    aside: IdMap<(OutAttempt, DropGuard)>,
     /// Of those in flight, the attempts that somebody else has sent, and until when it is waited for how they end.
     awaits: BTreeMap<TaskId, (OutAttempt, InstantMs)>,
     /// Who waits for a destination, neither in the wheel nor in flight. Tasks that ended while they waited are kept until
     /// it would have been their turn. Released after they were held, they can be in line more than once.
-    waiting: HashSet<TaskId>,
+    waiting: IdSet,
+    rows: KeptRows,
     /// What lies in others is not dispatched, though it may be stored here still, or already: those that the shard owns, but
     /// for some that it is about to give away.
     slots: Arc<SlotSet>,
@@ -458,7 +461,7 @@ impl Ledger {
             *until_ms > now_ms && owned.slots.contains(id.slot())
         });
         let awaits = shard.awaited.clone();
-        let in_flight: HashMap<TaskId, Stage> = awaits.iter().map(|(id, (out, _))| (*id, Stage::of(*out))).collect();
+        let in_flight: IdMap<Stage> = awaits.iter().map(|(id, (out, _))| (*id, Stage::of(*out))).collect();
         self.take_room(in_flight.len());
         let (fences_of, fences) = shard.fence;
         shard.leading = Some(Box::new(Leading {
@@ -471,9 +474,10 @@ impl Ledger {
             horizon: begins,
             loaded: begins,
             in_flight,
-            aside: HashMap::new(),
+            aside: IdMap::default(),
             awaits,
-            waiting: HashSet::new(),
+            waiting: IdSet::default(),
+            rows: KeptRows::default(),
             slots: owned.slots.clone(),
             owned,
             is_new_to_read: false,
@@ -780,6 +784,24 @@ impl Ledger {
             if let Some(Stage::Handed { marked } | Stage::Admitted { marked }) = leading.in_flight.get_mut(id) {
                 *marked = true;
             }
+        }
+    }
+
+    /// Takes the rows that are kept of these tasks; the others are about to be read. `may_wait`: [`Ledger::keep_row`] may follow, until
+    /// the next such call. Only the shard's own dispatcher says so.
+    pub(super) fn take_rows(&self, group: GroupId, term: u64, due: &DueIds, may_wait: bool) -> Vec<Option<Vec<u8>>> {
+        let mut shard = self.shard(group);
+        let Some((leading, held)) = shard.led_and_held(term) else { return vec![None; due.len()] };
+        if may_wait {
+            leading.rows.watch(due.iter().map(|(_, id)| *id).filter(|id| !held.is_held(term, *id)));
+        }
+        due.iter().map(|(_, id)| leading.rows.take(*id)).collect()
+    }
+
+    /// Keeps the row of a task that has to wait, if there is room and it cannot have changed since it was read.
+    pub(super) fn keep_row(&self, group: GroupId, term: u64, id: TaskId, row: Vec<u8>) {
+        if let Some(leading) = self.shard(group).led(term) {
+            leading.rows.keep(id, row, KEPT_BYTES_MAX / self.led.load(Ordering::Relaxed).max(1));
         }
     }
 
@@ -1146,6 +1168,7 @@ impl Observer for Ledger {
         let mut settled = 0;
         for effect in effects {
             if let Effect::Owns { slots, fence_base, armed_ms } = effect {
+                leading.rows = KeptRows::default();
                 leading.slots = slots.clone();
                 leading.owned = Owned { slots: slots.clone(), fence_base: *fence_base };
                 match armed_ms {
@@ -1166,6 +1189,7 @@ impl Observer for Ledger {
             // Either way the attempt before is settled.
             settled += usize::from(leading.in_flight.remove(id).is_some());
             leading.aside.remove(id);
+            leading.rows.forget(*id);
             match effect {
                 Effect::Scheduled { id, due_ms, client } => {
                     if !held.is_held(leading.term, *id) && is_before(*due_ms, *id, leading.horizon) {
@@ -1220,6 +1244,7 @@ impl Dispatches for Ledger {
                 // This node leads the shard, but what it knows is of another term, or not there yet.
                 return if ignored { Claim::NotDispatched } else { Claim::Unknown };
             };
+            leading.rows.forget(id);
             self.remove_timers(usize::from(leading.wheel.cancel(&id.into()).is_some()));
             if let Some((out, _)) = leading.aside.get(&id) {
                 return Claim::MayBeOut { occurrence: out.occurrence, attempt: out.attempt };

@@ -18,14 +18,17 @@
 //! the node's end ([`Alarm`](crate::raft::groups::Alarm)).
 //!
 //! - [`ledger`]: what this node knows as leader, shard by shard; it hears what is applied. [`held`]: what is held back
+//! - [`ids`]: tables by task id; [`rows`]: what was read of tasks that wait for their destination
 //! - [`lines`]: whose turn it is when more is due than there is room for
 //! - [`driver`]: what sleeps to the next busy slot
 //! - [`window`]: follows leadership, and reads the timeline ahead
-//! - [`dispatch`]: from a due id to a delivery and its outcome; [`steps`]: what of it needs no waiting
+//! - [`dispatch`]: from a due id to a delivery and its outcome; [`steps`]: what of it needs no waiting; [`answers`]: one wait
+//!   for many settles
 //! - [`forget`]: what has been kept long enough; [`dead_letters`]: those that are too old or too many
 //! - [`review`]: plans of timetables, when zones or date lists have changed
 //! - [`hand_over`]: when another replica is to lead; [`flags`]: its settings
 
+mod answers;
 pub mod dead_letters;
 mod dispatch;
 mod driver;
@@ -34,6 +37,7 @@ mod forget;
 pub mod hand_over;
 mod held;
 mod history;
+mod ids;
 mod ledger;
 mod lines;
 #[cfg(test)]
@@ -41,6 +45,7 @@ mod panics;
 #[cfg(test)]
 mod races;
 mod review;
+mod rows;
 pub mod runs;
 mod steps;
 #[cfg(test)]
