@@ -200,13 +200,15 @@ impl Writer {
 
     /// Stores all of `writes` or, after a crash, none. They can be read when this returns.
     pub async fn write_state(&self, writes: HashMap<Key, Write>) -> Result<(), Arc<StoreError>> {
-        let Some(shared) = &self.shared else { return self.store.write_state(in_order(writes)).map_err(Arc::new) };
+        // Sorted by the caller, so that the one thread that writes has less to do.
+        let writes = in_order(writes);
+        let Some(shared) = &self.shared else { return self.store.write_state(writes).map_err(Arc::new) };
         let bytes = state_bytes(&writes);
         if writes.len() <= SMALL_ROWS
             && bytes <= SMALL_BYTES
             && let Some(_turn) = shared.turn()
         {
-            let written = self.store.write_state(in_order(writes)).map_err(Arc::new);
+            let written = self.store.write_state(writes).map_err(Arc::new);
             if let Err(why) = &written {
                 shared.end(why.clone());
             }
@@ -300,12 +302,12 @@ fn run(store: &Store, syncer: &Syncer, shared: &Shared) {
     }
 }
 
-fn state_bytes(writes: &HashMap<Key, Write>) -> usize {
-    let bytes = |write: &Write| match write {
+fn state_bytes(writes: &[(Key, Write)]) -> usize {
+    let bytes = |(_, write): &(Key, Write)| match write {
         Write::Put(value) | Write::PutOnce(value) | Write::ReplaceOnce(value) => value.len(),
         Write::Delete | Write::DeleteOnce | Write::DeleteRange(_) => 0,
     };
-    writes.values().map(bytes).sum()
+    writes.iter().map(bytes).sum()
 }
 
 fn log_bytes(changes: &[LogWrite]) -> usize {
@@ -318,7 +320,7 @@ fn log_bytes(changes: &[LogWrite]) -> usize {
 
 /// What is written to the state together.
 struct Rows {
-    writes: HashMap<Key, Write>,
+    writes: Vec<(Key, Write)>,
     bytes: usize,
 }
 
@@ -361,7 +363,7 @@ fn write_state(store: &Store, parts: Vec<Rows>, _before: LogIsWritten) -> Result
     if parts.iter().all(|part| part.writes.is_empty()) {
         return Ok(());
     }
-    store.write_state(parts.into_iter().flat_map(|part| in_order(part.writes))).map_err(|error| {
+    store.write_state(parts.into_iter().flat_map(|part| part.writes)).map_err(|error| {
         tracing::error!(%error, "the state cannot be written");
         Arc::new(error)
     })
@@ -418,7 +420,7 @@ mod tests {
         let goes: Vec<usize> = std::iter::from_fn(|| (!state.is_empty()).then(|| some_of(&mut state).len())).collect();
         assert_eq!(goes, [1, 2, 1]);
         assert!(some_of(&mut state).is_empty());
-        let large = || (Rows { writes: HashMap::new(), bytes: STATE_BYTES_PER_WRITE }, ());
+        let large = || (Rows { writes: Vec::new(), bytes: STATE_BYTES_PER_WRITE }, ());
         assert_eq!(some_of(&mut VecDeque::from([large(), large()])).len(), 1);
     }
 
