@@ -206,6 +206,11 @@ impl Key {
         Self::new(group.0, CURSOR, &[id.as_bytes()])
     }
 
+    /// Group and tag, if this is the key of a task or a cursor: rows that share them lie in the order of their tasks' ids.
+    pub(super) fn before_task_id(&self) -> Option<[u8; 3]> {
+        self.0.first_chunk().copied().filter(|[_, _, tag]| matches!(*tag, TASK | CURSOR))
+    }
+
     pub fn policy(group: GroupId, id: PolicyId) -> Self {
         Self::new(group.0, POLICY, &[&id.0])
     }

@@ -18,6 +18,7 @@
 //! - [`calendar_keys`], [`timetable_rows`]: the same for timetables, zones and date lists
 //! - [`logouts`]: the row that says which logins of a client have ended
 //! - [`overlay`]: the writes of one `apply`, readable before they are stored
+//! - `neighbours`: many rows that lie close together, read in one walk
 //! - [`writer`]: all writes of a node's groups, by one thread; [`syncer`]: one fsync for all of them
 //! - [`format`](mod@format): in which formats a node reads and writes, so that a cluster can be upgraded
 //! - [`folder`]: who may open a data folder; [`space`]: room on the disk; `freeing`: how it is given back
@@ -37,6 +38,7 @@ mod freeing;
 pub mod keys;
 pub mod logouts;
 pub mod memory;
+mod neighbours;
 pub mod overlay;
 mod rocks;
 pub mod rows;

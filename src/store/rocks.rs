@@ -22,7 +22,7 @@ use super::error::StoreError;
 use super::freeing::{Freeing, Reader};
 use super::keys::{self, Key};
 use super::overlay::Write;
-use super::{Means, wal};
+use super::{Means, neighbours, wal};
 use crate::task::GroupId;
 
 const LOG_FAMILY: &str = "log";
@@ -236,10 +236,7 @@ impl Engine for RocksEngine {
     }
 
     fn get_state_many(&self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
-        let state = self.family(Family::State);
-        let values = self.db.batched_multi_get_cf_opt(&state, keys, false, &ReadOptions::default());
-        let values = values.into_iter().map(|value| Ok(value?.map(|slice| slice.to_vec())));
-        values.collect::<Result<_, _>>().map_err(self.failed("read", "state"))
+        neighbours::get_many(&self.db, &self.family(Family::State), keys).map_err(self.failed("read", "state"))
     }
 
     fn get_durable_state(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
@@ -666,13 +663,45 @@ mod tests {
         let error = engine.scan(Family::State, &Key::first(), &key(u32::MAX), &mut |_| ControlFlow::Continue(()));
         assert!(error.unwrap_err().is_damage());
         assert!(damage_met(temp.path()).unwrap().contains("checksum"));
+        let keys: Vec<Key> = (0..10_000).map(key).collect();
+        assert!(engine.get_state_many(&keys).is_err_and(|error| error.is_damage()), "damaged rows passed as absent");
+    }
+
+    #[test]
+    fn rows_that_are_read_together_are_those_that_are_read_one_by_one() {
+        let temp = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let compare = |engine: &RocksEngine| {
+            for (first, step) in (0..2_000).step_by(190).flat_map(|first| [0, 1, 3, 50].map(|step| (first, step))) {
+                let kinds = |n: u32| [1, 3, 4].map(|tag| Key::from_stored(vec![0, 1, tag]).join(&n.to_be_bytes()));
+                let keys: Vec<Key> = (0..30).rev().flat_map(|n| kinds(first + n * step)).collect();
+                let alone: Vec<_> = keys.iter().map(|key| engine.get(Family::State, key).unwrap()).collect();
+                assert_eq!(engine.get_state_many(&keys).unwrap(), alone, "from {first} in steps of {step}");
+            }
+        };
+        let put = |n: u32| (key(n), Write::PutOnce(n.to_be_bytes().to_vec()));
+        let rounds: [Vec<_>; 5] = [
+            (0..2_000).step_by(2).map(put).collect(),
+            (1..1_000).step_by(2).map(put).collect(),
+            (200..400).chain((500..900).step_by(7)).map(|n| (key(n), Write::DeleteOnce)).collect(),
+            (0..200).step_by(5).map(|n| (key(n), Write::ReplaceOnce(vec![1]))).collect(),
+            vec![(key(960), Write::DeleteRange(key(1_350))), put(1_151)],
+        ];
+        for writes in rounds {
+            engine.write_state(&mut writes.into_iter()).unwrap();
+            compare(&engine);
+            engine.flush_state(true).unwrap();
+        }
+        drop(engine);
+        compare(&RocksEngine::open_read_only(temp.path()).unwrap());
     }
 
     #[test]
     fn rows_that_are_read_together_are_of_one_moment() {
         let temp = tempfile::tempdir().unwrap();
         let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
-        let keys: Vec<Key> = (0..100).map(key).collect();
+        // Some are walked to, and one is looked up.
+        let keys: Vec<Key> = (0..100).map(key).chain([Key::applied(GroupId(1))]).collect();
         let write_all = |round: u32| {
             let value = || Write::Put(round.to_be_bytes().to_vec());
             engine.write_state(&mut keys.iter().map(|key| (key.clone(), value()))).unwrap();
