@@ -43,6 +43,8 @@
 //! All numbers are big-endian, so that the order of bytes is the order of values. A tag is never reused and a key never
 //! changes its meaning.
 
+use std::sync::LazyLock;
+
 use super::calendar_keys::{self, CalendarKey, CalendarPrefix};
 use super::rows::PayloadId;
 use super::run_keys::{self, At, Part, RunKey, RunPrefix};
@@ -109,12 +111,15 @@ pub fn is_read_alone(key: &[u8]) -> bool {
         LABEL_USE,
         BULK,
     ];
-    key.get(2).is_some_and(|tag| {
+    // A table, because RocksDB asks for every row that it inserts, flushes or merges.
+    static BY_KIND: LazyLock<Vec<bool>> = LazyLock::new(|| (0..=u8::MAX).map(|tag| is_listed(&tag)).collect());
+    fn is_listed(tag: &u8) -> bool {
         READ_ALONE.contains(tag)
             || work_keys::READ_ALONE.contains(tag)
             || calendar_keys::READ_ALONE.contains(tag)
             || run_keys::is_read_alone(*tag)
-    })
+    }
+    key.get(2).is_some_and(|tag| BY_KIND[usize::from(*tag)])
 }
 
 /// What history is forgotten by.
