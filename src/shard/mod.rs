@@ -98,6 +98,8 @@ use crate::task::{
 /// About what a task row takes besides its payload and the client's name.
 const TASK_ROW_BYTES: usize = 64;
 const TIMELINE_ROW_BYTES: usize = 8;
+/// Rows that a plain registration writes: the task and its places in two timelines.
+const ROWS_PER_REQUEST: usize = 3;
 /// Requests whose rows are read at once. Those of older formats hold payloads of any size.
 const READ_TOGETHER: usize = 64;
 
@@ -179,6 +181,7 @@ pub fn apply(
     meta.format = meta.format.max(batch.format);
     rows.write_in(meta.format);
     let Batch { entry, history_each, policies, requests, .. } = batch;
+    rows.reserve(requests.len() * ROWS_PER_REQUEST);
     let policies = policies.into_iter().map(|policy| (policy.id(), policy)).collect();
     let policy_changes = BTreeMap::new();
     let (effects, expiries, senders) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
@@ -487,13 +490,13 @@ impl Shard<'_, '_> {
         for (id, change) in std::mem::take(&mut self.policy_changes) {
             let key = Key::policy(self.group, id);
             let known: Option<PolicyRow> = self.rows.get(&key)?;
-            let before = known.map_or(0, |row| row.tasks);
+            let before = known.as_ref().map_or(0, |row| row.tasks);
             let tasks = before.checked_add_signed(change).expect("no more tasks leave a policy than came to it");
             if tasks == 0 {
                 self.rows.delete(key);
                 continue;
             }
-            let policy = self.policy(id)?;
+            let policy = known.map_or_else(|| self.policy(id), |row| Ok(row.policy))?;
             self.rows.put(key, &PolicyRow { policy, tasks });
         }
         Ok(())

@@ -73,11 +73,18 @@ impl<'a> Overlay<'a> {
         self.format = format;
     }
 
+    /// Makes room for so many more rows: a map that grows hashes all its keys again.
+    pub fn reserve(&mut self, rows: usize) {
+        self.writes.reserve(rows);
+    }
+
     /// Reads these together, which is cheaper than one by one, and keeps them until this is called again.
     pub fn read_ahead(&mut self, keys: Vec<Key>) -> Result<(), StoreError> {
         self.ahead.clear();
-        let values = self.base.get_many(&keys)?;
-        self.ahead.extend(keys.into_iter().zip(values));
+        if !keys.is_empty() {
+            let values = self.base.get_many(&keys)?;
+            self.ahead.extend(keys.into_iter().zip(values));
+        }
         Ok(())
     }
 
