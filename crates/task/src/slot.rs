@@ -285,7 +285,13 @@ impl TryFrom<Vec<(u16, u16)>> for SlotSet {
         for (first, count) in rows {
             let end = first.checked_add(count).filter(|end| *end <= SLOTS);
             let end = end.ok_or_else(|| Invalid::new(format!("slots: there are only {SLOTS}")))?;
-            (first..end).for_each(|slot| set.insert(Slot(slot)));
+            // Word by word: a shard whose slots have changed reads them for every log entry.
+            let mut at = first;
+            while at < end {
+                let bits = (64 - at % 64).min(end - at);
+                set.words[usize::from(at / 64)] |= (u64::MAX >> (64 - bits)) << (at % 64);
+                at += bits;
+            }
         }
         Ok(set)
     }
@@ -304,6 +310,17 @@ mod tests {
             owned.entry(slots.shard_of(slot)).or_default().push(slot);
         }
         owned
+    }
+
+    #[test]
+    fn a_stored_range_is_read_as_its_slots() {
+        let edges = [0, 1, 63, 64, 65, 128, 200, SLOTS - 1, SLOTS];
+        for first in edges {
+            for end in edges.into_iter().filter(|end| *end >= first) {
+                let read = SlotSet::try_from(vec![(first, end - first)]).unwrap();
+                assert_eq!(read, (first..end).map(Slot).collect::<SlotSet>(), "{first}..{end}");
+            }
+        }
     }
 
     #[test]
