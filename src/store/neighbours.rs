@@ -11,8 +11,8 @@ use super::keys::Key;
 type Db = DBWithThreadMode<MultiThreaded>;
 type Values = Vec<Option<Vec<u8>>>;
 
-/// The fewest keys of one kind that are walked to: a seek costs as much as eight lookups, and may be in vain.
-const WALKED_KEYS_MIN: usize = 16;
+/// The fewest keys of one kind that are walked to: a seek costs as much as some fifteen lookups, and may be in vain.
+const WALKED_KEYS_MIN: usize = 40;
 /// Steps that a walk is granted for each key, about the cost of a lookup.
 const STEPS_PER_KEY: usize = 8;
 /// Steps that it is granted besides, for gaps among the first keys.

@@ -674,7 +674,7 @@ mod tests {
         let compare = |engine: &RocksEngine| {
             for (first, step) in (0..2_000).step_by(190).flat_map(|first| [0, 1, 3, 50].map(|step| (first, step))) {
                 let kinds = |n: u32| [1, 3, 4].map(|tag| Key::from_stored(vec![0, 1, tag]).join(&n.to_be_bytes()));
-                let keys: Vec<Key> = (0..30).rev().flat_map(|n| kinds(first + n * step)).collect();
+                let keys: Vec<Key> = (0..50).rev().flat_map(|n| kinds(first + n * step)).collect();
                 let alone: Vec<_> = keys.iter().map(|key| engine.get(Family::State, key).unwrap()).collect();
                 assert_eq!(engine.get_state_many(&keys).unwrap(), alone, "from {first} in steps of {step}");
             }
