@@ -132,6 +132,11 @@ struct Seen {
 
 impl Judgement {
     fn of(acknowledged: &[(TaskId, InstantMs)], arrivals: &[Arrival]) -> Self {
+        // Hashing millions of tasks that are not due yet would take seconds.
+        if arrivals.is_empty() {
+            let lost = acknowledged.iter().map(|(id, _)| *id).collect();
+            return Self { lost, ..Self::of_occurrences(std::iter::empty(), arrivals) };
+        }
         Self::of_occurrences(acknowledged.iter().map(|(id, due_ms)| ((*id, 0), *due_ms)), arrivals)
     }
 

@@ -148,28 +148,29 @@ impl Registering {
         }
     }
 
-    fn acknowledge(&mut self, registered: Registered, latency: Duration, answered_us: u64) {
-        self.acknowledged.push((registered.task_id, registered.due_ms));
-        self.answered_us.push(answered_us);
-        self.late += u64::from(now_ms() > registered.due_ms);
-        self.latency_us.saturating_record(micros(latency));
-    }
-
-    /// Accounts for the answer to one registration.
+    /// Accounts for the answers that one request brought, and returns how many tasks they acknowledge.
     pub fn take(
         &mut self,
-        one: Result<Registered, ClientError>,
+        answers: impl IntoIterator<Item = Result<Registered, ClientError>>,
         latency: Duration,
         answered_us: u64,
-        progress: &Progress,
-    ) {
-        match one {
-            Ok(registered) => {
-                self.acknowledge(registered, latency, answered_us);
-                progress.one();
+    ) -> u64 {
+        let (before, now_ms) = (self.acknowledged.len(), now_ms());
+        for answer in answers {
+            match answer {
+                Ok(Registered { task_id, due_ms, .. }) => {
+                    self.acknowledged.push((task_id, due_ms));
+                    self.late += u64::from(now_ms > due_ms);
+                }
+                Err(error) => count(&mut self.failures, &error, 1),
             }
-            Err(error) => count(&mut self.failures, &error, 1),
         }
+        self.answered_us.resize(self.acknowledged.len(), answered_us);
+        let tasks = (self.acknowledged.len() - before) as u64;
+        if tasks > 0 {
+            self.latency_us.saturating_record_n(micros(latency), tasks);
+        }
+        tasks
     }
 
     /// Adds a later phase. Whoever adds phases that ran side by side sets `took` afterwards.
@@ -257,20 +258,25 @@ pub(super) async fn register(
                     (_, None) => under_way.next().await,
                 };
                 let Some((numbers, answers, latency)) = answered else { return result };
-                let answered_us = micros(started.elapsed());
-                for (number, answer) in numbers.into_iter().zip(answers) {
-                    match answer {
-                        Err(error) if is_overloaded(&error) && heard_at.elapsed() < PATIENCE => {
-                            result.refused += 1;
-                            again.push(number);
-                            overloaded = Some(error);
-                        }
-                        answer => {
-                            heard_at = if answer.is_ok() { Instant::now() } else { heard_at };
-                            result.numbers.extend((answer.is_ok() && shape.timetable.is_some()).then_some(number));
-                            result.take(answer, latency, answered_us, &progress);
-                        }
+                let now = Instant::now();
+                if shape.timetable.is_some() {
+                    let stored = numbers.iter().zip(&answers).filter(|(_, answer)| answer.is_ok());
+                    result.numbers.extend(stored.map(|(number, _)| *number));
+                }
+                let refused_before = again.len();
+                let settled = numbers.into_iter().zip(answers).filter_map(|(number, answer)| match answer {
+                    Err(error) if is_overloaded(&error) && now - heard_at < PATIENCE => {
+                        again.push(number);
+                        overloaded = Some(error);
+                        None
                     }
+                    answer => Some(answer),
+                });
+                let acknowledged = result.take(settled, latency, micros(now - started));
+                result.refused += (again.len() - refused_before) as u64;
+                if acknowledged > 0 {
+                    heard_at = now;
+                    progress.add(acknowledged);
                 }
             }
         });

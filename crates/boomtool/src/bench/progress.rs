@@ -46,11 +46,7 @@ impl Progress {
         self.shared.done.store(0, Ordering::Relaxed);
     }
 
-    /// One more of what the phase counts.
-    pub fn one(&self) {
-        self.add(1);
-    }
-
+    /// More of what the phase counts.
     pub fn add(&self, count: u64) {
         self.shared.done.fetch_add(count, Ordering::Relaxed);
     }

@@ -173,7 +173,7 @@ impl Producer {
                         numbers.push(number);
                         refusal = Some(error);
                     }
-                    answer => result.take(answer, took, 0, &self.progress),
+                    answer => self.progress.add(result.take([answer], took, 0)),
                 }
             }
             let Some(refusal) = refusal else { return result };
