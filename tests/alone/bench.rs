@@ -126,7 +126,7 @@ fn a_soak_restarts_nodes_and_goes_on_where_it_was_left() {
 #[test]
 fn every_step_of_short_long_and_wide_runs_arrives() {
     let _alone = alone();
-    let report = bench("workflow --nodes 1 --shards 2 --runs 20 --chain 10 --fan-out 300");
+    let report = bench("workflow --nodes 1 --shards 2 --runs 20 --chain 10 --fan-out 300 --inflight 2");
     assert_eq!((number(&report, "/acknowledged"), number(&report, "/fired")), (22.0, 372.0), "{report}");
 }
 

@@ -53,7 +53,8 @@ Examples:
     /// that fans out into --fan-out steps and in again. 0 leaves a part out. Each step is an HTTP callback to this process.
     /// A part is timed from its first request to the arrival of its last step. 'per_second' counts the runs of the first
     /// part, 'latency_us' is that of the starts. 'sent' counts runs and 'fired' steps; a step is 'early' if it arrives
-    /// before one that it waits for.
+    /// before one that it waits for. At most --connections times --inflight runs are under way. Each start has a key, and
+    /// is sent again for up to 30s while the node is overloaded or does not answer.
     ///
     /// Exit code 1: a step was lost, came early or twice, or a run did not end as succeeded.
     #[command(after_help = "\

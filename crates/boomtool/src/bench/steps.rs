@@ -37,17 +37,18 @@ impl Steps {
         self.starts[self.starts.len() - 1]
     }
 
-    /// Counts a delivery whose payload is the JSON array of run, stage, index within the stage, and padding.
-    pub fn take(&mut self, payload: &[u8]) {
+    /// Counts a delivery whose payload is the JSON array of run, stage, index within the stage, and padding. True if
+    /// it was the last that its run lacked.
+    pub fn take(&mut self, payload: &[u8]) -> bool {
         let Some((run, start, index)) = self.locate(payload) else {
             self.strays += 1;
-            return;
+            return false;
         };
         let per_run = self.per_run();
         let (seen, missing) = (&mut self.seen[run * per_run..][..per_run], &mut self.missing[run]);
         if std::mem::replace(&mut seen[start + index], true) {
             self.duplicates += 1;
-            return;
+            return false;
         }
         self.fired += 1;
         self.early += u64::from(*missing < start);
@@ -55,6 +56,7 @@ impl Steps {
         while seen.get(*missing) == Some(&true) {
             *missing += 1;
         }
+        *missing == per_run
     }
 
     /// Steps of this run that have not arrived.
@@ -83,7 +85,8 @@ mod tests {
             ("2,0,0 0,3,0 0,1,2 x", [4, 0, 0, 4]),
         ] {
             let mut steps = Steps::new(2, &[1, 2, 1]);
-            arrivals.split(' ').for_each(|one| steps.take(format!("[{one},\"\"]").as_bytes()));
+            let ends = arrivals.split(' ').filter(|one| steps.take(format!("[{one},\"\"]").as_bytes())).count();
+            assert_eq!(ends, usize::from(expected[0] == 0), "a run ends once, when no step is missing: {arrivals}");
             assert_eq!([steps.lost(0), steps.early, steps.duplicates, steps.strays], expected, "{arrivals}");
         }
     }

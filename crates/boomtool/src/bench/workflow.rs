@@ -1,16 +1,18 @@
 //! `bench workflow`: how many short runs go through in a second, and how long a long one and a wide one take.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
+use tokio::sync::Semaphore;
 
 use super::account::{histogram, rate};
 use super::args::{LoadArgs, WorkflowBench};
-use super::load::{count, micros};
+use super::load::{PATIENCE, count, is_overloaded, micros, pause_if_overloaded};
 use super::local::Nodes;
 use super::report::{Counts, Report};
 use super::steps::Steps;
@@ -18,7 +20,7 @@ use super::{LINGER, LOOK_EVERY, configuration, listen, progress};
 use crate::ToolError;
 use crate::args::{Global, millis};
 use crate::output::note;
-use boomerang_client::Client;
+use boomerang_client::{Client, ClientError};
 use boomerang_receiver::{Percentiles, Received, Reply};
 use boomerang_task::Protocol;
 use boomerang_task::locks::Mutex;
@@ -26,6 +28,10 @@ use boomerang_wire::proto::{self, workflow_run::State};
 
 /// Requests under way while the ends of runs are checked, which is not timed.
 const CHECKS_AT_ONCE: usize = 32;
+
+/// Bounds of the pause before a start is sent again; it doubles from one to the other.
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(args: WorkflowBench, global: &Global) -> Result<Report, ToolError> {
     let WorkflowBench { runs, chain, fan_out, wait, own, load } = args;
@@ -96,9 +102,12 @@ impl Site {
             note(&format!("measuring {part}"));
         }
         let steps = Arc::new(Mutex::new(Steps::new(runs, widths)));
-        let shared = steps.clone();
+        let room = Arc::new(Semaphore::new(self.under_way_max()));
+        let (shared, freed) = (steps.clone(), room.clone());
         let take = move |received: &Received| {
-            shared.lock().take(&received.payload);
+            if shared.lock().take(&received.payload) {
+                freed.add_permits(1);
+            }
             Reply::Accept.into()
         };
         let (receiver, callback) = listen(&self.load, Protocol::Http, take).await?;
@@ -108,7 +117,7 @@ impl Site {
 
         let before = self.nodes.reading().await?;
         let began = Instant::now();
-        let started = self.start(&name, runs, totals).await;
+        let started = self.start(&name, runs, &room, totals).await;
         let (expected, all_started) = ((started.len() * steps.lock().per_run()) as u64, Instant::now());
         let goes_on = || {
             let steps = steps.lock();
@@ -149,24 +158,34 @@ impl Site {
         Ok(Value::Object(result))
     }
 
-    /// The ids of the runs that were acknowledged, by their numbers.
-    async fn start(&self, name: &str, runs: usize, totals: &mut Totals) -> BTreeMap<usize, String> {
+    /// Most runs between their start and their last step.
+    fn under_way_max(&self) -> usize {
+        self.clients.len() * self.load.inflight as usize
+    }
+
+    /// The ids of the runs that were acknowledged, by their numbers. Each takes a permit of `room`; when none comes
+    /// within the wait, the rest are not started.
+    async fn start(&self, name: &str, runs: usize, room: &Semaphore, totals: &mut Totals) -> BTreeMap<usize, String> {
+        let has_room = || async {
+            let Ok(Ok(permit)) = tokio::time::timeout(self.wait, room.acquire()).await else { return false };
+            permit.forget();
+            true
+        };
         let start = |number: usize| async move {
-            // With a key, the client may ask again after a fault.
-            let dedup_key = if self.load.faults { number.to_string() } else { String::new() };
+            let dedup_key = format!("{name}-{number}");
             let input = format!("{{\"number\":{number}}}");
             let request = proto::StartWorkflowRequest { name: name.to_owned(), input, dedup_key, ..Default::default() };
             let sent = Instant::now();
-            (number, self.clients[number % self.clients.len()].call(request).await, sent.elapsed())
+            (number, start_patiently(&self.clients[number % self.clients.len()], request).await, sent.elapsed())
         };
         let mut answers =
-            stream::iter(0..runs).map(start).buffer_unordered(self.clients.len() * self.load.inflight as usize);
+            pin!(stream::iter(0..runs).take_while(|_| has_room()).map(start).buffer_unordered(self.under_way_max()));
         let mut started = BTreeMap::new();
         while let Some((number, answer, latency)) = answers.next().await {
             match answer {
-                Ok(answer) => {
+                Ok(run_id) => {
                     totals.latency_us.saturating_record(micros(latency));
-                    started.insert(number, answer.run_id);
+                    started.insert(number, run_id);
                 }
                 Err(error) => count(&mut totals.failures, &error, 1),
             }
@@ -199,6 +218,21 @@ impl Site {
     }
 }
 
+/// The id of the run. A start that found no room or got no answer is sent again: its key keeps it to one run.
+async fn start_patiently(client: &Client, request: proto::StartWorkflowRequest) -> Result<String, ClientError> {
+    let (began, mut backoff) = (Instant::now(), BACKOFF_MIN);
+    loop {
+        match client.call(request.clone()).await {
+            Err(error) if (is_overloaded(&error) || error.is_unknown()) && began.elapsed() < PATIENCE => {
+                pause_if_overloaded(&error).await;
+                tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
+                backoff = (backoff * 2).min(BACKOFF_MAX);
+            }
+            answer => return answer.map(|answer| answer.run_id),
+        }
+    }
+}
+
 /// Stages of these widths in a row, with the payloads that [`Steps::take`] reads.
 fn definition(widths: &[usize], url: &str, padding: usize) -> Value {
     let mut steps = Vec::new();
@@ -216,4 +250,28 @@ fn definition(widths: &[usize], url: &str, padding: usize) -> Value {
         steps.push(step);
     }
     json!({ "steps": steps })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use boomerang_client::Options;
+    use boomerang_client::fake::{self, Fake};
+    use boomerang_wire::proto::{Status, boomerang_envelope::Payload};
+
+    #[tokio::test]
+    async fn a_start_is_repeated_with_its_key_until_the_answer_is_final() {
+        let fake = Fake::start().await;
+        let options = Options { wait_for_room: false, ..fake.options() };
+        let mut statuses = [Status::Overloaded, Status::Overloaded, Status::NotFound].into_iter();
+        fake.serve(move |request| match request {
+            Payload::StartWorkflowRequest(start) if start.dedup_key == "k" => {
+                fake::refused(statuses.next().unwrap(), "no")
+            }
+            _ => fake::refused(Status::InvalidRequest, "not in this test"),
+        });
+        let client = Client::connect(options).await.unwrap();
+        let request = proto::StartWorkflowRequest { dedup_key: "k".into(), ..Default::default() };
+        assert_eq!(start_patiently(&client, request).await.unwrap_err().status(), Some(Status::NotFound));
+    }
 }
