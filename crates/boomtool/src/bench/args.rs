@@ -325,13 +325,17 @@ pub struct FireBench {
     after_help = "\
 Examples:
   boomtool bench drain --tasks 100000 --json
+  boomtool bench drain --tasks 50000 --protocol http
   boomtool bench drain --tasks 50000 --nodes 3 --boomerang target/release/boomerang"
 )]
 pub struct DrainBench {
     /// How many tasks
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..))]
     pub tasks: u64,
-    /// Time between the first registration and the due instant [default: 2s, and 1s more for every 5,000 tasks]
+    /// How they are delivered
+    #[arg(long, value_name = "PROTOCOL", default_value = "tcp")]
+    pub protocol: ProtocolArg,
+    /// Time between the first registration and the due instant [default: 1s, and twice what a timed sample suggests]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub lead: Option<Duration>,
     /// How long after the due instant deliveries are waited for

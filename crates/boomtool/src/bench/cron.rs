@@ -6,8 +6,7 @@ use serde_json::json;
 
 use super::account::{Judgement, Schedule};
 use super::args::CronBench;
-use super::drain::lead_for;
-use super::load::{now_ms, schedule_name};
+use super::load::{lead_for, now_ms, schedule_name};
 use super::local::Nodes;
 use super::report::Report;
 use super::{Bench, LINGER, LOOK_EVERY, configuration};

@@ -1,7 +1,5 @@
 //! `bench drain`: how fast tasks go out that are all due at one instant.
 
-use std::time::Duration;
-
 use serde_json::{Map, json};
 
 use super::super::ToolError;
@@ -14,17 +12,18 @@ use super::report::Report;
 use super::{Bench, configuration};
 use boomerang_task::Protocol;
 
-/// How fast a node is trusted to register, when no `--lead` is given.
-const REGISTERED_PER_MS: u64 = 5;
-const LEAD_MS_MIN: u64 = 2_000;
-
 pub(super) async fn run(args: DrainBench, global: &Global) -> Result<Report, ToolError> {
-    let DrainBench { tasks, lead, wait, own, load } = args;
+    let DrainBench { tasks, protocol, lead, wait, own, load } = args;
+    let protocol = Protocol::from(protocol);
     let nodes = Nodes::of(own, global, load.quiet).await?;
-    let lead = lead.unwrap_or_else(|| lead_for(tasks));
-    let own = json!({ "tasks": tasks, "lead_ms": millis(lead), "wait_ms": millis(wait) });
+    let bench = Bench::start(&load, &nodes, protocol, tasks).await?;
+    let lead = match lead {
+        Some(lead) => lead,
+        None => bench.lead(tasks).await,
+    };
+    let own =
+        json!({ "tasks": tasks, "protocol": protocol.to_string(), "lead_ms": millis(lead), "wait_ms": millis(wait) });
     let configuration = configuration(&load, nodes.configuration(), own);
-    let bench = Bench::start(&load, &nodes, Protocol::Tcp, tasks).await?;
     let begun = nodes.reading().await?;
     let schedule = Schedule::Spread { first_ms: now_ms() + millis(lead), spread_ms: 0, tasks };
     let registering = bench.register("registering", tasks, schedule).await;
@@ -37,18 +36,4 @@ pub(super) async fn run(args: DrainBench, global: &Global) -> Result<Report, Too
     own.extend(cost);
     own.insert("cleaned_up".to_owned(), bench.finish(judgement.lost.clone()).await);
     Ok(Report::of_deliveries("drain", configuration, registering, judgement, load.faults, own))
-}
-
-pub(super) fn lead_for(tasks: u64) -> Duration {
-    Duration::from_millis(LEAD_MS_MIN + tasks / REGISTERED_PER_MS)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_lead_grows_with_the_tasks() {
-        assert_eq!([0, 5_000, 100_000].map(lead_for), [2, 3, 22].map(Duration::from_secs));
-    }
 }

@@ -385,6 +385,11 @@ pub(super) fn schedule_name(number: u64) -> String {
     format!("boomtool-bench-{}-{number}", std::process::id())
 }
 
+/// Time enough to register so many schedules or jobs, at 5,000 a second.
+pub(super) fn lead_for(tasks: u64) -> Duration {
+    Duration::from_millis(2_000 + tasks / 5)
+}
+
 pub(super) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
@@ -392,6 +397,11 @@ pub(super) fn micros(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_lead_grows_with_the_tasks() {
+        assert_eq!([0, 5_000, 100_000].map(lead_for), [2, 3, 22].map(Duration::from_secs));
+    }
 
     #[test]
     fn the_times_of_phases_add_up() {

@@ -56,6 +56,13 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long after the last delivery one more is waited for, which would be a duplicate.
 const LINGER: Duration = Duration::from_millis(300);
 
+/// Due in a day: beyond the window, and after the end of any bench.
+const FAR_AWAY: Schedule = Schedule::In(24 * 3_600_000);
+
+/// Most tasks that are registered only to see how long that takes.
+const SAMPLE_MAX: u64 = 10_000;
+const LEAD_MIN: Duration = Duration::from_secs(1);
+
 pub(super) async fn run(command: BenchCommand, context: &Context) -> Result<(), ToolError> {
     let starts_nodes = command.starts_nodes();
     let running = Box::pin(async {
@@ -150,6 +157,15 @@ impl Bench {
     async fn register(&self, phase: &'static str, tasks: u64, schedule: Schedule) -> Registering {
         self.progress.phase(phase, tasks);
         load::register(&self.clients, &self.shape, tasks, schedule, &self.progress).await
+    }
+
+    /// Time enough to register so many tasks: twice what a sample suggests, which is cancelled again, and a rest.
+    async fn lead(&self, tasks: u64) -> Duration {
+        let sample = tasks.clamp(1, SAMPLE_MAX);
+        let Registering { acknowledged, took, .. } = self.register("timing a sample", sample, FAR_AWAY).await;
+        self.progress.phase("cancelling the sample", sample);
+        load::cancel(&self.clients, acknowledged.into_iter().map(|(id, _)| id).collect(), &self.progress).await;
+        LEAD_MIN + took.mul_f64(2.0 * tasks as f64 / sample as f64)
     }
 
     /// Waits until all of these have come, at most until `wait` after the last of them is due.
@@ -383,7 +399,7 @@ mod tests {
     async fn what_does_not_come_is_lost_and_taken_back() {
         for line in [
             "fire --tasks 5 --spread 1ms --lead 0s --wait 0s --pending 20 --protocol udp",
-            "drain --tasks 5 --lead 0s --wait 0s",
+            "drain --tasks 5 --lead 0s --wait 0s --protocol http",
         ] {
             let (report, result) = bench(line, &node(u64::MAX).await).await;
             assert_eq!(result.unwrap_err(), "5 of 5 acknowledged were lost", "{line}");

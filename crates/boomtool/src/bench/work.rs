@@ -12,8 +12,7 @@ use tokio::task::JoinSet;
 
 use super::account::{Arrival, Arrivals, Schedule, rate};
 use super::args::WorkBench;
-use super::drain::lead_for;
-use super::load::{PATIENCE, Payloads, Registering, count, merge, micros, now_ms, pause_if_overloaded};
+use super::load::{PATIENCE, Payloads, Registering, count, lead_for, merge, micros, now_ms, pause_if_overloaded};
 use super::local::Nodes;
 use super::progress::Progress;
 use super::report::Report;
