@@ -119,8 +119,15 @@ release: setup ## Build what is shipped (not jepsen, whose simulation wants anot
 	@$(BENCH_BIN)/boomtool manual $(BENCH_BIN)/man1
 	@for shell in bash zsh fish; do $(BENCH_BIN)/boomtool completions $$shell >$(BENCH_BIN)/completions/boomtool.$$shell; done
 
-bench: release ## Measure: scripts/bench.sh, release build, results as JSON lines
-	@BIN=$(BENCH_BIN) scripts/bench.sh
+bench: release ## Measure the table of docs/PERFORMANCE.md against its goals (ARGS='--scale 0.1 --rows single,drain')
+	@BIN=$(BENCH_BIN) scripts/bench.sh $(ARGS)
+
+.PHONY: bench-more profile
+bench-more: release ## Measure what that table leaves out, as JSON lines: protocols, TLS, keys, lists, jobs, workflows, cron
+	@BIN=$(BENCH_BIN) scripts/bench-more.sh
+
+profile: release ## Draw flame graphs into docs/perf (ARGS='single drain'; needs perf)
+	@BIN=$(BENCH_BIN) scripts/profile.sh $(ARGS)
 
 .PHONY: panel-e2e
 panel-e2e: $(if $(PANEL_BIN),,release build) ## Drive the panel in Chromium against three nodes with a million tasks: docs/PANEL.md

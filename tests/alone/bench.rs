@@ -42,6 +42,15 @@ fn a_cluster_lives_as_long_as_the_bench_and_says_what_it_cost() {
 }
 
 #[test]
+fn the_table_has_a_figure_for_each_chosen_row() {
+    let _alone = alone();
+    let table = bench("table --nodes 1 --shards 2 --scale 0.001 --rows alone,fire,window,bulk,growth,memory");
+    let figures = table["figures"].as_array().unwrap();
+    assert_eq!(figures.len(), 8, "{figures:?}");
+    assert!(figures.iter().all(|figure| figure["value"].is_number() && figure["met"].is_boolean()), "{figures:?}");
+}
+
+#[test]
 fn one_node_is_alone() {
     let _alone = alone();
     let report = bench("drain --nodes 1 --shards 2 --tasks 1000 --lead 2s --node-flag=--window=10m");

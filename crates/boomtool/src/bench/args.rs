@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, ValueEnum, value_parser};
 
 use super::super::args::{parse_bytes, parse_timeout};
@@ -12,6 +13,19 @@ use boomerang_task::when::parse_duration;
 /// What can be measured.
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
+    /// All figures that Boomerang has goals for, on one node and on three; starts nodes of its own
+    ///
+    /// Prints a table in Markdown, or with --json one object that also has the report behind each figure. The nodes'
+    /// data is below $TMPDIR, which must be on a real disk with 15 GB free. docs/PERFORMANCE.md has the method.
+    ///
+    /// Exit code 1: a task was lost, came early or twice, or a row failed; the other rows are printed all the same. A
+    /// missed goal is only shown.
+    #[command(after_help = "\
+Examples:
+  boomtool bench table --save table.json
+  boomtool bench table --scale 0.1 --nodes 1 --rows single,drain --boomerang old/boomerang
+  boomtool bench table --scale 10 --nodes 1 --rows growth,memory,restart    # 100,000,000 pending")]
+    Table(TableBench),
     /// How fast tasks are stored, and how long each one takes
     Register(RegisterBench),
     /// How late deliveries are, at a steady rate
@@ -88,7 +102,8 @@ impl BenchCommand {
             | BenchCommand::Cron(CronBench { own, .. })
             | BenchCommand::Workflow(WorkflowBench { own, .. })
             | BenchCommand::Drain(DrainBench { own, .. }) => own.nodes.is_some(),
-            BenchCommand::Fair(_)
+            BenchCommand::Table(_)
+            | BenchCommand::Fair(_)
             | BenchCommand::List(_)
             | BenchCommand::Idle(_)
             | BenchCommand::Failover(_)
@@ -201,6 +216,77 @@ pub struct OwnArgs {
     /// The server they run.
     #[command(flatten)]
     pub server: ServerArgs,
+}
+
+/// A row of `bench table`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Row {
+    /// Registrations one by one, on 64 connections
+    Single,
+    /// Registrations in batches of 1,000
+    Bulk,
+    /// Latency of a lone registration
+    Alone,
+    /// Lateness at 1,000 tasks a second, beside a million
+    Lateness,
+    /// Lateness at 20,000 tasks a second
+    Fire,
+    /// 50,000 tasks due at one instant, by TCP and by HTTP
+    Drain,
+    /// Memory with a million tasks in the window
+    Window,
+    /// Memory with ten million beyond it
+    Memory,
+    /// First callback after kill -9 with ten million; on three nodes, the gap of a failover
+    Restart,
+    /// The timing wheel beside its rivals; needs --wheel
+    Wheel,
+    /// Rate of registrations on the way to ten million
+    Growth,
+    /// Bytes written for a task that is registered and fired
+    Disk,
+}
+
+/// `bench table`.
+#[derive(Debug, Args)]
+pub struct TableBench {
+    /// Rows to measure, separated by commas [default: all]
+    #[arg(long, value_name = "ROWS", value_delimiter = ',')]
+    pub rows: Vec<Row>,
+    /// Columns to measure: one node, three, or both
+    #[arg(long, value_name = "N", value_delimiter = ',', default_value = "1,3")]
+    #[arg(value_parser = PossibleValuesParser::new(["1", "3"]).try_map(|nodes| nodes.parse::<u16>()))]
+    pub nodes: Vec<u16>,
+    /// Factor for all numbers of tasks, from 0.0001 to 10; rates of firing stay as they are
+    #[arg(long, value_name = "FACTOR", default_value_t = 1.0, value_parser = parse_scale)]
+    pub scale: f64,
+    /// The program built from benches/wheel.rs; without it the wheel is not measured
+    #[arg(long, value_name = "FILE", required_if_eq("rows", "wheel"))]
+    pub wheel: Option<PathBuf>,
+    /// Also write the JSON into this file
+    #[arg(long, value_name = "FILE")]
+    pub save: Option<PathBuf>,
+    /// No progress on standard error
+    #[arg(long)]
+    pub quiet: bool,
+    #[command(flatten)]
+    pub server: ServerArgs,
+}
+
+impl TableBench {
+    /// Whether one of these rows is asked for.
+    pub fn wants(&self, rows: &[Row]) -> bool {
+        self.rows.is_empty() || rows.iter().any(|row| self.rows.contains(row))
+    }
+
+    /// A number of tasks at the chosen scale, at least 1.
+    pub fn scaled(&self, tasks: u64) -> u64 {
+        ((tasks as f64 * self.scale).round() as u64).max(1)
+    }
+}
+
+fn parse_scale(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|scale| (0.0001..=10.0).contains(scale)).ok_or("is not a number from 0.0001 to 10")
 }
 
 /// `bench register`.

@@ -96,6 +96,12 @@ fn memory(process: u32, name: &str) -> u64 {
     line.trim().trim_end_matches("kB").trim().parse::<u64>().unwrap_or(0) * 1024
 }
 
+/// The bytes that a process has sent to disk, in whole pages; 0 where the system does not count them.
+pub(super) fn written_bytes(process: u32) -> u64 {
+    let counts = std::fs::read_to_string(format!("/proc/{process}/io")).unwrap_or_default();
+    metric(&counts, "write_bytes:").unwrap_or(0)
+}
+
 /// The processor time that a process has used; 0 of one that is not there.
 pub(super) fn processor_ms(process: u32) -> u64 {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();

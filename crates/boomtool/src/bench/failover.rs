@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::{Map, json};
+use tokio::task::JoinSet;
 
 use super::super::ToolError;
 use super::super::args::{Global, millis};
@@ -41,17 +42,45 @@ pub(super) async fn run(args: FailoverBench, global: &Global) -> Result<Report, 
     let room = rate * (LEAD + (pause + LEAD) * u32::from(kills)).as_secs();
     let bench = Bench::connect(&load, options, Protocol::Tcp, room).await?;
     let waiting = bench.register("registering pending", pending, Schedule::In(millis(PENDING_DELAY))).await;
+    let mut report = measure(&mut cluster, bench, Plan { kills, rate, pause: Some(pause), wait }).await?;
+    report.more.extend([
+        ("pending_acknowledged".to_owned(), json!(waiting.acknowledged.len())),
+        ("pending_failures".to_owned(), json!(waiting.failures)),
+    ]);
+    Ok(Report { configuration, ..report })
+}
+
+/// The kills, and the tasks that fire meanwhile.
+pub(super) struct Plan {
+    pub kills: u16,
+    /// Tasks a second.
+    pub rate: u64,
+    /// Time between a node's return and the next kill; `None`: until it leads its share again.
+    pub pause: Option<Duration>,
+    /// Time after the last due instant until what has not come is lost.
+    pub wait: Duration,
+}
+
+/// Kills the nodes in turn, whatever they hold already.
+pub(super) async fn measure(cluster: &mut LocalCluster, bench: Bench, plan: Plan) -> Result<Report, ToolError> {
+    let Plan { kills, rate, pause, wait } = plan;
     // Without keys each slice would lie in one shard, and a shard could be silent for seconds without a fault.
     let bench = Arc::new(bench.with_batches(1, true));
 
     let stop = Arc::new(AtomicBool::new(false));
-    let feeding = tokio::spawn(feed(bench.clone(), rate, stop.clone()));
+    // In a set, so that it ends with an error here.
+    let mut feeding = JoinSet::new();
+    feeding.spawn(feed(bench.clone(), rate, stop.clone()));
     // Until what was registered first is due.
-    tokio::time::sleep(LEAD + pause).await;
+    tokio::time::sleep(LEAD).await;
     let mut gaps = histogram();
-    let mut rounds = Vec::new();
+    let (mut rounds, mut wrong) = (Vec::new(), Vec::new());
     for kill in 0..kills {
-        let victim = usize::from(kill % nodes);
+        match pause {
+            Some(pause) => tokio::time::sleep(pause).await,
+            None => cluster.settle().await?,
+        }
+        let victim = usize::from(kill) % cluster.addresses().len();
         let slots = bench.clients[0].slots().await?;
         let led = bench.clients[0].shards_led_at(&cluster.addresses()[victim]).await?;
         let before = terms(&slots, &bench.arrivals.since(0));
@@ -62,6 +91,13 @@ pub(super) async fn run(args: FailoverBench, global: &Global) -> Result<Report, 
         for gap_us in round.values() {
             gaps.saturating_record(*gap_us);
         }
+        if round.len() < led.len() {
+            wrong.push(format!(
+                "{} shards of node {} were not seen to fire again",
+                led.len() - round.len(),
+                victim + 1
+            ));
+        }
         rounds.push(json!({
             "node": victim + 1,
             "shards": led.len(),
@@ -70,21 +106,17 @@ pub(super) async fn run(args: FailoverBench, global: &Global) -> Result<Report, 
             "took_ms": millis(killed.elapsed()),
         }));
         cluster.restart(victim).await?;
-        tokio::time::sleep(pause).await;
     }
     stop.store(true, Ordering::Relaxed);
-    let registering = feeding.await.expect("the feeder does not panic");
+    let registering = feeding.join_all().await.remove(0);
     let judgement = bench.wait(&registering.acknowledged, wait).await;
     let own = Map::from_iter([
         ("gap_us".to_owned(), json!(Percentiles::of(&gaps))),
         ("gaps".to_owned(), json!(gaps.len())),
         ("rounds".to_owned(), json!(rounds)),
-        ("pending_acknowledged".to_owned(), json!(waiting.acknowledged.len())),
-        ("pending_failures".to_owned(), json!(waiting.failures)),
     ]);
-    let report = Report::of_deliveries("failover", configuration, registering, judgement, true, own);
-    drop(cluster);
-    Ok(report)
+    let configuration = json!({ "kills": kills, "rate": rate });
+    Ok(Report { wrong, ..Report::of_deliveries("failover", configuration, registering, judgement, true, own) })
 }
 
 const PENDING_DELAY: Duration = Duration::from_secs(3600);

@@ -6,13 +6,11 @@ use serde_json::{Map, json};
 
 use super::super::ToolError;
 use super::super::args::{Global, millis};
-use super::account::{Schedule, rate, rounded};
+use super::account::{Schedule, rounded};
 use super::args::IdleBench;
-use super::load::micros;
 use super::local::LocalCluster;
-use super::report::{Counts, Report};
+use super::report::Report;
 use super::{Bench, configuration};
-use boomerang_receiver::Percentiles;
 use boomerang_task::Protocol;
 
 /// In each request: how fast they are stored is not the question.
@@ -45,7 +43,6 @@ pub(super) async fn run(args: IdleBench, global: &Global) -> Result<Report, Tool
     tokio::time::sleep(REST).await;
     let after_start = cluster.memory_bytes();
     let mib = |bytes: u64| json!(rounded(bytes as f64 / (1024.0 * 1024.0), 1));
-    let acknowledged = registering.acknowledged.len() as u64;
     let more = Map::from_iter([
         ("start_ms".to_owned(), json!({ "empty": millis(started), "again": millis(again) })),
         ("core_percent".to_owned(), json!(rounded(used_ms as f64 * 100.0 / millis(time) as f64, 2))),
@@ -54,16 +51,5 @@ pub(super) async fn run(args: IdleBench, global: &Global) -> Result<Report, Tool
             json!({ "at_once": mib(at_once), "rested": mib(rested), "after_start": mib(after_start) }),
         ),
     ]);
-    Ok(Report {
-        bench: "idle",
-        configuration,
-        counts: Counts { sent: registering.sent, acknowledged, refused: registering.refused, ..Default::default() },
-        per_second: rate(acknowledged, micros(registering.took)),
-        latency_us: Percentiles::of(&registering.latency_us),
-        lateness_us: None,
-        faults: load.faults,
-        wrong: Vec::new(),
-        more,
-        failures: registering.failures,
-    })
+    Ok(Report { faults: load.faults, ..Report::of_registrations("idle", configuration, registering, more) })
 }

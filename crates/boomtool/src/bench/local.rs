@@ -231,6 +231,12 @@ impl LocalCluster {
 
     /// Stops all nodes in order, and starts them on what they hold. Returns how long the start took.
     pub async fn start_again(&mut self) -> Result<Duration, ToolError> {
+        self.stop_all().await?;
+        self.start_all().await
+    }
+
+    /// Stops all nodes at once, in good order.
+    pub async fn stop_all(&self) -> Result<(), ToolError> {
         for process in self.processes() {
             process.signal(Signal::TERM);
         }
@@ -239,7 +245,7 @@ impl LocalCluster {
                 return Err(ToolError::Undone(format!("a node does not stop within {STOPPED_WITHIN:?}")));
             }
         }
-        self.start_all().await
+        Ok(())
     }
 
     /// How long the first start took until the last of them was ready.
@@ -248,7 +254,7 @@ impl LocalCluster {
     }
 
     /// Waits until each node leads its share: a load that begins earlier is measured while leaders move.
-    async fn settle(&self) -> Result<(), ToolError> {
+    pub async fn settle(&self) -> Result<(), ToolError> {
         let deadline = Instant::now() + SETTLED_WITHIN;
         let (mut last, mut since) = (self.leaders().await?, Instant::now());
         loop {
@@ -336,6 +342,12 @@ impl LocalCluster {
     /// The resident memory of the node that has most.
     pub fn memory_bytes(&self) -> u64 {
         self.processes().map(|process| cost::memory_bytes(process.pid())).max().unwrap_or(0)
+    }
+
+    /// A count that grows by what the nodes write to disk, also while they stop: Linux adds the count of a process
+    /// that has ended to its parent's.
+    pub fn written_bytes(&self) -> u64 {
+        self.processes().map(Process::pid).chain([std::process::id()]).map(cost::written_bytes).sum()
     }
 
     /// The largest resident memory that each node ever had, by its number.

@@ -8,6 +8,7 @@
 //! - `fair`: whether one client's load keeps another waiting; `list`: whether pages take longer beside many tasks
 //! - `idle`: looks at nodes of its own that have nothing to do; `failover`: kills nodes of a cluster of its own; `overload`: offers one more than it carries; `logins`: guesses at
 //!   passwords beside a load; `soak`: all of it for hours
+//! - `table`: the figures that we have goals for, all in one run
 //! - `local`: nodes of its own, for any bench that is to have them; `cost`: what they counted, and used of the processors
 //! - `load`: registers and cancels with many requests under way
 //! - `account`: what was acknowledged against what came; `steps`: the same for workflows
@@ -32,6 +33,7 @@ mod register;
 mod report;
 mod soak;
 mod steps;
+mod table;
 mod work;
 mod workflow;
 
@@ -66,7 +68,8 @@ const LEAD_MIN: Duration = Duration::from_secs(1);
 pub(super) async fn run(command: BenchCommand, context: &Context) -> Result<(), ToolError> {
     let starts_nodes = command.starts_nodes();
     let running = Box::pin(async {
-        match command {
+        let report = match command {
+            BenchCommand::Table(args) => return Box::pin(table::run(args, context)).await,
             BenchCommand::Register(args) => register::run(args, &context.global).await,
             BenchCommand::Fire(args) => fire::run(args, &context.global).await,
             BenchCommand::Drain(args) => drain::run(args, &context.global).await,
@@ -80,15 +83,15 @@ pub(super) async fn run(command: BenchCommand, context: &Context) -> Result<(), 
             BenchCommand::Overload(args) => overload::run(args, &context.global).await,
             BenchCommand::Logins(args) => logins::run(args, &context.global).await,
             BenchCommand::Soak(args) => soak::run(args, &context.global).await,
-        }
+        }?;
+        report.print(&context.output)?;
+        report.verdict()
     });
-    let report = tokio::select! {
-        report = running => report?,
+    tokio::select! {
+        result = running => result,
         // Its nodes would outlive it.
-        () = interrupted(), if starts_nodes => return Err(ToolError::Undone("interrupted".into())),
-    };
-    report.print(&context.output)?;
-    report.verdict()
+        () = interrupted(), if starts_nodes => Err(ToolError::Undone("interrupted".into())),
+    }
 }
 
 /// Connections to the node, and the receiver of what it fires.

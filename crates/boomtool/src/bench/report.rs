@@ -7,8 +7,8 @@ use serde_json::{Map, Value, json};
 use super::super::ToolError;
 use super::super::args::millis;
 use super::super::output::{Output, note};
-use super::account::{Judgement, rounded};
-use super::load::Registering;
+use super::account::{Judgement, rate, rounded};
+use super::load::{Registering, micros};
 use boomerang_receiver::Percentiles;
 
 /// Of tasks, or of timers.
@@ -45,6 +45,29 @@ pub(super) struct Report {
 }
 
 impl Report {
+    /// Of a bench that waits for no delivery. `more` is what only that bench knows.
+    pub fn of_registrations(
+        bench: &'static str,
+        configuration: Value,
+        registering: Registering,
+        more: Map<String, Value>,
+    ) -> Self {
+        let Registering { sent, acknowledged, refused, took, latency_us, failures, .. } = registering;
+        let acknowledged = acknowledged.len() as u64;
+        Self {
+            bench,
+            configuration,
+            counts: Counts { sent, acknowledged, refused, ..Default::default() },
+            per_second: rate(acknowledged, micros(took)),
+            latency_us: Percentiles::of(&latency_us),
+            lateness_us: None,
+            faults: false,
+            wrong: Vec::new(),
+            more,
+            failures,
+        }
+    }
+
     /// Of a bench whose tasks fire: what was sent, against what the receiver saw. `own` is what only that bench knows.
     pub fn of_deliveries(
         bench: &'static str,
@@ -117,7 +140,7 @@ impl Report {
         if wrong.is_empty() { Ok(()) } else { Err(ToolError::Undone(wrong.join(", "))) }
     }
 
-    fn object(&self) -> Value {
+    pub fn object(&self) -> Value {
         let Counts { sent, acknowledged, refused, fired, lost, early, duplicates } = self.counts;
         let mut object = self.more.clone();
         for (name, value) in [

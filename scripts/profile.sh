@@ -1,0 +1,65 @@
+#!/bin/bash
+# Flame graphs of a node and its load, as OUT/NAME.svg (default: docs/perf), each under 150 KB and with names of functions only.
+#
+#   scripts/profile.sh [single|bulk|drain|fire|workflow]...     # default: all
+#
+# BIN names the folder of the release binaries, PERCENT (100) scales the loads, HZ (99) is the samples a second. Needs perf, the right to
+# use it, and flamegraph.pl: Debian has them in linux-perf and libdevel-nytprof-perl; FLAMEGRAPH names another copy.
+set -euo pipefail
+
+BIN=${BIN:?the folder with boomerang and boomtool}
+: "${OUT:=$(dirname "$0")/../docs/perf}" "${PERCENT:=100}" "${HZ:=99}" "${FLAMEGRAPH:=/usr/share/perl5/Devel/NYTProf/flamegraph.pl}"
+BYTES_MAX=150000
+fail() { echo "error: $*" >&2 && exit 1; }
+command -v perf >/dev/null || fail "no perf: install linux-perf"
+[ -f "$FLAMEGRAPH" ] || fail "no $FLAMEGRAPH: install libdevel-nytprof-perl, or set FLAMEGRAPH"
+WORK=$(mktemp -d)
+trap 'rm -rf "$WORK"' EXIT
+
+# One line for each sample: program, thread, and the frames from the outside in. Left out are those that only start a thread or poll
+# a future, and all but the innermost of the kernel's.
+fold_stacks() {
+    perl -00 -ne '
+        my ($head, @lines) = split /\n/;
+        my ($thread, $pid) = $head =~ /^\s*(.*?)\s+(\d+)\s*$/ or next;
+        $tool = $pid if !$tool && $thread eq "boomtool";
+        my @frames;
+        for (@lines) {
+            my ($address, $name) = /^\s*(\w+) (.*)/ or next;
+            if ($address =~ /^ffff\w{12}$/) { @frames = ("kernel", $name) unless @frames; next }
+            $name =~ s/::\{\{closure\}\}|::h[0-9a-f]{16}$|\.llvm\.\d+//g;
+            $name =~ s/^<([\w:]+).*>(::\w+)$/$1$2/;
+            1 while $name =~ s/<[^<>]*>//g;
+            next if $name =~ m{/|^\[unknown\]};
+            next if @frames && $name =~ /^(tokio::(runtime|task)|std::(sys|thread|rt|panic)|core::(ops|future|pin)|start_thread|_*clone3?$)/;
+            $name =~ tr/;/,/;
+            unshift @frames, $name unless @frames && $frames[0] eq $name;
+        }
+        print join(";", $pid == $tool ? "load" : "node", $thread, @frames), " 1\n";'
+}
+
+[ $# -gt 0 ] || set -- single bulk drain fire workflow
+mkdir -p "$OUT"
+for name; do
+    case $name in
+        single) load=(register --tasks $((3000 * PERCENT)) --connections 64 --inflight 1) ;;
+        bulk) load=(register --tasks $((20000 * PERCENT)) --connections 2 --inflight 2 --batch 1000) ;;
+        drain) load=(drain --tasks $((3000 * PERCENT))) ;;
+        fire) load=(fire --tasks $((2000 * PERCENT)) --spread $((100 * PERCENT))ms --lead 5s) ;;
+        workflow) load=(workflow --runs $((200 * PERCENT)) --chain 0 --fan-out 0) ;;
+        *) fail "no load is called '$name': single, bulk, drain, fire or workflow" ;;
+    esac
+    perf record --quiet --no-buildid-cache --freq "$HZ" --call-graph dwarf,32768 --output "$WORK/samples" -- \
+        "$BIN/boomtool" bench "${load[@]}" --nodes 1 --quiet >&2
+    perf script --input "$WORK/samples" --no-inline --fields comm,pid,ip,sym | fold_stacks >"$WORK/stacks"
+    # Narrow frames are dropped until it fits.
+    for pixels in 1 2 3 4 6 9 14 20 40; do
+        perl "$FLAMEGRAPH" --hash --minwidth "$pixels" --title "boomtool bench ${load[*]}" <"$WORK/stacks" >"$WORK/graph"
+        if [ "$(wc -c <"$WORK/graph")" -lt "$BYTES_MAX" ]; then
+            cp "$WORK/graph" "$OUT/$name.svg"
+            echo "$OUT/$name.svg"
+            continue 2
+        fi
+    done
+    fail "the graph of $name does not fit into $BYTES_MAX bytes"
+done
