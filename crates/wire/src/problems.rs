@@ -47,7 +47,7 @@ problems! {
     /// The session has ended; nothing was done.
     SessionExpired = "session_expired", SessionExpired, "open a new session, and ask again";
     /// There is no such thing, or none of the asker's.
-    NotFound = "not_found", NotFound, "look whether it is done, cancelled or removed, and whether its id was copied whole";
+    NotFound = "not_found", NotFound, "look whether it is done, cancelled or removed, and whether its name or id is right";
     /// An attempt may be out already.
     TooLate = "too_late", TooLate, "wait until the attempt is settled, and ask again if it is still wanted";
     /// It was changed since it was read.
