@@ -1,13 +1,13 @@
 #!/bin/bash
 # The table of docs/PERFORMANCE.md: one line of JSON, then Markdown. Both stay in OUT (default: BIN) as table.json and table.md.
 # Arguments go to `boomtool bench table`, and the exit code is its own. BIN names the folder of the release binaries. WHEEL names
-# the program of benches/wheel.rs: unset, it is built; empty, the wheel is left out.
+# the program of crates/wheel/benches/wheel.rs: unset, it is built; empty, the wheel is left out.
 set -euo pipefail
 
 BIN=${BIN:?the folder with boomerang and boomtool}
 OUT=${OUT:-$BIN}
 if [ -z "${WHEEL+set}" ]; then
-    WHEEL=$(cargo bench -p boomerang --bench wheel --no-run --message-format=json-render-diagnostics |
+    WHEEL=$(cargo bench -p boomerang-wheel --bench wheel --no-run --message-format=json-render-diagnostics |
         sed -n 's|.*"executable":"\([^"]*/wheel-[^"/]*\)".*|\1|p')
     : "${WHEEL:?cargo did not name the bench that it built}"
 fi

@@ -28,7 +28,7 @@ fold_stacks() {
             my ($address, $name) = /^\s*(\w+) (.*)/ or next;
             if ($address =~ /^ffff\w{12}$/) { @frames = ("kernel", $name) unless @frames; next }
             $name =~ s/::\{\{closure\}\}|::h[0-9a-f]{16}$|\.llvm\.\d+//g;
-            $name =~ s/^<([\w:]+).*>(::\w+)$/$1$2/;
+            $name =~ s/^<([\w:]+).*>((::\w+)+)$/$1$2/;
             1 while $name =~ s/<[^<>]*>//g;
             next if $name =~ m{/|^\[unknown\]};
             next if @frames && $name =~ /^(tokio::(runtime|task)|std::(sys|thread|rt|panic)|core::(ops|future|pin)|start_thread|_*clone3?$)/;
