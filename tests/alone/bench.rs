@@ -42,6 +42,15 @@ fn a_cluster_lives_as_long_as_the_bench_and_says_what_it_cost() {
 }
 
 #[test]
+fn the_table_has_a_figure_for_each_chosen_row() {
+    let _alone = alone();
+    let table = bench("table --nodes 1 --shards 2 --scale 0.001 --rows alone,fire,window,bulk,growth,memory");
+    let figures = table["figures"].as_array().unwrap();
+    assert_eq!(figures.len(), 8, "{figures:?}");
+    assert!(figures.iter().all(|figure| figure["value"].is_number() && figure["met"].is_boolean()), "{figures:?}");
+}
+
+#[test]
 fn one_node_is_alone() {
     let _alone = alone();
     let report = bench("drain --nodes 1 --shards 2 --tasks 1000 --lead 2s --node-flag=--window=10m");
@@ -126,7 +135,7 @@ fn a_soak_restarts_nodes_and_goes_on_where_it_was_left() {
 #[test]
 fn every_step_of_short_long_and_wide_runs_arrives() {
     let _alone = alone();
-    let report = bench("workflow --nodes 1 --shards 2 --runs 20 --chain 10 --fan-out 300");
+    let report = bench("workflow --nodes 1 --shards 2 --runs 20 --chain 10 --fan-out 300 --inflight 2");
     assert_eq!((number(&report, "/acknowledged"), number(&report, "/fired")), (22.0, 372.0), "{report}");
 }
 
