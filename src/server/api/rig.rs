@@ -33,7 +33,7 @@ use crate::propose::DiskState;
 use crate::raft::dial::{Dial, Wire};
 use crate::raft::groups::Begin;
 use crate::raft::log_kept::LogKept;
-use crate::raft::{Observer, PeerNetwork};
+use crate::raft::{Groups, Observer, PeerNetwork};
 use crate::sealing::Keyring;
 use crate::server::Service;
 use crate::server::access::auth::{Auth, AuthError, Identity};
@@ -264,6 +264,18 @@ async fn sync(rounds: Rounds, mut syncs: watch::Receiver<bool>) {
     }
 }
 
+/// Begins a group, and returns when this node leads it.
+async fn lead(groups: &Groups, group: GroupId) {
+    let group = groups.host(group, Begin::Alone).await.unwrap();
+    let mut metrics = group.raft.metrics();
+    while group.leads(Duration::ZERO).is_none() {
+        // The metrics do not change when the node begins to trust its clock. A whole second, so that tests begin at one.
+        if let Ok(changed) = tokio::time::timeout(Duration::from_secs(1), metrics.changed()).await {
+            changed.unwrap();
+        }
+    }
+}
+
 impl Rig {
     /// Whose API key this is.
     pub async fn identity_of(&self, key: &str) -> Result<Identity, AuthError> {
@@ -323,11 +335,7 @@ impl Rig {
         let cluster = foundation.cluster.clone();
         cluster.set_node(NodeInfo::at(1, "here"));
         for group in [GroupId::CLUSTER, GroupId::of_shard(HERE)] {
-            let group = foundation.groups.host(group, Begin::Alone).await.unwrap();
-            let mut metrics = group.raft.metrics();
-            while group.leads(Duration::ZERO).is_none() {
-                metrics.changed().await.unwrap();
-            }
+            lead(&foundation.groups, group).await;
         }
         let (receivers, theirs) = watch::channel(Receivers::Accept);
         let (made, attempts) = watch::channel(0);
@@ -381,12 +389,7 @@ impl Rig {
 
     /// From here on this node leads the other shard, too.
     pub async fn with_all_shards(self) -> Self {
-        let groups = self.service.cluster.groups();
-        let group = groups.host(GroupId::of_shard(ELSEWHERE), Begin::Alone).await.unwrap();
-        let mut metrics = group.raft.metrics();
-        while group.leads(Duration::ZERO).is_none() {
-            metrics.changed().await.unwrap();
-        }
+        lead(self.service.cluster.groups(), GroupId::of_shard(ELSEWHERE)).await;
         self
     }
 

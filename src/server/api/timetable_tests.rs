@@ -137,8 +137,9 @@ async fn an_occurrence_cancels_the_job_of_the_one_before() {
     let task = Task { callback, ..schedule(&Timetable { overlap: Overlap::CancelPrevious, ..each_second() }) };
     rig.ask(&rig.client(), task).await.unwrap();
     reached(&rig, 3).await;
-    // Time passes only when nothing else is left to do.
-    sleep(Duration::from_millis(500)).await;
+    let list = proto::ListJobsRequest { queue: "mail".into(), ..Default::default() };
+    let jobs = async || rig.ask(&rig.client(), list.clone()).await.unwrap().jobs.len();
+    rig.until("the third job is submitted", async || (jobs().await == 3).then_some(())).await;
     let told: Vec<_> = ledger(&rig).await.iter().map(|one| (one.occurrence, one.reason())).collect();
     assert_eq!(told, [(0, Reason::Superseded), (1, Reason::Superseded)], "the third is under way, and no gap");
     let poll =
