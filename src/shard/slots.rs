@@ -25,6 +25,8 @@ use crate::sabotage::Fault;
 use crate::store::format::Format;
 use crate::store::keys::{Key, Parsed, parse_state};
 use crate::store::rows::{DedupRow, MovingRow, OwnedRow, SlotsRow, TaskRow, TimelineRow};
+use crate::store::run_keys::{Part, RunKey};
+use crate::store::run_rows::RunRow;
 use crate::store::work_keys::WorkKey;
 use crate::store::{StoreError, codec};
 use crate::task::{DedupHash, GroupId, InstantMs, Policy, Slot, SlotMove, SlotSet, Slots};
@@ -228,6 +230,10 @@ impl Shard<'_, '_> {
                     self.meta.dead_letters += 1;
                 }
                 Parsed::Work(WorkKey::Job(_)) => self.count_job(&codec::decode(&value)?, 1)?,
+                Parsed::Run(RunKey::Part(Part::Run, ..)) => {
+                    let run: RunRow = codec::decode(&value)?;
+                    self.count_run(run.spec.owner, 0, run.progress.kept_bytes)?;
+                }
                 Parsed::Timeline(due_ms, _) => self.meta.begins.schedule(*due_ms),
                 Parsed::ByLabel(owner, label, due_ms, _) => {
                     let row: TimelineRow = codec::decode(&value)?;
@@ -266,6 +272,10 @@ impl Shard<'_, '_> {
                     self.meta.pending -= 1;
                 }
                 Parsed::Work(WorkKey::Job(_)) => self.count_job(&self.rows.get(&key)?.expect("it is there"), -1)?,
+                Parsed::Run(RunKey::Part(Part::Run, ..)) => {
+                    let run: RunRow = self.rows.get(&key)?.expect("it is there");
+                    self.count_run(run.spec.owner, run.progress.kept_bytes, 0)?;
+                }
                 Parsed::DeadLetter(letter) => {
                     self.uncount_letter(*letter, &self.rows.get(&key)?.expect("it is there"))?;
                     self.meta.dead_letters -= 1;

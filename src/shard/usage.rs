@@ -66,6 +66,15 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
+    /// What a run keeps goes from `before` to `after` bytes.
+    pub(super) fn count_run(&mut self, owner: Owner, before: u64, after: u64) -> Result<(), StoreError> {
+        for of in owner.counted_for() {
+            let usage = self.usage(of)?;
+            usage.task_bytes = (usage.task_bytes + after).checked_sub(before).expect("a run that is there was counted");
+        }
+        Ok(())
+    }
+
     /// One has come, which says what it counts for, and was or will be written in `format`.
     pub(super) fn count_letter(&mut self, letter: &DeadLetterRow, format: Option<Format>) -> Result<(), StoreError> {
         let Some(bytes) = letter.counted_bytes else { return Ok(()) };
@@ -88,7 +97,7 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    fn usage(&mut self, of: Owner) -> Result<&mut UsageRow, StoreError> {
+    pub(super) fn usage(&mut self, of: Owner) -> Result<&mut UsageRow, StoreError> {
         use std::collections::btree_map::Entry;
         Ok(match self.usage.entry(of) {
             Entry::Occupied(known) => known.into_mut(),
@@ -103,7 +112,7 @@ impl Shard<'_, '_> {
         for (owner, usage) in std::mem::take(&mut self.usage) {
             let key = Key::usage(self.group, owner);
             match usage {
-                UsageRow { dead_letters: 0, tasks: 0, .. } => self.rows.delete(key),
+                UsageRow { dead_letters: 0, tasks: 0, task_bytes: 0, .. } => self.rows.delete(key),
                 _ => self.rows.put(key, &usage),
             }
         }

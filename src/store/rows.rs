@@ -415,7 +415,7 @@ pub struct UsageRow {
     /// Those that were stored since [`Format::QUOTAS`], without copies of dead letters.
     #[serde(skip)]
     pub tasks: u64,
-    /// Of their payloads.
+    /// Of their payloads and timetables, and of what workflow runs keep.
     #[serde(skip)]
     pub task_bytes: u64,
 }

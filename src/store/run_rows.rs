@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::codec::stored;
 use super::run_keys::{At, hash_of};
 use crate::task::workflow::{Child, Edges, Head, Step, StepNumber, StepState, Tally};
-use crate::task::{ClientId, DedupHash, InstantMs, Owner, Reach, Secret, TaskId, WorkflowName};
+use crate::task::{ClientId, DedupHash, InstantMs, Owner, Quota, Reach, Secret, TaskId, WorkflowName};
 
 /// Children in one [`ItemsRow`].
 pub const ITEMS_PER_PAGE: u32 = 128;
@@ -199,6 +199,21 @@ pub struct Progress {
     pub tasks_made: u64,
     /// Size of the payloads, items and outputs since the last start or retry.
     pub bytes: u64,
+    /// Approximate size of all that it has stored, which counts as its client's payload until the run is removed.
+    pub kept_bytes: u64,
+    /// As they were at its start or last retry.
+    pub quotas: RunQuotas,
+    /// Running steps and children that have made a task.
+    pub busy: u32,
+    /// Steps among which some wait for room in a quota.
+    pub held: Range<StepNumber>,
+}
+
+/// The quotas that a run counts against.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunQuotas {
+    pub client: Quota,
+    pub namespace: Quota,
 }
 
 /// How far a retry has come in setting steps back.
@@ -277,6 +292,10 @@ impl StepRow {
             report: None,
             cancel: None,
         }
+    }
+
+    pub fn has_made_task(&self) -> bool {
+        self.task.is_some() || self.alarm.is_some()
     }
 
     pub fn children(&self) -> u32 {

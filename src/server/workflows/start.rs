@@ -7,7 +7,7 @@ use futures::FutureExt;
 use rand::RngExt;
 
 use super::definitions::{blueprint, by_name, serial};
-use super::state::propose;
+use super::state::{propose, quotas_of};
 use crate::server::Service;
 use crate::server::access::auth::random_bytes;
 use crate::server::access::sessions::Session;
@@ -20,7 +20,7 @@ use crate::shard::runs::{Blueprint, NewRun, RunRefusal, RunReply, RunRequest};
 use crate::store::format::Format;
 use crate::store::run_keys::hash_of;
 use crate::store::run_rows::{Gate, RunSpec};
-use crate::task::workflow::{Json, NESTING_MAX};
+use crate::task::workflow::{Document, Json, NESTING_MAX};
 use crate::task::{DedupHash, GroupId, SLOTS, Slot, TaskId, WorkflowName};
 use crate::wire::problems::Code;
 use crate::wire::proto::detail::UsedUp;
@@ -31,6 +31,8 @@ use crate::{blocking, random};
 
 const KEY_BYTES_MAX: usize = 256;
 const SECRET_BYTES: usize = 16;
+/// The definition of a recalled run that has no room. It is stored all the same, and only has to hold its idempotency key.
+const PLACEHOLDER: &str = r#"{"steps": [{"id": "recalled", "sleep": 0}]}"#;
 
 /// A start that fits its workflow.
 struct Checked {
@@ -248,10 +250,15 @@ async fn store(
     // The sender has checked the same, so the definition has changed since: it has to look again.
     let checked = check(service, session, &request).await.ok();
     let checked = checked.filter(|checked| checked.gate.as_ref().is_none_or(|gate| gate.hash.slot() == slot));
-    let Checked { workflow, version, blueprint, input, gate } = checked.ok_or(RunRefusal::Busy)?;
-    let (owner, head) = (session.caller.owner, blueprint.head.clone());
-    let mut room = service.quotas.room(service, owner, 1, input.as_str().len()).await;
-    let place = room.place(input.as_str().len());
+    let Checked { workflow, version, mut blueprint, mut input, gate } = checked.ok_or(RunRefusal::Busy)?;
+    let (owner, bytes) = (session.caller.owner, blueprint.bytes + input.as_str().len());
+    let mut room = service.quotas.room(service, owner, 1, bytes).await;
+    let place = room.place(bytes);
+    if place.is_err() && request.recalled {
+        blueprint = Arc::new(Blueprint::from(Document::from_json(PLACEHOLDER)?.compile(&workflow, None)?));
+        input = blueprint.head.head.input(b"")?;
+    }
+    let head = blueprint.head.clone();
     let spec = RunSpec {
         owner,
         client: session.caller.client.clone(),
@@ -271,6 +278,7 @@ async fn store(
         head,
         input: input.as_str().to_owned().into(),
         plans: blueprint.parts[0].clone(),
+        quotas: quotas_of(service, owner),
         without_room: place.is_err() && !request.recalled,
         is_recalled: request.recalled,
     };

@@ -17,7 +17,7 @@ use crate::store::format::Format;
 use crate::store::keys::Key;
 use crate::store::overlay::get_row;
 use crate::store::run_keys::{At, Part};
-use crate::store::run_rows::{ITEMS_PER_PAGE, ItemsRow, PlanRow, RunRow, StepRow, ValueRow};
+use crate::store::run_rows::{ITEMS_PER_PAGE, ItemsRow, PlanRow, RunQuotas, RunRow, StepRow, ValueRow};
 use crate::task::workflow::{Step, StepNumber, Work};
 use crate::task::{GroupId, Invalid, Owner, Right, TaskId};
 use crate::wire::problems::Code;
@@ -49,6 +49,10 @@ pub(super) async fn propose(service: &Service, group: GroupId, request: RunReque
         Reply::Run(reply) => Ok(reply),
         other => unreachable!("a request about workflows is never answered with {other:?}"),
     }
+}
+
+pub(super) fn quotas_of(service: &Service, owner: Owner) -> RunQuotas {
+    RunQuotas { client: service.quotas.of(owner), namespace: service.quotas.of(Owner::everybody_in(owner.namespace)) }
 }
 
 pub(super) fn run_id(text: &str) -> Result<TaskId, Problem> {

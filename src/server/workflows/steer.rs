@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::show::whole;
-use super::state::{self, Run, propose};
+use super::state::{self, Run, propose, quotas_of};
 use crate::blocking;
 use crate::server::Service;
 use crate::server::access::sessions::Session;
@@ -103,8 +103,9 @@ pub(in crate::server) async fn retry(
         // A failed child of a failed step runs again in any case.
         _ => None,
     };
-    let room = service.quotas.room(service, run.row.spec.owner, 1, 0).await.whole()?;
-    steer(&run, session, Steer::Retry(from)).await?;
+    // One byte, so that a full quota of bytes refuses it.
+    let room = service.quotas.room(service, run.row.spec.owner, 1, 1).await.whole()?;
+    steer(&run, session, Steer::Retry(from, quotas_of(service, run.row.spec.owner))).await?;
     drop(room);
     run.wait_until(WAIT_SLICE, |run| Ok(run.row.progress.rewind.is_none())).await.map_err(unconfirmed)?;
     Ok(proto::RetryWorkflowRunResponse { run: Some(whole(&run).map_err(unconfirmed)?), ..Default::default() })

@@ -256,3 +256,13 @@ async fn another_producer_decides_only_approvals_that_name_it() {
     rig.ask(&rig.stranger(), reject("named")).await.unwrap();
     assert_eq!(ended(&rig, &run_id).await.reason, "step 'named' failed: rejected by stranger");
 }
+
+#[tokio::test(start_paused = true)]
+async fn ended_runs_use_up_a_quota_of_bytes() {
+    let rig = rig().await;
+    let quota = Some(proto::Quota { payload_bytes: 2_000, ..Default::default() });
+    rig.ask(&rig.admin(), proto::QuotaRequest { quota, ..Default::default() }).await.unwrap();
+    let wide = ended(&rig, &run(&rig, json!({"steps": [{"id": "a", "for_each": 100, "sleep": 0}]})).await).await;
+    assert!(wide.reason.contains("quota"), "the shard does not know the quota: {wide:?}");
+    check("the next", &rig.refusal(&rig.client(), starting("w")).await, Code::LimitReached, "2000 bytes");
+}

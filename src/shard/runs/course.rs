@@ -10,6 +10,9 @@ use crate::store::run_rows::{AgendaRow, HeadRow, Phase, ValueRow};
 use crate::task::InstantMs;
 use crate::task::workflow::{OnFailure, StepState, Tally};
 
+/// Time between two looks of a run whose steps wait for room in a quota.
+const HELD_LOOK_MS: u64 = 5_000;
+
 /// The end of a run with these steps, or of a step with these children.
 pub(super) fn verdict_of(ended: &Tally) -> StepState {
     match ended.failed {
@@ -34,10 +37,11 @@ impl Driver<'_, '_, '_> {
             self.agenda.clear();
             self.run.sweep = 0..0;
         }
-        let wake_ms = if has_work { self.run.wake_ms.unwrap_or(NEVER).min(self.now_ms) } else { self.deadline_ms() };
+        let look_ms = if self.run.held.is_empty() { NEVER } else { (self.now_ms + 1).next_multiple_of(HELD_LOOK_MS) };
+        let wake_ms =
+            if has_work { self.run.wake_ms.unwrap_or(NEVER).min(self.now_ms) } else { self.deadline_ms().min(look_ms) };
         self.set_wake(self.run.phase.is_live().then_some(wake_ms))?;
-        self.store();
-        Ok(())
+        self.store()
     }
 
     fn deadline_ms(&self) -> InstantMs {
@@ -58,6 +62,11 @@ impl Driver<'_, '_, '_> {
             self.delete(Part::Agenda, page);
             self.agenda = steps.into();
         } else if let Some(step) = self.run.sweep.next() {
+            self.visit(step.into())?;
+        } else if !self.run.held.is_empty()
+            && self.may_begin()?
+            && let Some(step) = self.run.held.next()
+        {
             self.visit(step.into())?;
         } else if self.run.phase == Phase::Running && self.run.ended.ended() == ordinary_steps {
             self.close()?;
@@ -110,6 +119,7 @@ impl Driver<'_, '_, '_> {
         let scope = self.scope(&head.reads, &[])?;
         let output = self.render(&scope, |scope| head.output(scope))?;
         self.spend_bytes(bytes + output.as_str().len());
+        self.keep(output.as_str().len());
         self.put(Part::Result, 0, &ValueRow(output.as_str().to_owned().into()));
         Ok(())
     }

@@ -29,6 +29,8 @@ const COMMAND_UNITS_SCARCE: usize = 16;
 const ENTRY_UNITS_MAX: usize = 8_192;
 /// More than the largest run writes by itself; later commands are not recorded.
 const HISTORY_PAGES_MAX: u32 = 250_000;
+/// What an entry of the history counts for besides its reason.
+const HAPPENING_BYTES: usize = 32;
 const RUN_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// Why a step cannot go on.
@@ -68,6 +70,8 @@ pub(super) struct Driver<'s, 'a, 'b> {
     pub now_ms: InstantMs,
     /// Steps to visit, before those in the stored agenda.
     pub agenda: VecDeque<At>,
+    /// The part of [`Progress::kept_bytes`] that is in its client's usage already.
+    pub counted_bytes: u64,
     phase_before: Phase,
     /// The entry's count of units at which this command stops.
     units_max: usize,
@@ -81,6 +85,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         Self {
             now_ms: shard.meta.now_ms,
             units_max: (shard.run_units + budget).min(ENTRY_UNITS_MAX),
+            counted_bytes: run.kept_bytes,
             phase_before: run.phase,
             shard,
             id,
@@ -120,6 +125,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         if self.run.bytes + bytes as u64 > RUN_BYTES_MAX {
             return Err(Halt::Fails(format!("the payloads and outputs of the run exceed {RUN_BYTES_MAX} bytes")));
         }
+        self.check_quota(bytes)?;
         self.run.bytes += bytes as u64;
         Ok(())
     }
@@ -214,7 +220,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         }
     }
 
-    pub fn store(mut self) {
+    pub fn store(mut self) -> Result<(), StoreError> {
         for page in Vec::from(std::mem::take(&mut self.agenda)).chunks(COMMAND_UNITS) {
             self.put(Part::Agenda, self.run.agenda.end, &AgendaRow(page.to_vec()));
             self.run.agenda.end += 1;
@@ -222,10 +228,12 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         let history = std::mem::take(&mut self.history);
         let has_news = !history.is_empty() || self.run.phase != self.phase_before;
         if !history.is_empty() && self.run.history_pages < HISTORY_PAGES_MAX {
+            self.keep(history.iter().map(|happening| HAPPENING_BYTES + happening.reason.len()).sum());
             self.put(Part::History, self.run.history_pages, &RunHistoryRow(self.now_ms, history));
             self.run.history_pages += 1;
         }
-        let Self { shard, id, spec, run, phase_before, .. } = self;
+        let Self { shard, id, spec, run, phase_before, counted_bytes, .. } = self;
+        shard.count_run(spec.owner, counted_bytes, run.kept_bytes)?;
         if has_news && run.phase.is_visible() {
             shard.effects.push(Effect::Run(Box::new(RunNews {
                 id,
@@ -237,5 +245,6 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
             })));
         }
         shard.rows.put(Key::run_part(shard.group, Part::Run, id, 0), &RunRow { spec, progress: run });
+        Ok(())
     }
 }

@@ -11,6 +11,8 @@ use crate::task::workflow::{Child, Fan, Json, Scope, Step, StepNumber, StepState
 const RUN_STEPS_MAX: usize = 100_000;
 /// Children that cost one unit of work to make.
 const CHILDREN_PER_UNIT: usize = 32;
+/// What the row of a child counts for in a quota.
+const CHILD_BYTES: usize = 128;
 
 fn item_bytes(children: &[Child]) -> usize {
     children.iter().map(|child| child.item.as_str().len()).sum()
@@ -26,7 +28,10 @@ impl Driver<'_, '_, '_> {
             if self.run.counts.iter().sum::<u32>() as usize + children.len() > RUN_STEPS_MAX {
                 return Err(Halt::Fails(format!("the run would have more than {RUN_STEPS_MAX} steps and children")));
             }
-            self.take_room(item_bytes(&children))?;
+            let (of_items, of_rows) = (item_bytes(&children), children.len() * CHILD_BYTES);
+            self.check_quota(of_items + of_rows)?;
+            self.take_room(of_items)?;
+            self.keep(of_items + of_rows);
             for (page, items) in (0..).zip(children.chunks(ITEMS_PER_PAGE as usize)) {
                 self.put(Part::Items, At::child(at.step, page), &ItemsRow(items.to_vec()));
             }
@@ -84,6 +89,10 @@ impl Driver<'_, '_, '_> {
         if fan.released >= until {
             return Ok(());
         }
+        if !self.may_begin()? {
+            self.hold(at.step);
+            return Ok(());
+        }
         let mut scope = self.scope(&step.reads, &step.tokens)?;
         let plan_bytes = self.plan(at.step)?.bytes;
         let ItemsRow(items) = self.need(Part::Items, At::child(at.step, fan.released / ITEMS_PER_PAGE))?;
@@ -106,7 +115,7 @@ impl Driver<'_, '_, '_> {
                 self.agenda.push_back(child);
             }
             // A failure may have stopped the run.
-            if fan.released == until || row.state == StepState::Failed || !self.has_budget() {
+            if fan.released == until || row.state == StepState::Failed || !self.has_budget() || !self.may_begin()? {
                 break;
             }
         }
@@ -136,6 +145,7 @@ impl Driver<'_, '_, '_> {
             list.push(b']');
             // The list is nested one level deeper than any of its items.
             Json::value("output", &list)?;
+            self.keep(list.len());
         }
         self.put(Part::Output, at, &ValueRow(list.into()));
         Ok(is_complete)

@@ -7,12 +7,13 @@
 //! - [`catalog`]: definitions, in group 0; [`start`]: new runs, with their idempotency and concurrency keys
 //! - [`steer`]: what clients do to a run; [`tasks`]: the tasks of steps, and their ends
 //! - [`course`]: a run from its start to its end; [`visit`]: a step likewise; [`fan`]: a step's children
-//! - [`rewind`]: setting steps back for a retry, and removing an expired run
+//! - [`rewind`]: setting steps back for a retry, and removing an expired run; [`quota`]: how much a run may hold
 
 mod catalog;
 mod course;
 mod driver;
 mod fan;
+mod quota;
 mod rewind;
 mod start;
 mod steer;
@@ -26,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::codec::write_fields;
 use crate::store::run_keys::At;
-use crate::store::run_rows::{HeadRow, PlanRow, RunSpec, VersionRow};
+use crate::store::run_rows::{HeadRow, PlanRow, RunQuotas, RunSpec, VersionRow};
 use crate::task::workflow::{Graph, StepNumber, StepState};
 use crate::task::{ClientId, DedupHash, NamespaceId, Owner, Reach, Slot, TaskId, WorkflowName};
 
@@ -78,6 +79,7 @@ pub struct NewRun {
     pub input: Bytes,
     /// The first steps.
     pub plans: Vec<PlanRow>,
+    pub quotas: RunQuotas,
     /// Its client's quota is used up: only a duplicate is answered.
     pub without_room: bool,
     /// It is cancelled from the outset, and only keeps a late start with the same key from running.
@@ -90,7 +92,7 @@ pub enum Steer {
     Cancel(Option<At>, String),
     /// False resumes.
     Pause(bool),
-    Retry(Option<StepNumber>),
+    Retry(Option<StepNumber>, RunQuotas),
     /// Ends a step that waits, with its output or the reason of its failure.
     Resolve(At, Wait, Result<Bytes, String>),
 }
@@ -167,7 +169,7 @@ impl RunRequest {
             Self::Put { .. }
                 | Self::Start(..)
                 | Self::Find { reserve: Some(_), .. }
-                | Self::Steer(_, _, Steer::Retry(_))
+                | Self::Steer(_, _, Steer::Retry(..))
         )
     }
 
@@ -195,7 +197,7 @@ pub struct Blueprint {
     /// At least one: the first for [`RunRequest::Start`], the others for [`RunRequest::Load`].
     pub parts: Vec<Vec<PlanRow>>,
     pub has_tokens: bool,
-    /// Approximate size in memory.
+    /// Approximate size, in memory and as the rows of a run.
     pub bytes: usize,
 }
 

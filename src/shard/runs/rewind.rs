@@ -92,10 +92,9 @@ impl Driver<'_, '_, '_> {
             } else {
                 [Part::Run, Part::Head, Part::Input, Part::Result].into_iter().for_each(|part| self.delete(part, 0));
                 self.set_expiry(None);
-                return Ok(());
+                return self.shard.count_run(self.spec.owner, self.counted_bytes, 0);
             }
         }
-        self.store();
-        Ok(())
+        self.store()
     }
 }

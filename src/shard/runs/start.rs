@@ -4,7 +4,7 @@
 //! idempotency key may come again with another concurrency key, its own slot notes first where the run belongs.
 
 use super::driver::Driver;
-use super::{KEPT_MS, NewRun, RunRefusal, RunReply};
+use super::{KEPT_MS, NewRun, RunRefusal, RunReply, weight};
 use crate::sabotage::Fault;
 use crate::shard::{Dedup, Shard};
 use crate::store::StoreError;
@@ -45,8 +45,8 @@ impl Shard<'_, '_> {
     }
 
     pub(super) fn start_run(&mut self, id: TaskId, new: NewRun) -> Result<RunReply, StoreError> {
-        let NewRun { spec, head, input, plans, without_room, is_recalled } = new;
-        let mut progress = Progress { skips_finally: is_recalled, ..Progress::default() };
+        let NewRun { spec, head, input, plans, quotas, without_room, is_recalled } = new;
+        let mut progress = Progress { skips_finally: is_recalled, quotas, ..Progress::default() };
         progress.counts[StepState::Waiting as usize] = spec.step_count;
         let mut driver = Driver::new(self, id, RunRow { spec, progress });
         if let Some(reply) = driver.obstacle()? {
@@ -55,6 +55,7 @@ impl Shard<'_, '_> {
         if without_room {
             return Ok(RunReply::Refused(RunRefusal::NoRoom));
         }
+        driver.keep(head.bytes + input.len());
         driver.put(Part::Head, 0, &head);
         driver.put(Part::Input, 0, &ValueRow(input));
         driver.load(&plans)
@@ -85,11 +86,12 @@ impl Driver<'_, '_, '_> {
     fn load(mut self, plans: &[PlanRow]) -> Result<RunReply, StoreError> {
         for plan in plans {
             self.put(Part::Plan, self.run.loaded, plan);
+            self.keep(weight(plan));
             self.run.loaded += 1;
         }
         if self.run.loaded < self.spec.step_count {
             self.set_expiry(Some(self.now_ms.saturating_add(LOAD_WITHIN_MS)));
-            self.store();
+            self.store()?;
             return Ok(RunReply::Done);
         }
         let (id, version) = (self.id, self.spec.version);
@@ -165,7 +167,7 @@ impl Driver<'_, '_, '_> {
             let mut next = Driver::existing(self.shard, id)?;
             next.admit();
             next.set_wake(Some(next.now_ms))?;
-            next.store();
+            next.store()?;
         }
         match gate.running {
             0 => self.shard.rows.delete(key),

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 
-use super::driver::Driver;
+use super::driver::{Driver, failure};
 use super::{RunRefusal, RunReply, RunRequest, Steer, Wait};
 use crate::shard::{Reply, Shard};
 use crate::store::StoreError;
 use crate::store::run_keys::{At, Part};
-use crate::store::run_rows::{Phase, Progress, Rewind};
+use crate::store::run_rows::{Phase, Progress, Rewind, RunQuotas};
 use crate::task::workflow::{StepNumber, StepState};
 use crate::task::{ClientId, Reach, TaskId};
 
@@ -43,7 +43,7 @@ impl Shard<'_, '_> {
             Steer::Cancel(Some(at), reason) => driver.cancel_step(at, reason, by)?,
             Steer::Cancel(None, reason) => driver.cancel(reason, by)?,
             Steer::Pause(paused) => driver.pause(paused, by),
-            Steer::Retry(from) => driver.retry(from, by)?,
+            Steer::Retry(from, quotas) => driver.retry(from, quotas, by)?,
             Steer::Resolve(at, wait, result) => driver.resolve(at, wait, result, by)?,
         };
         if refusal.is_none() {
@@ -112,8 +112,9 @@ impl Driver<'_, '_, '_> {
         None
     }
 
-    fn retry(&mut self, from: Option<StepNumber>, by: &ClientId) -> Steered {
-        let Progress { phase, retries, expiry_ms, loaded, counts, history_pages, tasks_made, .. } = self.run;
+    fn retry(&mut self, from: Option<StepNumber>, quotas: RunQuotas, by: &ClientId) -> Steered {
+        let Progress { phase, retries, expiry_ms, loaded, counts, history_pages, tasks_made, kept_bytes, .. } =
+            self.run;
         if phase != Phase::Ended {
             return Ok(Some(RunRefusal::Conflict("the run has not ended")));
         }
@@ -124,8 +125,18 @@ impl Driver<'_, '_, '_> {
             return Ok(Some(refusal));
         }
         let (rewind, retries) = (Some(Rewind { from, ..Rewind::default() }), retries + 1);
-        self.run =
-            Progress { rewind, retries, expiry_ms, loaded, counts, history_pages, tasks_made, ..Progress::default() };
+        self.run = Progress {
+            rewind,
+            retries,
+            expiry_ms,
+            loaded,
+            counts,
+            history_pages,
+            tasks_made,
+            kept_bytes,
+            quotas,
+            ..Progress::default()
+        };
         self.delete(Part::Result, 0);
         self.record(from.map(At::from), "retried", "", Some(by));
         self.enter()?;
@@ -149,6 +160,15 @@ impl Driver<'_, '_, '_> {
             Wait::Signal => "signalled",
             Wait::Token => "completed",
         };
+        // Ahead of its step, an output is stored long before a visit counts it.
+        if row.state != StepState::Running
+            && let Ok(output) = &result
+        {
+            if failure(self.check_quota(output.len()))?.is_some() {
+                return Ok(Some(RunRefusal::NoRoom));
+            }
+            self.keep(output.len());
+        }
         self.record(Some(at), what, "", Some(by));
         self.report(at, row, result);
         Ok(None)

@@ -144,11 +144,13 @@ impl Driver<'_, '_, '_> {
             self.add_timer(id, Duty::Alarm { run: self.id, at, is_timeout }, due_ms)?;
             row.alarm = Some(id);
         }
+        self.run.busy += u32::from(row.has_made_task());
         Ok(())
     }
 
     /// Removes the tasks that a step still has. One whose job or run may exist gives way to a task that cancels it.
     pub fn withdraw_tasks(&mut self, row: &mut StepRow) -> Result<(), StoreError> {
+        self.run.busy -= u32::from(row.has_made_task());
         if let Some((id, task, cursor)) = self.shard.standing_task(row.alarm.take())? {
             self.shard.remove(id, &task, &cursor)?;
         }

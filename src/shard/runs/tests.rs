@@ -11,18 +11,18 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::sabotage::{self, Fault};
-use crate::shard::{self, Batch, Cancel, Claim, Reply, Request, Settle};
+use crate::shard::{self, Batch, Cancel, Claim, Move, MoveStep, Reply, Request, Settle};
 use crate::store::StoreError;
 use crate::store::codec::Stored;
 use crate::store::format::Format;
 use crate::store::keys::{Key, Parsed, parse_state};
 use crate::store::overlay::{MemoryRows, Overlay, Rows, get_row};
-use crate::store::rows::ShardMetaRow;
+use crate::store::rows::{ShardMetaRow, UsageRow};
 use crate::store::run_keys::Part;
 use crate::store::run_rows::{Duty, Gate, Phase, Progress, RunRow, StepRow, Summary, ValueRow};
 use crate::task::workflow::Document;
 use crate::task::workflow::StepState::{Cancelled, Failed, Omitted, Ready, Skipped, Succeeded};
-use crate::task::{ClientNumber, Failure, FailureClass, GroupId, Outcome};
+use crate::task::{ClientNumber, Failure, FailureClass, GroupId, Outcome, Quota, ShardId, Slots};
 
 const GROUP: GroupId = GroupId(1);
 const OWNER: Owner = Owner { client: ClientNumber(2), namespace: NamespaceId(3) };
@@ -114,8 +114,15 @@ impl World {
             finally: head.head.finally,
             timeout_ms: head.head.timeout_ms,
         };
-        let mut new =
-            NewRun { spec, head, input: "{}".into(), plans: parts.remove(0), without_room: false, is_recalled: false };
+        let mut new = NewRun {
+            spec,
+            head,
+            input: "{}".into(),
+            plans: parts.remove(0),
+            quotas: RunQuotas::default(),
+            without_room: false,
+            is_recalled: false,
+        };
         change(&mut new);
         let id = TaskId::new(self.now_ms, Slot(0), self.now_ms);
         let loads = parts.into_iter().map(|part| RunRequest::Load(id, part));
@@ -141,6 +148,10 @@ impl World {
 
     fn run(&self, id: TaskId) -> Progress {
         self.row::<RunRow>(Part::Run, id, At::default()).unwrap().progress
+    }
+
+    fn usage(&self) -> UsageRow {
+        get_row(&self.rows, &Key::usage(GROUP, OWNER)).unwrap().unwrap_or_default()
     }
 
     fn end(&self, id: TaskId) -> Option<StepState> {
@@ -191,9 +202,9 @@ impl World {
 
     fn check_forgets(&mut self, ids: &[TaskId]) {
         for key in self.rows.0.keys() {
-            assert_eq!(
-                parse_state(key.as_ref()).unwrap().1.slot(),
-                Some(Slot(0)),
+            let (_, parsed) = parse_state(key.as_ref()).unwrap();
+            assert!(
+                matches!(parsed, Parsed::Usage(_)) || parsed.slot() == Some(Slot(0)),
                 "{key:?} would not move with its slot"
             );
         }
@@ -220,6 +231,10 @@ fn diamond(width: usize) -> Value {
     steps.extend(names.iter().map(|name| call(name, &["first"])));
     steps.push(json!({"id": "last", "after": names, "callback": URL}));
     json!({"steps": steps})
+}
+
+fn retry_from(step: Option<StepNumber>) -> Steer {
+    Steer::Retry(step, RunQuotas::default())
 }
 
 fn cancel() -> Steer {
@@ -249,7 +264,7 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
     let id = world.start_with(&definition, |new| new.spec.dedup = Some(KEY));
     world.ask(RunRequest::Link { task: world.due().1[0].id, to: id });
     for steer in
-        [Steer::Pause(true), cancel(), Steer::Retry(None), Steer::Resolve(At::default(), Wait::Signal, Ok("1".into()))]
+        [Steer::Pause(true), cancel(), retry_from(None), Steer::Resolve(At::default(), Wait::Signal, Ok("1".into()))]
     {
         world.steer(id, steer);
         world.work(&[]);
@@ -351,7 +366,7 @@ fn compare_with_twin(rng: &mut StdRng) -> Result<(), String> {
     let id = world.start(&definition);
     for is_retry in [false, true] {
         if is_retry {
-            world.steer(id, Steer::Retry(Some(rng.random_range(0..count) as u32)));
+            world.steer(id, retry_from(Some(rng.random_range(0..count) as u32)));
         }
         let mut called = BTreeSet::new();
         while world.end(id).is_none() {
@@ -435,7 +450,7 @@ fn a_wide_fan_out_is_cancelled_retried_and_gathered_in_parts() {
     world.steer(id, cancel());
     assert_eq!(world.end(id), None, "one command has cancelled them all");
     assert_eq!((world.work(&[]).len(), world.run(id).counts[Cancelled as usize]), (0, 1_001));
-    world.steer(id, Steer::Retry(None));
+    world.steer(id, retry_from(None));
     assert_eq!(world.work(&[]).len(), 1_000);
     let ValueRow(output) = world.row(Part::Result, id, At::default()).unwrap();
     let names: Value = (0..1_000).map(|index| format!("e[{index}]")).collect();
@@ -474,7 +489,7 @@ fn a_cancel_recalls_jobs_and_leaves_only_finally() {
     assert_eq!(ends, [(Cancelled, 1), (Cancelled, 1), (Cancelled, 0), (Succeeded, 1)]);
     assert_eq!(world.end(id), Some(Cancelled));
 
-    world.steer(id, Steer::Retry(None));
+    world.steer(id, retry_from(None));
     world.apply(vec![Request::Cancel(Cancel { id, reach: Reach::Own(OWNER), claim: Claim::Unknown })]);
     assert_eq!(world.work(&[]), ["recall job"], "nothing runs for a removed client");
     world.check_forgets(&[id]);
@@ -501,14 +516,14 @@ fn a_retry_repeats_only_what_has_not_succeeded() {
     let each = json!({"id": "e", "after": ["a"], "for_each": 3, "limit": 1, "callback": URL, "retry": retry});
     let id = world.start(&json!({"steps": [call("a", &[]), each, call("z", &["e"])]}));
     assert_eq!(world.work(&["e[1]"]), ["a", "e[0]", "e[1]"]);
-    assert!(matches!(world.steer(id, Steer::Retry(None)), RunReply::Refused(RunRefusal::Conflict(_))));
+    assert!(matches!(world.steer(id, retry_from(None)), RunReply::Refused(RunRefusal::Conflict(_))));
     world.now_ms += 1_000;
     assert_eq!(world.work(&["e[1]"]), ["e[1]"]);
     assert_eq!(world.states(id), [Succeeded, Failed, Cancelled]);
     assert_eq!(world.run(id).reason, "step 'e[1]' failed: bad status: no");
-    world.steer(id, Steer::Retry(None));
+    world.steer(id, retry_from(None));
     assert_eq!(world.work(&[]), ["e[1]", "e[2]", "z"]);
-    world.steer(id, Steer::Retry(Some(1)));
+    world.steer(id, retry_from(Some(1)));
     assert_eq!(world.work(&[]), ["e[0]", "e[1]", "e[2]", "z"]);
     world.check_forgets(&[id]);
 }
@@ -575,4 +590,70 @@ fn each_scan_of_a_large_value_is_charged() {
         assert_eq!(world.due().1.len(), 1, "one such step uses up a command's budget");
         assert_eq!(world.work(&[]), ["a", "b"]);
     }
+}
+
+#[test]
+fn steps_and_children_wait_for_room_in_a_quota_of_tasks() {
+    let fan = json!({"steps": [{"id": "e", "for_each": 50, "callback": URL}]});
+    // With its own task; and four steps go whatever the quota.
+    for (definition, quota, most) in [(&fan, 10, 11), (&diamond(48), 10, 10), (&fan, 1, 5)] {
+        let mut world = World::default();
+        let id = world.start_with(definition, |new| new.quotas.namespace.tasks = Some(quota));
+        let mut peak = 0;
+        for _ in 0..50 {
+            peak = world.usage().tasks.max(peak);
+            world.apply(vec![world.due().1[0].settle(true)]);
+        }
+        assert_eq!((peak, world.end(id)), (most, Some(Succeeded)), "with a quota of {quota}: {definition}");
+        world.check_forgets(&[id]);
+    }
+}
+
+#[test]
+fn a_held_run_finds_the_room_that_another_has_left() {
+    let mut world = World::default();
+    let fan = json!({"steps": [{"id": "e", "for_each": 8, "callback": URL}]});
+    let [first, _] = [(); 2].map(|()| world.start_with(&fan, |new| new.quotas.client.tasks = Some(10)));
+    world.steer(first, cancel());
+    assert_eq!(world.due().1.len(), 4);
+    world.now_ms += 5_000;
+    world.apply(world.due().0);
+    assert_eq!(world.due().1.len(), 8);
+}
+
+#[test]
+fn a_run_far_beyond_its_quota_of_bytes_fails_until_that_is_raised() {
+    let mut world = World::default();
+    let steps = json!([{"id": "a", "signal": "a"}, {"id": "b", "after": ["a"], "signal": "b"}]);
+    let quota = Quota { payload_bytes: Some(4_000), ..Quota::default() };
+    let id = world.start_with(&json!({"steps": steps}), |new| new.quotas.client = quota);
+    let signal = |step: u32| Steer::Resolve(step.into(), Wait::Signal, Ok(json!("x".repeat(9_000)).to_string().into()));
+    assert_eq!(world.steer(id, signal(1)), RunReply::Refused(RunRefusal::NoRoom), "ahead of its step");
+    world.steer(id, signal(0));
+    assert!(world.run(id).reason.starts_with("step 'a' failed: quota"), "{:?}", world.run(id));
+    for steer in [retry_from(None), signal(0), signal(1)] {
+        world.steer(id, steer);
+    }
+    assert_eq!(world.end(id), Some(Succeeded));
+    assert!((20_000..22_000).contains(&world.usage().task_bytes), "two steps and outputs: {:?}", world.usage());
+    world.check_forgets(&[id]);
+}
+
+#[test]
+fn the_bytes_of_an_ended_run_move_with_its_slot() {
+    let (mut from, mut to) = (World::default(), World::default());
+    from.start(&diamond(1));
+    from.work(&[]);
+    let usage = from.usage();
+    assert!(usage.tasks == 0 && usage.task_bytes > 3_000, "{usage:?}");
+    let moving = from.rows.0.iter().filter(|(key, _)| parse_state(key.as_ref()).unwrap().1.slot().is_some());
+    let rows: Vec<(Bytes, Bytes)> = moving
+        .map(|(key, value)| (Bytes::copy_from_slice(key.as_ref()).slice(2..), Bytes::copy_from_slice(value)))
+        .collect();
+    let keys = rows.iter().map(|(key, _)| key.clone()).collect();
+    let step = |step| Request::Move(Box::new(Move { turn: 1, began_with: 1, step }));
+    to.apply(vec![step(MoveStep::Bring { policies: Vec::new(), rows }); 2]);
+    let slots = Slots::even(1).of(ShardId(0));
+    from.apply(vec![step(MoveStep::Leave { slots, term: 1 }), step(MoveStep::Clear { keys })]);
+    assert_eq!((from.usage(), to.usage()), (UsageRow::default(), usage));
 }

@@ -39,6 +39,7 @@ impl Driver<'_, '_, '_> {
             let output = step.work[usize::from(row.work)].output(&raw)?;
             if !raw.is_empty() {
                 self.take_room(output.as_str().len())?;
+                self.keep(output.as_str().len());
                 self.put(Part::Output, at, &ValueRow(output.as_str().to_owned().into()));
             }
             return Ok(self.end_step(at, step, row, StepState::Succeeded, String::new())?);
@@ -63,6 +64,10 @@ impl Driver<'_, '_, '_> {
             }
             Some(true) if self.run.is_paused => {
                 self.set_state(at, row, StepState::Ready, "the run is paused".to_owned())
+            }
+            Some(true) if !self.may_begin()? => {
+                self.hold(at.step);
+                self.set_state(at, row, StepState::Ready, "waits for room in a quota".to_owned());
             }
             Some(true) => {
                 let scope = self.scope(&step.reads, &step.tokens)?;
