@@ -16,7 +16,9 @@ impl Shard<'_, '_> {
         if let Some(reply) = before.as_ref().and_then(|before| Self::same_schedule(before, &register)) {
             return Ok(reply);
         }
-        let has_its_room = before.as_ref().is_some_and(|before| before.has_room_for(register.payload.len()));
+        let timed_bytes = if let Some(Rider::Timetable(timed, _)) = &self.rider { timed.counted_bytes() } else { 0 };
+        let has_its_room =
+            before.as_ref().is_some_and(|before| before.has_room_for(register.payload.len() + timed_bytes));
         let without_room = register.without_room && !has_its_room;
         let begins_ms = match schedule {
             Some(schedule) => self.begins(before.as_ref(), &register, schedule.goes_on),

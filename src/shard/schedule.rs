@@ -21,9 +21,9 @@ pub(super) struct Standing {
 }
 
 impl Standing {
-    /// Whether a payload of so many bytes needs no more room than its own.
+    /// Whether so many bytes of payload and timetable need no more room than its own.
     pub fn has_room_for(&self, bytes: usize) -> bool {
-        bytes <= self.task.payload.size()
+        bytes <= self.task.counted_bytes()
     }
 }
 

@@ -123,7 +123,7 @@ impl World {
                         for of in task.owner.counted_for() {
                             let used = used.entry(of).or_default();
                             (used.tasks, used.task_bytes) =
-                                (used.tasks + 1, used.task_bytes + task.payload.size() as u64);
+                                (used.tasks + 1, used.task_bytes + task.counted_bytes() as u64);
                         }
                     }
                     if let Some(schedule) = task.schedule {

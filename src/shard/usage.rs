@@ -45,7 +45,7 @@ impl Shard<'_, '_> {
         if format < Some(Format::QUOTAS) || matches!(task.role, Role::Copy(_)) {
             return Ok(());
         }
-        let bytes = task.payload.size() as u64;
+        let bytes = task.counted_bytes() as u64;
         for of in task.owner.counted_for() {
             change(self.usage(of)?, bytes);
         }

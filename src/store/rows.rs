@@ -99,6 +99,13 @@ pub struct Schedule {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleRow(pub TaskId);
 
+impl TaskRow {
+    /// What it adds to [`UsageRow::task_bytes`].
+    pub fn counted_bytes(&self) -> usize {
+        self.payload.size() + self.timed().map_or(0, Timed::counted_bytes)
+    }
+}
+
 impl<P> TaskRow<P> {
     pub fn timed(&self) -> Option<&Timed> {
         if let Role::Timetable(timed) = &self.role { Some(timed) } else { None }

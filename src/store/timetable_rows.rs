@@ -38,6 +38,16 @@ impl Timed {
         all.map(|one| one.timetable.zone_name()).filter(|name| *name != UTC)
     }
 
+    /// What it counts for in a quota: its lines, intervals and instants, with those of the excluded schedules. Stored sums
+    /// depend on it, so it is part of the format.
+    pub fn counted_bytes(&self) -> usize {
+        let bytes = |one: &Anchored| {
+            let Timetable { every, cron, at_ms, except_cron, .. } = &one.timetable;
+            16 * every.len() + 8 * at_ms.len() + cron.iter().chain(except_cron).map(String::len).sum::<usize>()
+        };
+        bytes(&self.own) + self.excluded.iter().map(|(_, other)| bytes(other)).sum::<usize>()
+    }
+
     pub fn uses_calendar(&self) -> bool {
         !self.own.timetable.except_dates.is_empty() || self.zones().next().is_some()
     }

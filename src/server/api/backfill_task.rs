@@ -61,7 +61,7 @@ async fn wanted(
     }
     let wanted = Wanted::of(service, session, &request.task_id).await?;
     if let Some(plan) = Box::pin(backfill_plan(service, &wanted, request.from_ms, request.until_ms)).await? {
-        let room = room_for(service, &wanted, |task| (1, task.payload.size())).await?;
+        let room = room_for(service, &wanted, |task| (1, task.counted_bytes())).await?;
         return Ok((wanted, room, Some(plan)));
     }
     let at = blocking::in_place(|| get_row::<CursorRow>(&service.store, &Key::cursor(wanted.group, wanted.id)))?;

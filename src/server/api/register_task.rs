@@ -166,7 +166,7 @@ pub(super) async fn register(
 ) {
     // Its number may come from its batch.
     let may_be_stored = is_known_again(&task) || place.as_ref().is_ok_and(|place| place.numbered.is_some());
-    let (has_room, lack) = match room.place(task.payload.len()) {
+    let (has_room, mut lack) = match room.place(task.payload.len()) {
         Ok(has_room) => (Some(has_room), None),
         // If it was stored before, it is answered: whoever sends it again wants to know that.
         Err(lack) if may_be_stored && lack.limited != Limited::Registrations => (None, Some(lack)),
@@ -177,6 +177,15 @@ pub(super) async fn register(
         Ok(planned) => planned,
         Err(problem) => return respond(Err(problem)),
     };
+    // Only now is the size of a timetable known, with the schedules that it excludes.
+    let mut timetable_room = None;
+    if let (Some((timed, _)), None) = (&planned, &lack) {
+        match service.quotas.room(service, session.caller.owner, 0, timed.counted_bytes()).boxed().await.whole() {
+            Ok(given) => timetable_room = Some(Box::new(given)),
+            Err(lacking) if may_be_stored => lack = Some(lacking),
+            Err(lacking) => return respond(Err(lacking.into())),
+        }
+    }
     let (group, ask) =
         match place.and_then(|place| registration(service, session, task, place, lack.is_some(), planned.as_ref())) {
             Ok(found) => found,
@@ -197,7 +206,7 @@ pub(super) async fn register(
     let (clock, metrics) = (service.clock.clone(), service.metrics.clone());
     let reply = move |result: Result<Reply, Refused>| {
         // By now it is counted where it is stored.
-        drop(has_room);
+        drop((has_room, timetable_room));
         respond(match result {
             Ok(Reply::Registered { id, due_ms, duplicate }) => {
                 metrics.registrations.inc();

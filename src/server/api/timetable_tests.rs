@@ -196,3 +196,25 @@ async fn names_alone_decide_a_hashed_line() {
         assert_eq!(due_ms, offline.first(rig.service.clock.now_ms()).unwrap(), "in {namespace}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_timetable_and_its_copies_count_against_a_quota_of_bytes() {
+    let rig = Rig::start().await.with_all_shards().await;
+    let quota = Some(proto::Quota { payload_bytes: 1_000, ..Default::default() });
+    rig.ask(&rig.admin(), proto::QuotaRequest { quota, ..Default::default() }).await.unwrap();
+    let now_ms = rig.service.clock.now_ms();
+    let hours = |count: u64| {
+        schedule(&Timetable {
+            at_ms: (1..=count).map(|hour| now_ms + hour * HOUR_MS).collect(),
+            ..Timetable::default()
+        })
+    };
+    rig.ask(&rig.client(), hours(100)).await.unwrap();
+    let copy = schedule(&Timetable { except_schedules: vec!["s".into()], ..Timetable::cron("30 * * * *") });
+    for (case, task) in [("larger", hours(130)), ("a copy", Task { name: "t".into(), ..copy })] {
+        check(case, &rig.refusal(&rig.client(), task).await, Code::LimitReached, "1000 bytes");
+    }
+    assert!(rig.ask(&rig.client(), hours(90)).await.unwrap().replaced, "a smaller one needs no room");
+    let usage = rig.ask(&rig.client(), proto::UsageRequest::default()).await.unwrap();
+    assert_eq!(usage.client.unwrap().payload_bytes, 720);
+}
