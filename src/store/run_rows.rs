@@ -65,6 +65,8 @@ pub struct KeptVersion {
     /// The change that stored it. Unlike the version, it is not used again after a deletion.
     pub serial: u64,
     pub bytes: u64,
+    /// The client that stored it, if it came with a secret.
+    pub signer: Option<Owner>,
 }
 
 /// What lists show of a version.

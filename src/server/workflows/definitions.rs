@@ -1,5 +1,5 @@
 //! The definitions of workflows. They lie in group 0, and each node reads its own copy. Like queues they belong to their namespace:
-//! all its producers may read and start them, but replace or delete only their own.
+//! all its producers may read and start them, but replace or delete only their own, and start no other's that has a secret.
 
 use std::sync::Arc;
 
@@ -66,16 +66,16 @@ fn compiled(
     Ok((row, graph))
 }
 
-/// A version as runs take it, and its number.
+/// A version as runs take it, and what is noted of it.
 pub(super) async fn blueprint(
     service: &Service,
     namespace: NamespaceId,
     name: &WorkflowName,
     version: u64,
-) -> Result<(Arc<Blueprint>, u64), Problem> {
+) -> Result<(Arc<Blueprint>, KeptVersion), Problem> {
     let (kept, _) = kept(service, namespace, name, version)?;
     let compile = || compiled(service, namespace, name, kept).map(|(_, graph)| Blueprint::from(graph));
-    Ok((service.work.blueprints.get_or_compile((namespace, kept.serial), compile).await?, kept.version))
+    Ok((service.work.blueprints.get_or_compile((namespace, kept.serial), compile).await?, kept))
 }
 
 /// At most `limit` workflows, by name.

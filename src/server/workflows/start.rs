@@ -19,9 +19,9 @@ use crate::server::work::state::from_leader;
 use crate::shard::runs::{Blueprint, NewRun, RunRefusal, RunReply, RunRequest};
 use crate::store::format::Format;
 use crate::store::run_keys::hash_of;
-use crate::store::run_rows::{Gate, RunSpec};
+use crate::store::run_rows::{Gate, KeptVersion, RunSpec};
 use crate::task::workflow::{Document, Json, NESTING_MAX};
-use crate::task::{DedupHash, GroupId, SLOTS, Slot, TaskId, WorkflowName};
+use crate::task::{DedupHash, GroupId, Right, SLOTS, Slot, TaskId, WorkflowName};
 use crate::wire::problems::Code;
 use crate::wire::proto::detail::UsedUp;
 use crate::wire::proto::place_run_request::Ask;
@@ -30,6 +30,8 @@ use crate::wire::proto::{self, PlaceRunRequest, PlaceRunResponse, StartWorkflowR
 use crate::{blocking, random};
 
 const KEY_BYTES_MAX: usize = 256;
+/// The beginning of `started_by` for a run that an event starts. Clients cannot choose that field.
+const BY_EVENT: &str = "event:";
 const SECRET_BYTES: usize = 16;
 /// The definition of a recalled run that has no room. It is stored all the same, and only has to hold its idempotency key.
 const PLACEHOLDER: &str = r#"{"steps": [{"id": "recalled", "sleep": 0}]}"#;
@@ -49,7 +51,14 @@ async fn check(service: &Service, session: &Session, request: &PlaceRunRequest) 
     }
     at_most("started_by", request.started_by.len(), KEY_BYTES_MAX)?;
     let (namespace, workflow) = (session.caller.owner.namespace, request.name.parse::<WorkflowName>()?);
-    let (blueprint, version) = blueprint(service, namespace, &workflow, request.version).await?;
+    let (blueprint, KeptVersion { version, signer, .. }) =
+        blueprint(service, namespace, &workflow, request.version).await?;
+    // An event reaches only workflows whose author has asked for those of its publisher.
+    let may_sign = signer.is_none_or(|signer| session.caller.reach(Right::Change).holds(signer));
+    if !may_sign && !request.started_by.starts_with(BY_EVENT) {
+        let why = "has the secret of another client, which alone may start it";
+        return Err(Problem::unauthorized(format!("version {version} of workflow '{workflow}' {why}")));
+    }
     let head = &blueprint.head.head;
     let input = head.input(&request.input)?;
     let gate = head.concurrency_key(&input)?.zip(head.concurrency.as_ref()).map(|(key, concurrency)| Gate {
@@ -182,8 +191,12 @@ pub(in crate::server) async fn by_event(
     refresh(service, session).await?;
     let mut workflows = blocking::in_place(|| by_name(service, session.caller.owner.namespace, None, usize::MAX))?;
     workflows.retain(|(_, row)| row.hears(&event, session.caller.owner));
-    let common =
-        PlaceRunRequest { input: input.into(), dedup_key, started_by: format!("event:{event}"), ..Default::default() };
+    let common = PlaceRunRequest {
+        input: input.into(),
+        dedup_key,
+        started_by: format!("{BY_EVENT}{event}"),
+        ..Default::default()
+    };
     let mut runs = Vec::new();
     for (name, row) in workflows {
         let workflow = name.to_string();
@@ -208,7 +221,11 @@ pub(in crate::server) async fn by_event(
 /// Whether a start was refused for good, and there is no run. A full quota is not waited for: the parent run may be what fills it.
 pub(in crate::server) fn is_definite(problem: &Problem) -> bool {
     let is_too_fast = problem.detail.as_ref().is_some_and(|detail| detail.used_up() == UsedUp::RegistrationsPerSecond);
-    !is_too_fast && matches!(problem.code, Code::InvalidRequest | Code::NotFound | Code::Conflict | Code::LimitReached)
+    !is_too_fast
+        && matches!(
+            problem.code,
+            Code::InvalidRequest | Code::NotFound | Code::Conflict | Code::LimitReached | Code::Unauthorized
+        )
 }
 
 /// The part of a start that one leader does.

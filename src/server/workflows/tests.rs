@@ -266,3 +266,25 @@ async fn ended_runs_use_up_a_quota_of_bytes() {
     assert!(wide.reason.contains("quota"), "the shard does not know the quota: {wide:?}");
     check("the next", &rig.refusal(&rig.client(), starting("w")).await, Code::LimitReached, "2000 bytes");
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_producer_has_its_input_signed_with_the_secret_of_another() {
+    let rig = rig().await;
+    let definition = json!({"events": ["paid"], "steps": [{"id": "a", "callback": {"url": URL, "signed": true}}]});
+    let secret = "whsec_c2VjcmV0IG9mIHRoZSBzaG9w";
+    let signed = |name: &str| proto::PutWorkflowRequest { secret: secret.into(), ..putting(name, &definition) };
+    rig.ask(&rig.stranger(), signed("theirs")).await.unwrap();
+    rig.ask(&rig.stranger(), starting("theirs")).await.expect("its author");
+    rig.ask(&rig.admin(), starting("theirs")).await.expect("an administrator");
+    let above = ended(&rig, &run(&rig, json!({"steps": [{"id": "a", "workflow": "theirs"}]})).await).await;
+    assert!(above.reason.contains("secret of another client"), "as a sub-workflow: {above:?}");
+
+    rig.ask(&rig.stranger(), putting("theirs", &one_call())).await.unwrap();
+    rig.ask(&rig.client(), starting("theirs")).await.expect("this version has no secret");
+    let first = StartWorkflowRequest { version: 1, ..starting("theirs") };
+    check("the first", &rig.refusal(&rig.client(), first).await, Code::Unauthorized, "secret");
+
+    rig.ask(&rig.admin(), signed("shared")).await.unwrap();
+    let event = proto::PublishEventRequest { event: "paid".into(), ..Default::default() };
+    assert_eq!(rig.ask(&rig.client(), event).await.unwrap().runs[0].error, "", "its author has asked for the event");
+}

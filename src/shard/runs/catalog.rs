@@ -25,6 +25,7 @@ impl Shard<'_, '_> {
     ) -> Result<RunReply, StoreError> {
         let (namespace, version, bytes) = (owner.namespace, row.summary.version, row.document.len() as u64);
         let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
+        let signer = row.secret.is_some().then_some(owner);
         let known: Option<WorkflowRow> = self.rows.get(&key)?;
         let (owner, mut kept) = known.map_or((owner, Default::default()), |known| (known.owner, known.kept));
         if !reach.holds(owner) {
@@ -46,7 +47,7 @@ impl Shard<'_, '_> {
         if let Some(dropped) = dropped {
             self.rows.delete(Key::run(self.group, &RunKey::Version(namespace, name.clone(), dropped.version)));
         }
-        kept.push_back(KeptVersion { version, serial: catalog.serial, bytes });
+        kept.push_back(KeptVersion { version, serial: catalog.serial, bytes, signer });
         self.rows.put(key, &WorkflowRow { owner, reach, latest: row.summary.clone(), kept });
         self.rows.put(Key::run(self.group, &RunKey::Version(namespace, name, version)), row);
         self.put_catalog(namespace, catalog);
