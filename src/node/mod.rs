@@ -360,6 +360,7 @@ impl Node {
             router: Router::new(cluster.clone(), proposer.slots().clone()),
             auth,
             sightings: Sightings::default(),
+            throttle: Default::default(),
             tokens,
             keyring,
             metrics: metrics.clone(),

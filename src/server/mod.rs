@@ -73,6 +73,7 @@ use crate::wire::routing::Access;
 use access::auth::Auth;
 use access::sessions::{Session, Sessions};
 use access::sightings::Sightings;
+use access::throttle::Throttle;
 use access::tokens::Tokens;
 use logs::local::Logs;
 use notices::Notices;
@@ -105,6 +106,7 @@ pub struct Service {
     pub keyring: Arc<Keyring>,
     /// What the cluster is to remember of who came in and what was done.
     pub sightings: Sightings,
+    pub throttle: Throttle,
     pub metrics: Arc<Metrics>,
     pub limits: Limits,
     pub quotas: Arc<Quotas>,

@@ -62,6 +62,7 @@ impl Serving {
             tokens: None,
             keyring: Arc::default(),
             sightings: Default::default(),
+            throttle: Default::default(),
             metrics: Arc::new(Metrics::new()),
             limits: Default::default(),
             quotas,

@@ -15,9 +15,9 @@ use crate::task::{ClientId, InstantMs};
 
 /// How many failures fit, and how long it takes for one of them to be forgotten.
 #[derive(Debug, Clone, Copy)]
-struct Measure {
-    most: u64,
-    each_ms: u64,
+pub(super) struct Measure {
+    pub most: u64,
+    pub each_ms: u64,
 }
 
 /// People who type, and programs with an old password that try again after a pause.
@@ -72,7 +72,7 @@ impl Failures {
 }
 
 /// When each will be empty.
-struct Measured<K>(HashMap<K, InstantMs>);
+pub(super) struct Measured<K>(HashMap<K, InstantMs>);
 
 impl<K> Default for Measured<K> {
     fn default() -> Self {
@@ -86,12 +86,12 @@ impl<K: Hash + Eq + Clone> Measured<K> {
         self.0.get(key).map_or(0, |empty_at| empty_at.saturating_sub(now_ms))
     }
 
-    fn wait(&self, key: &K, measure: Measure, now_ms: InstantMs) -> Option<Duration> {
+    pub fn wait(&self, key: &K, measure: Measure, now_ms: InstantMs) -> Option<Duration> {
         let too_much = (self.level_ms(key, now_ms) + measure.each_ms).checked_sub(measure.most * measure.each_ms)?;
         (too_much > 0).then(|| Duration::from_millis(too_much))
     }
 
-    fn note(&mut self, key: &K, measure: Measure, now_ms: InstantMs) {
+    pub fn note(&mut self, key: &K, measure: Measure, now_ms: InstantMs) {
         if self.0.len() >= REMEMBERED_MAX && !self.0.contains_key(key) {
             self.forget(now_ms);
         }

@@ -5,7 +5,7 @@
 //! - [`caller`]: what somebody may do; [`sessions`]: who is in; [`fingerprint`]: whether it has changed since
 //! - [`failures`]: how often somebody may be wrong; [`sightings`]: what of all that the cluster remembers
 //! - [`logins`]: who is in by a cookie, on every node; [`oidc`]: how an identity provider vouches for somebody
-//! - [`sealing_key`]: by what webhook secrets are sealed
+//! - [`sealing_key`]: by what webhook secrets are sealed; [`throttle`]: how often a client may write to group 0
 //! - [`tokens`]: JSON Web Tokens; [`key_set`]: by which keys they are checked; [`key_source`]: where those are; [`flags`]: the
 //!   settings for all that
 
@@ -25,6 +25,7 @@ mod passwords;
 pub mod sealing_key;
 pub mod sessions;
 pub mod sightings;
+pub mod throttle;
 mod tickets;
 pub mod tokens;
 

@@ -31,7 +31,28 @@ async fn log_out(service: &Service, session: &Session, request: LogOutRequest) -
     if request.began_ms == 0 || request.began_ms > service.clock.now_ms() + AHEAD_MS_MAX {
         return Err(Problem::invalid("began_ms: no login has begun then"));
     }
+    service.throttle.admit(session.caller.owner.client, "logouts", service.clock.now_ms())?;
     let request = Request::LogOut(session.caller.owner.client, request.began_ms, request.login_id);
     service.proposer.ask(GroupId::CLUSTER, Ask::Plain(request)).await?;
     Ok(LogOutResponse::default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::rig::{Rig, check};
+    use super::*;
+    use crate::wire::problems::Code;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_logouts_is_refused_to_its_client_alone() {
+        let rig = Rig::start().await;
+        let (client, now_ms) = (rig.client().caller.owner.client, rig.service.clock.now_ms());
+        let admitted =
+            |at_ms| (0..2_000).filter(|_| rig.service.throttle.admit(client, "logouts", at_ms).is_ok()).count();
+        assert_eq!(admitted(now_ms), 1_000);
+        let request = || LogOutRequest { began_ms: now_ms, login_id: 1 };
+        check("one more", &rig.refusal(&rig.client(), request()).await, Code::Overloaded, "too many logouts");
+        rig.ask(&rig.stranger(), request()).await.unwrap();
+        assert_eq!(admitted(now_ms + 3_000), 3);
+    }
 }

@@ -355,6 +355,7 @@ impl Rig {
             router: Router::new(cluster.clone(), rooms.proposer.slots().clone()),
             auth: Auth::new(store.clone(), tokio::runtime::Handle::current(), false),
             sightings: Sightings::default(),
+            throttle: Default::default(),
             keyring,
             tokens,
             metrics,
