@@ -196,6 +196,14 @@ impl Shard<'_, '_> {
         Ok(Reply::Stored)
     }
 
+    /// Adds an entry for a change that is stored with it.
+    pub(super) fn audit(&mut self, entry: AuditRow) -> Result<(), StoreError> {
+        let (mut meta, at_ms) = (self.access_meta()?, self.meta.now_ms);
+        self.put_audit(AuditRow { at_ms, ..entry }, &mut meta);
+        self.rows.put(Key::access_meta(), &meta);
+        Ok(())
+    }
+
     fn put_audit(&mut self, row: AuditRow, meta: &mut AccessMetaRow) {
         // Counted from 1, so that 0 can mean none.
         meta.audit_next = meta.audit_next.max(1);

@@ -9,6 +9,7 @@ use super::parse::parse;
 use super::state::propose;
 use crate::server::Service;
 use crate::server::access::sessions::Session;
+use crate::server::access::sightings::done_by;
 use crate::server::problem::Problem;
 use crate::server::routing::pages::{ITEM_BYTES, page_bytes};
 use crate::server::work::page_limit;
@@ -17,6 +18,7 @@ use crate::store::StoreError;
 use crate::store::codec::{self, Stored};
 use crate::store::keys::{Key, Parsed, parse_state};
 use crate::store::overlay::get_row;
+use crate::store::rows::AuditRow;
 use crate::store::run_keys::{RunKey, RunPrefix};
 use crate::store::run_rows::{CatalogRow, KeptVersion, Summary, VersionRow, WorkflowRow};
 use crate::task::workflow::{Document, Graph, Head};
@@ -106,6 +108,19 @@ fn sealed(service: &Service, secret: Option<Secret>) -> Option<Secret> {
     service.keyring.seal(callback).options.secret
 }
 
+/// The entry of the audit log for a change. Entries are kept for long, so a client that makes too many is refused.
+fn audited(
+    service: &Service,
+    session: &Session,
+    action: &str,
+    name: &WorkflowName,
+    note: &str,
+) -> Result<Box<AuditRow>, Problem> {
+    let owner = session.caller.owner;
+    service.throttle.admit(owner.client, "changes of workflows", service.clock.now_ms())?;
+    Ok(Box::new(AuditRow { namespace: Some(owner.namespace), ..done_by(&session.caller, action, name, note) }))
+}
+
 pub(in crate::server) async fn put(
     service: &Arc<Service>,
     session: &Arc<Session>,
@@ -146,7 +161,9 @@ pub(in crate::server) async fn put(
             return Ok(answer(before.summary, false));
         }
         row.summary.version = latest + 1;
-        let put = RunRequest::Put { owner, reach, name: name.clone(), version: Box::new(row.clone()) };
+        let note = format!("version {}{}", latest + 1, if plain.is_some() { ", with a secret" } else { "" });
+        let entry = audited(service, session, "workflow.put", &name, &note)?;
+        let put = RunRequest::Put { owner, reach, name: name.clone(), version: Box::new(row.clone()), entry };
         match propose(service, GroupId::CLUSTER, put).await? {
             RunReply::Refused(RunRefusal::Busy) => {}
             RunReply::Refused(refusal) => return Err(refusal.into()),
@@ -162,7 +179,9 @@ pub(in crate::server) async fn delete(
 ) -> Result<proto::DeleteWorkflowResponse, Problem> {
     let name: WorkflowName = request.name.parse()?;
     let (namespace, reach) = (session.caller.owner.namespace, session.caller.reach(Right::Change));
-    match propose(service, GroupId::CLUSTER, RunRequest::Delete { namespace, reach, name: name.clone() }).await? {
+    let entry = audited(service, session, "workflow.delete", &name, "")?;
+    match propose(service, GroupId::CLUSTER, RunRequest::Delete { namespace, reach, name: name.clone(), entry }).await?
+    {
         RunReply::Refused(RunRefusal::NotFound) => Err(unknown(&name)),
         RunReply::Refused(refusal) => Err(refusal.into()),
         _ => Ok(Default::default()),

@@ -288,3 +288,15 @@ async fn no_producer_has_its_input_signed_with_the_secret_of_another() {
     let event = proto::PublishEventRequest { event: "paid".into(), ..Default::default() };
     assert_eq!(rig.ask(&rig.client(), event).await.unwrap().runs[0].error, "", "its author has asked for the event");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_audit_log_has_each_change_of_a_workflow_and_nothing_else() {
+    let rig = rig().await;
+    assert_eq!([put(&rig, "w", one_call()).await, put(&rig, "w", one_call()).await], [1, 1]);
+    let delete = proto::DeleteWorkflowRequest { name: "w".into() };
+    check("delete", &rig.refusal(&rig.stranger(), delete.clone()).await, Code::Conflict, "another client");
+    rig.ask(&rig.admin(), delete).await.unwrap();
+    let entries = rig.ask(&rig.admin(), proto::ListAuditRequest::default()).await.unwrap().entries;
+    let told: Vec<_> = entries.into_iter().map(|one| [one.client_id, one.action, one.subject, one.note]).collect();
+    assert_eq!(told, [["admin", "workflow.delete", "w", ""], ["orders", "workflow.put", "w", "version 1"]]);
+}

@@ -1,10 +1,11 @@
-//! The definitions of workflows, in group 0. Touches: workflow, version, catalog.
+//! The definitions of workflows, in group 0. Touches: workflow, version, catalog, audit, access meta.
 
 use super::{RunRefusal, RunReply};
 use crate::shard::work::WorkEffect;
 use crate::shard::{Effect, Shard};
 use crate::store::StoreError;
 use crate::store::keys::Key;
+use crate::store::rows::AuditRow;
 use crate::store::run_keys::RunKey;
 use crate::store::run_rows::{CatalogRow, KeptVersion, VersionRow, WorkflowRow};
 use crate::task::{NamespaceId, Owner, Reach, WorkflowName};
@@ -22,6 +23,7 @@ impl Shard<'_, '_> {
         reach: Reach,
         name: WorkflowName,
         row: &VersionRow,
+        entry: AuditRow,
     ) -> Result<RunReply, StoreError> {
         let (namespace, version, bytes) = (owner.namespace, row.summary.version, row.document.len() as u64);
         let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
@@ -51,6 +53,7 @@ impl Shard<'_, '_> {
         self.rows.put(key, &WorkflowRow { owner, reach, latest: row.summary.clone(), kept });
         self.rows.put(Key::run(self.group, &RunKey::Version(namespace, name, version)), row);
         self.put_catalog(namespace, catalog);
+        self.audit(entry)?;
         Ok(RunReply::Done)
     }
 
@@ -59,6 +62,7 @@ impl Shard<'_, '_> {
         namespace: NamespaceId,
         reach: Reach,
         name: &WorkflowName,
+        entry: AuditRow,
     ) -> Result<RunReply, StoreError> {
         let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
         let Some(known) = self.rows.get::<WorkflowRow>(&key)? else {
@@ -75,6 +79,7 @@ impl Shard<'_, '_> {
         }
         self.rows.delete(key);
         self.put_catalog(namespace, catalog);
+        self.audit(entry)?;
         Ok(RunReply::Done)
     }
 

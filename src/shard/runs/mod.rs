@@ -26,6 +26,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::store::codec::write_fields;
+use crate::store::rows::AuditRow;
 use crate::store::run_keys::At;
 use crate::store::run_rows::{HeadRow, PlanRow, RunQuotas, RunSpec, VersionRow};
 use crate::task::workflow::{Graph, StepNumber, StepState};
@@ -40,17 +41,19 @@ const LOAD_BYTES_MAX: usize = 256 * PLAN_BYTES_MIN;
 /// Append only, as are the enums within it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum RunRequest {
-    /// Stores a version, if it is the next one.
+    /// Stores a version, if it is the next one. With this and the next, `entry` goes into the audit log unless they are refused.
     Put {
         owner: Owner,
         reach: Reach,
         name: WorkflowName,
         version: Box<VersionRow>,
+        entry: Box<AuditRow>,
     },
     Delete {
         namespace: NamespaceId,
         reach: Reach,
         name: WorkflowName,
+        entry: Box<AuditRow>,
     },
     /// Looks for an idempotency key in a slot. If it is unknown, `reserve` is noted as the slot of its run.
     Find {

@@ -20,8 +20,12 @@ type Steered = Result<Option<RunRefusal>, StoreError>;
 impl Shard<'_, '_> {
     pub(in crate::shard) fn run_request(&mut self, request: RunRequest) -> Result<RunReply, StoreError> {
         match request {
-            RunRequest::Put { owner, reach, name, version } => self.put_workflow(owner, reach, name, &version),
-            RunRequest::Delete { namespace, reach, name } => self.delete_workflow(namespace, reach, &name),
+            RunRequest::Put { owner, reach, name, version, entry } => {
+                self.put_workflow(owner, reach, name, &version, *entry)
+            }
+            RunRequest::Delete { namespace, reach, name, entry } => {
+                self.delete_workflow(namespace, reach, &name, *entry)
+            }
             RunRequest::Find { slot, key, reserve } => Ok(self.find_run(slot, key, reserve)?.unwrap_or(RunReply::Done)),
             RunRequest::Start(id, new) => self.start_run(id, *new),
             RunRequest::Load(id, plans) => self.load_run(id, &plans),

@@ -258,8 +258,19 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
     let summary =
         Summary { version: 1, client, created_ms: 1, description: "d".into(), step_count: 5, events: vec!["e".into()] };
     let version = Box::new(VersionRow { summary, document: definition.to_string(), secret: None });
-    world.ask(RunRequest::Put { owner: OWNER, reach, name: "w".parse().unwrap(), version });
-    world.ask(RunRequest::Delete { namespace: OWNER.namespace, reach, name: "x".parse().unwrap() });
+    let entry = Box::new(AuditRow {
+        at_ms: 0,
+        client: "me".into(),
+        client_number: OWNER.client,
+        address: None,
+        namespace: Some(OWNER.namespace),
+        action: "workflow.put".into(),
+        subject: "w".into(),
+        note: String::new(),
+        count: 1,
+    });
+    world.ask(RunRequest::Put { owner: OWNER, reach, name: "w".parse().unwrap(), version, entry: entry.clone() });
+    world.ask(RunRequest::Delete { namespace: OWNER.namespace, reach, name: "x".parse().unwrap(), entry });
     world.ask(RunRequest::Find { slot: Slot(0), key: KEY, reserve: None });
     let id = world.start_with(&definition, |new| new.spec.dedup = Some(KEY));
     world.ask(RunRequest::Link { task: world.due().1[0].id, to: id });
