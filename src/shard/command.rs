@@ -183,6 +183,8 @@ pub enum Request {
     LogOut(ClientNumber, InstantMs, u64),
     /// A replay with another payload.
     ReplayWith(Replay, Bytes),
+    /// Has a timetable that a wrong clock has carried ahead go on from now. Since [`Format::TIMETABLES`].
+    Replan(TaskId),
 }
 
 /// An event in the life of a bulk change.

@@ -319,6 +319,7 @@ impl Shard<'_, '_> {
                 self.meta.begins.look(looks, first_ms);
                 Ok(Reply::Stored)
             }
+            Request::Replan(id) => self.replan(id),
             Request::SetBack(to) => self.set_back(to),
             Request::Trigger(trigger) => self.trigger(trigger),
             Request::TriggerOnce(trigger, dedup) => self.trigger_once(trigger, dedup),

@@ -112,7 +112,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         Request::Replay(replay) | Request::ReplayWith(replay, _) => of(replay.letter.task.slot()),
         Request::Purge(purge) => of(purge.letter.task.slot()),
         Request::Run(request) => [request.slot(), None, None],
-        Request::Wake(id) => of(id.slot()),
+        Request::Wake(id) | Request::Replan(id) => of(id.slot()),
         Request::Work(request) => [request.slot(), None, None],
         // What looks after the shard finds rows by itself, and is told apart where it matters.
         Request::Administer(_)

@@ -21,6 +21,20 @@ const PLAN_AGAIN_MS: u64 = 1_000;
 /// Earlier attempts that a stand-in cancels: more than one, since its predecessor may not have got to its own.
 const SUPERSEDED_MAX: usize = 4;
 
+/// The record of an occurrence that gives way to another.
+fn superseded(task: &TaskRow, at: &CursorRow, timing: &Timing, due_ms: InstantMs, may_be_out: bool) -> HistoryRow {
+    HistoryRow {
+        owner: task.owner,
+        ended: Ended::Cancelled,
+        count: 1,
+        due_ms,
+        dispatched_ms: 0,
+        attempts: at.attempt - u32::from(!may_be_out),
+        failure: at.failure.as_ref().map(|(failure, _)| failure.clone()),
+        timing: Some(timing.recorded(Some(Reason::Superseded))),
+    }
+}
+
 impl Shard<'_, '_> {
     /// Whether this shard's review has begun with a later revision.
     pub(super) fn is_outdated(&self, revision: Option<u64>) -> Result<bool, StoreError> {
@@ -139,6 +153,26 @@ impl Shard<'_, '_> {
         Ok(Reply::Settled)
     }
 
+    /// Has a timetable that is ahead of the shard's time go on from now. Its numbers go on counting.
+    pub(super) fn replan(&mut self, id: TaskId) -> Result<Reply, StoreError> {
+        let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
+        let (at, now_ms) = (self.cursor(id, &task)?, self.meta.now_ms);
+        let Some((timed, timing)) = task.timed().zip(at.timing.as_deref()) else { return Ok(Reply::Stale) };
+        let may_be_out = self.was_armed(&at);
+        // A receiver may know this number, and would take another instant with it for a duplicate.
+        let begun = timing.due_ms().filter(|_| may_be_out || at.attempt > 1);
+        let occurrence = at.occurrence.saturating_add(u64::from(begun.is_some()));
+        if !timing.is_ahead(now_ms) || timed.backfills.is_some() || timed.left_from(occurrence) == 0 {
+            return Ok(Reply::Stale);
+        }
+        if let Some(due_ms) = begun {
+            self.put_down(id, at.occurrence, superseded(&task, &at, timing, due_ms, may_be_out));
+        }
+        let timing = Timing { revision: timing.revision, ..Timing::after(now_ms) };
+        let to = self.timed_cursor(occurrence, timing, at.is_paused());
+        self.advance(id, &task, &at, to).map(|()| Reply::Stored)
+    }
+
     pub(super) fn resume_timed(
         &mut self,
         id: TaskId,
@@ -214,17 +248,7 @@ impl Shard<'_, '_> {
             let may_be_out = self.was_armed(&at);
             started.extend(timing.supersedes.iter().copied().filter(|_| at.attempt == 1));
             started.extend(may_be_out.then_some((id, occurrence, at.attempt)));
-            let row = HistoryRow {
-                owner: task.owner,
-                ended: Ended::Cancelled,
-                count: 1,
-                due_ms,
-                dispatched_ms: 0,
-                attempts: at.attempt - u32::from(!may_be_out),
-                failure: at.failure.as_ref().map(|(failure, _)| failure.clone()),
-                timing: Some(timing.recorded(Some(Reason::Superseded))),
-            };
-            self.put_down(of, occurrence, row);
+            self.put_down(of, occurrence, superseded(&task, &at, timing, due_ms, may_be_out));
             self.remove(id, &task, &at)?;
         }
         Ok(started.split_off(started.len().saturating_sub(SUPERSEDED_MAX)))

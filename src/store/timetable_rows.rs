@@ -10,6 +10,8 @@ use crate::task::{InstantMs, TaskId};
 
 /// The one zone that needs no data.
 pub const UTC: &str = "UTC";
+/// More than right clocks differ, and than a shard arms ahead.
+const AHEAD_MS_MIN: u64 = 10_000;
 
 /// A timetable with what was fixed at its registration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -142,6 +144,11 @@ impl Timing {
             Next::After(after_ms) => after_ms,
             Next::At { due_ms, spread_ms, .. } => due_ms.saturating_add(spread_ms),
         }
+    }
+
+    /// Whether a wrong clock has taken it through a time that is still to come.
+    pub fn is_ahead(&self, now_ms: InstantMs) -> bool {
+        self.done_ms > now_ms.saturating_add(AHEAD_MS_MIN)
     }
 
     /// Whether a first attempt must not simply leave now.

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures::future::try_join_all;
+
 use super::Problem;
 use super::tasks::since;
 use crate::blocking;
@@ -10,12 +12,12 @@ use crate::server::Service;
 use crate::server::access::sessions::Session;
 use crate::server::access::sightings::{done_by, note};
 use crate::server::work::upkeep::set_jobs_back;
-use crate::shard::{ClockOfShard, Request, SetBack, read_task};
+use crate::shard::{ClockOfShard, Request, SetBack, read_task, timing_of};
 use crate::store::format::Format;
 use crate::store::keys::{Key, Parsed, parse_state};
 use crate::store::overlay::get_row;
-use crate::store::rows::{NEVER, ShardMetaRow, SlotsRow};
-use crate::store::{Store, StoreError};
+use crate::store::rows::{NEVER, ShardMetaRow, SlotsRow, TimelineRow};
+use crate::store::{Store, StoreError, codec};
 use crate::task::{GroupId, InstantMs, TaskId};
 use crate::wire::problems::Code;
 use crate::wire::proto::{ClockRepair, RepairClock};
@@ -36,8 +38,12 @@ pub(super) async fn repair(
     let now_ms = service.clock.now_ms();
     let ahead_ms = meta.now_ms.saturating_sub(now_ms);
     let mut found = ClockRepair { group: group.0.into(), ahead_ms, ..Default::default() };
-    if asked.dry_run || ahead_ms < AHEAD_MS_MIN {
+    if asked.dry_run {
         return Ok(found);
+    }
+    if ahead_ms < AHEAD_MS_MIN {
+        // An earlier repair may have been cut short.
+        return replan(service, group).await.map(|()| found);
     }
     since(service, Format::PAYLOADS_APART)?;
     let before = standing(service, group)?;
@@ -72,7 +78,26 @@ pub(super) async fn repair(
     found.repaired = true;
     note(service, done_by(&session.caller, "clock.repair", group, format!("{ahead_ms} ms back"))).await;
     set_jobs_back(service, group).await?;
+    replan(service, group).await?;
     Ok(found)
+}
+
+/// Has the timetables that the wrong clock has carried ahead go on from now.
+async fn replan(service: &Service, group: GroupId) -> Result<(), Problem> {
+    let (mut next, now_ms) = (Some(Key::timeline_end(group)), service.clock.now_ms());
+    while let Some(until) = next {
+        let store = service.store.clone();
+        let read = blocking::aside(move || {
+            named(&store, &Key::timeline_from(group, now_ms), &until, |id, row| {
+                let found = if row.recurring { read_task(&store, group, id)? } else { None };
+                Ok(found.is_some_and(|(task, at)| timing_of(&task, &at).is_some_and(|timing| timing.is_ahead(now_ms))))
+            })
+        });
+        let Named { tasks, last } = read.await.expect("reading does not panic")?;
+        next = last.map(|(due_ms, id)| Key::timeline(group, due_ms, id));
+        try_join_all(tasks.into_iter().map(|id| service.proposer.ask(group, Ask::Plain(Request::Replan(id))))).await?;
+    }
+    Ok(())
 }
 
 /// The term that this node leads the group in, and the number of the last move of slots; refused while some are on their way.
@@ -106,15 +131,27 @@ fn may_be_out(
     from: &Key,
     until: &Key,
 ) -> Result<Named, StoreError> {
+    named(store, from, until, |id, _| {
+        Ok(read_task(store, group, id)?.is_some_and(|(_, at)| (1..=armed_ms).contains(&at.armed_by_ms())))
+    })
+}
+
+/// The wanted ones among the last tasks from `from` on and before `until`.
+fn named(
+    store: &Store,
+    from: &Key,
+    until: &Key,
+    is_wanted: impl Fn(TaskId, TimelineRow) -> Result<bool, StoreError>,
+) -> Result<Named, StoreError> {
     let rows = store.scan_state_back(from, until, NAMED_MAX)?;
     let is_full = rows.len() == NAMED_MAX;
     let (mut tasks, mut last) = (Vec::new(), None);
-    for (key, _) in rows {
+    for (key, value) in rows {
         let Some((_, Parsed::Timeline(due_ms, id))) = parse_state(&key) else {
             return Err(StoreError::damaged("the timeline", "it holds something else"));
         };
         last = Some((due_ms, id));
-        if read_task(store, group, id)?.is_some_and(|(_, at)| (1..=armed_ms).contains(&at.armed_by_ms())) {
+        if is_wanted(id, codec::decode(&value)?)? {
             tasks.push(id);
         }
     }
@@ -125,8 +162,12 @@ fn may_be_out(
 mod tests {
     use super::super::rig::{HOUR_MS, Rig, check, in_an_hour};
     use super::*;
-    use crate::shard::{Floors, Move, MoveStep};
+    use crate::propose::planner::Standing;
+    use crate::shard::{Floors, Move, MoveStep, Plan, Review};
+    use crate::store::timetable_rows::Next;
     use crate::task::SlotSet;
+    use crate::task::timetable::Timetable;
+    use crate::wire::convert::timetable_to;
     use crate::wire::proto::cluster_request::Ask as ClusterAsk;
     use crate::wire::proto::cluster_response::Answer;
     use crate::wire::proto::{ClusterRequest, Task};
@@ -172,6 +213,28 @@ mod tests {
         rig.ask(&rig.client(), Task { delay_ms: 2_000, ..in_an_hour() }).await.unwrap();
         rig.attempted(1).await;
         assert!(rig.service.clock.now_ms() < now_ms + 10_000, "it fires when it is due");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_timetable_comes_back_and_uses_no_number_again_that_may_be_out() {
+        for (due_in_hours, occurrence) in [(9, 0), (4, 1)] {
+            let rig = Rig::start().await;
+            let timetable = Some(timetable_to(&Timetable::cron("0 * * * *")).into());
+            let first = rig.ask(&rig.client(), Task { timetable, delay_ms: 0, ..in_an_hour() }).await.unwrap();
+            let id: TaskId = first.task_id.parse().unwrap();
+            let read = || read_task(&rig.service.store, GROUP, id).unwrap().unwrap();
+            let ((task, at), due_ms) = (read(), first.scheduled_time_ms + due_in_hours * HOUR_MS);
+            let next = Some(Next::At { due_ms, spread_ms: 0, missed_ms: due_ms, wall: 0 });
+            let plan = Plan { done_ms: due_ms - HOUR_MS, ..Standing::of(&task, &at).unwrap().plan_to(next, None) };
+            let review = Review { plans: vec![(id, plan, None)], progress: Default::default() };
+            rig.service.proposer.ask(GROUP, Ask::Plain(Request::Review(Box::new(review)))).await.unwrap();
+            carry_ahead(&rig, 6 * HOUR_MS).await;
+            assert_eq!(read().1.due_ms, due_ms);
+            assert!(repaired(&rig, false).await.repaired);
+            rig.until("it is due as at first", async || (read().1.due_ms == first.scheduled_time_ms).then_some(()))
+                .await;
+            assert_eq!(read().1.occurrence, occurrence);
+        }
     }
 
     #[tokio::test(start_paused = true)]
