@@ -45,7 +45,7 @@ impl Shard<'_, '_> {
         if format < Some(Format::QUOTAS) || matches!(task.role, Role::Copy(_)) {
             return Ok(());
         }
-        let bytes = task.payload.size() as u64;
+        let bytes = task.counted_bytes() as u64;
         for of in task.owner.counted_for() {
             change(self.usage(of)?, bytes);
         }
@@ -62,6 +62,15 @@ impl Shard<'_, '_> {
             usage.tasks = usage.tasks.checked_add_signed(change).expect("a job that is there was counted");
             usage.task_bytes =
                 usage.task_bytes.checked_add_signed(change * job.work_bytes.cast_signed()).expect("so was its work");
+        }
+        Ok(())
+    }
+
+    /// What a run keeps goes from `before` to `after` bytes.
+    pub(super) fn count_run(&mut self, owner: Owner, before: u64, after: u64) -> Result<(), StoreError> {
+        for of in owner.counted_for() {
+            let usage = self.usage(of)?;
+            usage.task_bytes = (usage.task_bytes + after).checked_sub(before).expect("a run that is there was counted");
         }
         Ok(())
     }
@@ -88,7 +97,7 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    fn usage(&mut self, of: Owner) -> Result<&mut UsageRow, StoreError> {
+    pub(super) fn usage(&mut self, of: Owner) -> Result<&mut UsageRow, StoreError> {
         use std::collections::btree_map::Entry;
         Ok(match self.usage.entry(of) {
             Entry::Occupied(known) => known.into_mut(),
@@ -103,7 +112,7 @@ impl Shard<'_, '_> {
         for (owner, usage) in std::mem::take(&mut self.usage) {
             let key = Key::usage(self.group, owner);
             match usage {
-                UsageRow { dead_letters: 0, tasks: 0, .. } => self.rows.delete(key),
+                UsageRow { dead_letters: 0, tasks: 0, task_bytes: 0, .. } => self.rows.delete(key),
                 _ => self.rows.put(key, &usage),
             }
         }

@@ -99,6 +99,13 @@ pub struct Schedule {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleRow(pub TaskId);
 
+impl TaskRow {
+    /// What it adds to [`UsageRow::task_bytes`].
+    pub fn counted_bytes(&self) -> usize {
+        self.payload.size() + self.timed().map_or(0, Timed::counted_bytes)
+    }
+}
+
 impl<P> TaskRow<P> {
     pub fn timed(&self) -> Option<&Timed> {
         if let Role::Timetable(timed) = &self.role { Some(timed) } else { None }
@@ -415,7 +422,7 @@ pub struct UsageRow {
     /// Those that were stored since [`Format::QUOTAS`], without copies of dead letters.
     #[serde(skip)]
     pub tasks: u64,
-    /// Of their payloads.
+    /// Of their payloads and timetables, and of what workflow runs keep.
     #[serde(skip)]
     pub task_bytes: u64,
 }

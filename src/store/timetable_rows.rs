@@ -10,6 +10,8 @@ use crate::task::{InstantMs, TaskId};
 
 /// The one zone that needs no data.
 pub const UTC: &str = "UTC";
+/// More than right clocks differ, and than a shard arms ahead.
+const AHEAD_MS_MIN: u64 = 10_000;
 
 /// A timetable with what was fixed at its registration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +38,16 @@ impl Timed {
     pub fn zones(&self) -> impl Iterator<Item = &str> {
         let all = self.excluded.iter().map(|(_, other)| other).chain([&self.own]);
         all.map(|one| one.timetable.zone_name()).filter(|name| *name != UTC)
+    }
+
+    /// What it counts for in a quota: its lines, intervals and instants, with those of the excluded schedules. Stored sums
+    /// depend on it, so it is part of the format.
+    pub fn counted_bytes(&self) -> usize {
+        let bytes = |one: &Anchored| {
+            let Timetable { every, cron, at_ms, except_cron, .. } = &one.timetable;
+            16 * every.len() + 8 * at_ms.len() + cron.iter().chain(except_cron).map(String::len).sum::<usize>()
+        };
+        bytes(&self.own) + self.excluded.iter().map(|(_, other)| bytes(other)).sum::<usize>()
     }
 
     pub fn uses_calendar(&self) -> bool {
@@ -132,6 +144,11 @@ impl Timing {
             Next::After(after_ms) => after_ms,
             Next::At { due_ms, spread_ms, .. } => due_ms.saturating_add(spread_ms),
         }
+    }
+
+    /// Whether a wrong clock has taken it through a time that is still to come.
+    pub fn is_ahead(&self, now_ms: InstantMs) -> bool {
+        self.done_ms > now_ms.saturating_add(AHEAD_MS_MIN)
     }
 
     /// Whether a first attempt must not simply leave now.

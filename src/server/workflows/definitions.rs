@@ -1,5 +1,5 @@
 //! The definitions of workflows. They lie in group 0, and each node reads its own copy. Like queues they belong to their namespace:
-//! all its producers may read and start them, but replace or delete only their own.
+//! all its producers may read and start them, but replace or delete only their own, and start no other's that has a secret.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use super::parse::parse;
 use super::state::propose;
 use crate::server::Service;
 use crate::server::access::sessions::Session;
+use crate::server::access::sightings::done_by;
 use crate::server::problem::Problem;
 use crate::server::routing::pages::{ITEM_BYTES, page_bytes};
 use crate::server::work::page_limit;
@@ -17,6 +18,7 @@ use crate::store::StoreError;
 use crate::store::codec::{self, Stored};
 use crate::store::keys::{Key, Parsed, parse_state};
 use crate::store::overlay::get_row;
+use crate::store::rows::AuditRow;
 use crate::store::run_keys::{RunKey, RunPrefix};
 use crate::store::run_rows::{CatalogRow, KeptVersion, Summary, VersionRow, WorkflowRow};
 use crate::task::workflow::{Document, Graph, Head};
@@ -66,16 +68,16 @@ fn compiled(
     Ok((row, graph))
 }
 
-/// A version as runs take it, and its number.
+/// A version as runs take it, and what is noted of it.
 pub(super) async fn blueprint(
     service: &Service,
     namespace: NamespaceId,
     name: &WorkflowName,
     version: u64,
-) -> Result<(Arc<Blueprint>, u64), Problem> {
+) -> Result<(Arc<Blueprint>, KeptVersion), Problem> {
     let (kept, _) = kept(service, namespace, name, version)?;
     let compile = || compiled(service, namespace, name, kept).map(|(_, graph)| Blueprint::from(graph));
-    Ok((service.work.blueprints.get_or_compile((namespace, kept.serial), compile).await?, kept.version))
+    Ok((service.work.blueprints.get_or_compile((namespace, kept.serial), compile).await?, kept))
 }
 
 /// At most `limit` workflows, by name.
@@ -104,6 +106,19 @@ fn sealed(service: &Service, secret: Option<Secret>) -> Option<Secret> {
     let mut callback = Callback::of_client();
     callback.options.secret = secret;
     service.keyring.seal(callback).options.secret
+}
+
+/// The entry of the audit log for a change. Entries are kept for long, so a client that makes too many is refused.
+fn audited(
+    service: &Service,
+    session: &Session,
+    action: &str,
+    name: &WorkflowName,
+    note: &str,
+) -> Result<Box<AuditRow>, Problem> {
+    let owner = session.caller.owner;
+    service.throttle.admit(owner.client, "changes of workflows", service.clock.now_ms())?;
+    Ok(Box::new(AuditRow { namespace: Some(owner.namespace), ..done_by(&session.caller, action, name, note) }))
 }
 
 pub(in crate::server) async fn put(
@@ -146,7 +161,9 @@ pub(in crate::server) async fn put(
             return Ok(answer(before.summary, false));
         }
         row.summary.version = latest + 1;
-        let put = RunRequest::Put { owner, reach, name: name.clone(), version: Box::new(row.clone()) };
+        let note = format!("version {}{}", latest + 1, if plain.is_some() { ", with a secret" } else { "" });
+        let entry = audited(service, session, "workflow.put", &name, &note)?;
+        let put = RunRequest::Put { owner, reach, name: name.clone(), version: Box::new(row.clone()), entry };
         match propose(service, GroupId::CLUSTER, put).await? {
             RunReply::Refused(RunRefusal::Busy) => {}
             RunReply::Refused(refusal) => return Err(refusal.into()),
@@ -162,7 +179,9 @@ pub(in crate::server) async fn delete(
 ) -> Result<proto::DeleteWorkflowResponse, Problem> {
     let name: WorkflowName = request.name.parse()?;
     let (namespace, reach) = (session.caller.owner.namespace, session.caller.reach(Right::Change));
-    match propose(service, GroupId::CLUSTER, RunRequest::Delete { namespace, reach, name: name.clone() }).await? {
+    let entry = audited(service, session, "workflow.delete", &name, "")?;
+    match propose(service, GroupId::CLUSTER, RunRequest::Delete { namespace, reach, name: name.clone(), entry }).await?
+    {
         RunReply::Refused(RunRefusal::NotFound) => Err(unknown(&name)),
         RunReply::Refused(refusal) => Err(refusal.into()),
         _ => Ok(Default::default()),

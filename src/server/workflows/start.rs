@@ -7,7 +7,7 @@ use futures::FutureExt;
 use rand::RngExt;
 
 use super::definitions::{blueprint, by_name, serial};
-use super::state::propose;
+use super::state::{propose, quotas_of};
 use crate::server::Service;
 use crate::server::access::auth::random_bytes;
 use crate::server::access::sessions::Session;
@@ -19,9 +19,9 @@ use crate::server::work::state::from_leader;
 use crate::shard::runs::{Blueprint, NewRun, RunRefusal, RunReply, RunRequest};
 use crate::store::format::Format;
 use crate::store::run_keys::hash_of;
-use crate::store::run_rows::{Gate, RunSpec};
-use crate::task::workflow::{Json, NESTING_MAX};
-use crate::task::{DedupHash, GroupId, SLOTS, Slot, TaskId, WorkflowName};
+use crate::store::run_rows::{Gate, KeptVersion, RunSpec};
+use crate::task::workflow::{Document, Json, NESTING_MAX};
+use crate::task::{DedupHash, GroupId, Right, SLOTS, Slot, TaskId, WorkflowName};
 use crate::wire::problems::Code;
 use crate::wire::proto::detail::UsedUp;
 use crate::wire::proto::place_run_request::Ask;
@@ -30,7 +30,11 @@ use crate::wire::proto::{self, PlaceRunRequest, PlaceRunResponse, StartWorkflowR
 use crate::{blocking, random};
 
 const KEY_BYTES_MAX: usize = 256;
+/// The beginning of `started_by` for a run that an event starts. Clients cannot choose that field.
+const BY_EVENT: &str = "event:";
 const SECRET_BYTES: usize = 16;
+/// The definition of a recalled run that has no room. It is stored all the same, and only has to hold its idempotency key.
+const PLACEHOLDER: &str = r#"{"steps": [{"id": "recalled", "sleep": 0}]}"#;
 
 /// A start that fits its workflow.
 struct Checked {
@@ -47,7 +51,14 @@ async fn check(service: &Service, session: &Session, request: &PlaceRunRequest) 
     }
     at_most("started_by", request.started_by.len(), KEY_BYTES_MAX)?;
     let (namespace, workflow) = (session.caller.owner.namespace, request.name.parse::<WorkflowName>()?);
-    let (blueprint, version) = blueprint(service, namespace, &workflow, request.version).await?;
+    let (blueprint, KeptVersion { version, signer, .. }) =
+        blueprint(service, namespace, &workflow, request.version).await?;
+    // An event reaches only workflows whose author has asked for those of its publisher.
+    let may_sign = signer.is_none_or(|signer| session.caller.reach(Right::Change).holds(signer));
+    if !may_sign && !request.started_by.starts_with(BY_EVENT) {
+        let why = "has the secret of another client, which alone may start it";
+        return Err(Problem::unauthorized(format!("version {version} of workflow '{workflow}' {why}")));
+    }
     let head = &blueprint.head.head;
     let input = head.input(&request.input)?;
     let gate = head.concurrency_key(&input)?.zip(head.concurrency.as_ref()).map(|(key, concurrency)| Gate {
@@ -180,8 +191,12 @@ pub(in crate::server) async fn by_event(
     refresh(service, session).await?;
     let mut workflows = blocking::in_place(|| by_name(service, session.caller.owner.namespace, None, usize::MAX))?;
     workflows.retain(|(_, row)| row.hears(&event, session.caller.owner));
-    let common =
-        PlaceRunRequest { input: input.into(), dedup_key, started_by: format!("event:{event}"), ..Default::default() };
+    let common = PlaceRunRequest {
+        input: input.into(),
+        dedup_key,
+        started_by: format!("{BY_EVENT}{event}"),
+        ..Default::default()
+    };
     let mut runs = Vec::new();
     for (name, row) in workflows {
         let workflow = name.to_string();
@@ -206,7 +221,11 @@ pub(in crate::server) async fn by_event(
 /// Whether a start was refused for good, and there is no run. A full quota is not waited for: the parent run may be what fills it.
 pub(in crate::server) fn is_definite(problem: &Problem) -> bool {
     let is_too_fast = problem.detail.as_ref().is_some_and(|detail| detail.used_up() == UsedUp::RegistrationsPerSecond);
-    !is_too_fast && matches!(problem.code, Code::InvalidRequest | Code::NotFound | Code::Conflict | Code::LimitReached)
+    !is_too_fast
+        && matches!(
+            problem.code,
+            Code::InvalidRequest | Code::NotFound | Code::Conflict | Code::LimitReached | Code::Unauthorized
+        )
 }
 
 /// The part of a start that one leader does.
@@ -248,10 +267,15 @@ async fn store(
     // The sender has checked the same, so the definition has changed since: it has to look again.
     let checked = check(service, session, &request).await.ok();
     let checked = checked.filter(|checked| checked.gate.as_ref().is_none_or(|gate| gate.hash.slot() == slot));
-    let Checked { workflow, version, blueprint, input, gate } = checked.ok_or(RunRefusal::Busy)?;
-    let (owner, head) = (session.caller.owner, blueprint.head.clone());
-    let mut room = service.quotas.room(service, owner, 1, input.as_str().len()).await;
-    let place = room.place(input.as_str().len());
+    let Checked { workflow, version, mut blueprint, mut input, gate } = checked.ok_or(RunRefusal::Busy)?;
+    let (owner, bytes) = (session.caller.owner, blueprint.bytes + input.as_str().len());
+    let mut room = service.quotas.room(service, owner, 1, bytes).await;
+    let place = room.place(bytes);
+    if place.is_err() && request.recalled {
+        blueprint = Arc::new(Blueprint::from(Document::from_json(PLACEHOLDER)?.compile(&workflow, None)?));
+        input = blueprint.head.head.input(b"")?;
+    }
+    let head = blueprint.head.clone();
     let spec = RunSpec {
         owner,
         client: session.caller.client.clone(),
@@ -271,6 +295,7 @@ async fn store(
         head,
         input: input.as_str().to_owned().into(),
         plans: blueprint.parts[0].clone(),
+        quotas: quotas_of(service, owner),
         without_room: place.is_err() && !request.recalled,
         is_recalled: request.recalled,
     };

@@ -256,3 +256,47 @@ async fn another_producer_decides_only_approvals_that_name_it() {
     rig.ask(&rig.stranger(), reject("named")).await.unwrap();
     assert_eq!(ended(&rig, &run_id).await.reason, "step 'named' failed: rejected by stranger");
 }
+
+#[tokio::test(start_paused = true)]
+async fn ended_runs_use_up_a_quota_of_bytes() {
+    let rig = rig().await;
+    let quota = Some(proto::Quota { payload_bytes: 2_000, ..Default::default() });
+    rig.ask(&rig.admin(), proto::QuotaRequest { quota, ..Default::default() }).await.unwrap();
+    let wide = ended(&rig, &run(&rig, json!({"steps": [{"id": "a", "for_each": 100, "sleep": 0}]})).await).await;
+    assert!(wide.reason.contains("quota"), "the shard does not know the quota: {wide:?}");
+    check("the next", &rig.refusal(&rig.client(), starting("w")).await, Code::LimitReached, "2000 bytes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_producer_has_its_input_signed_with_the_secret_of_another() {
+    let rig = rig().await;
+    let definition = json!({"events": ["paid"], "steps": [{"id": "a", "callback": {"url": URL, "signed": true}}]});
+    let secret = "whsec_c2VjcmV0IG9mIHRoZSBzaG9w";
+    let signed = |name: &str| proto::PutWorkflowRequest { secret: secret.into(), ..putting(name, &definition) };
+    rig.ask(&rig.stranger(), signed("theirs")).await.unwrap();
+    rig.ask(&rig.stranger(), starting("theirs")).await.expect("its author");
+    rig.ask(&rig.admin(), starting("theirs")).await.expect("an administrator");
+    let above = ended(&rig, &run(&rig, json!({"steps": [{"id": "a", "workflow": "theirs"}]})).await).await;
+    assert!(above.reason.contains("secret of another client"), "as a sub-workflow: {above:?}");
+
+    rig.ask(&rig.stranger(), putting("theirs", &one_call())).await.unwrap();
+    rig.ask(&rig.client(), starting("theirs")).await.expect("this version has no secret");
+    let first = StartWorkflowRequest { version: 1, ..starting("theirs") };
+    check("the first", &rig.refusal(&rig.client(), first).await, Code::Unauthorized, "secret");
+
+    rig.ask(&rig.admin(), signed("shared")).await.unwrap();
+    let event = proto::PublishEventRequest { event: "paid".into(), ..Default::default() };
+    assert_eq!(rig.ask(&rig.client(), event).await.unwrap().runs[0].error, "", "its author has asked for the event");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_audit_log_has_each_change_of_a_workflow_and_nothing_else() {
+    let rig = rig().await;
+    assert_eq!([put(&rig, "w", one_call()).await, put(&rig, "w", one_call()).await], [1, 1]);
+    let delete = proto::DeleteWorkflowRequest { name: "w".into() };
+    check("delete", &rig.refusal(&rig.stranger(), delete.clone()).await, Code::Conflict, "another client");
+    rig.ask(&rig.admin(), delete).await.unwrap();
+    let entries = rig.ask(&rig.admin(), proto::ListAuditRequest::default()).await.unwrap().entries;
+    let told: Vec<_> = entries.into_iter().map(|one| [one.client_id, one.action, one.subject, one.note]).collect();
+    assert_eq!(told, [["admin", "workflow.delete", "w", ""], ["orders", "workflow.put", "w", "version 1"]]);
+}

@@ -1,10 +1,11 @@
-//! The definitions of workflows, in group 0. Touches: workflow, version, catalog.
+//! The definitions of workflows, in group 0. Touches: workflow, version, catalog, audit, access meta.
 
 use super::{RunRefusal, RunReply};
 use crate::shard::work::WorkEffect;
 use crate::shard::{Effect, Shard};
 use crate::store::StoreError;
 use crate::store::keys::Key;
+use crate::store::rows::AuditRow;
 use crate::store::run_keys::RunKey;
 use crate::store::run_rows::{CatalogRow, KeptVersion, VersionRow, WorkflowRow};
 use crate::task::{NamespaceId, Owner, Reach, WorkflowName};
@@ -22,9 +23,11 @@ impl Shard<'_, '_> {
         reach: Reach,
         name: WorkflowName,
         row: &VersionRow,
+        entry: AuditRow,
     ) -> Result<RunReply, StoreError> {
         let (namespace, version, bytes) = (owner.namespace, row.summary.version, row.document.len() as u64);
         let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
+        let signer = row.secret.is_some().then_some(owner);
         let known: Option<WorkflowRow> = self.rows.get(&key)?;
         let (owner, mut kept) = known.map_or((owner, Default::default()), |known| (known.owner, known.kept));
         if !reach.holds(owner) {
@@ -46,10 +49,11 @@ impl Shard<'_, '_> {
         if let Some(dropped) = dropped {
             self.rows.delete(Key::run(self.group, &RunKey::Version(namespace, name.clone(), dropped.version)));
         }
-        kept.push_back(KeptVersion { version, serial: catalog.serial, bytes });
+        kept.push_back(KeptVersion { version, serial: catalog.serial, bytes, signer });
         self.rows.put(key, &WorkflowRow { owner, reach, latest: row.summary.clone(), kept });
         self.rows.put(Key::run(self.group, &RunKey::Version(namespace, name, version)), row);
         self.put_catalog(namespace, catalog);
+        self.audit(entry)?;
         Ok(RunReply::Done)
     }
 
@@ -58,6 +62,7 @@ impl Shard<'_, '_> {
         namespace: NamespaceId,
         reach: Reach,
         name: &WorkflowName,
+        entry: AuditRow,
     ) -> Result<RunReply, StoreError> {
         let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
         let Some(known) = self.rows.get::<WorkflowRow>(&key)? else {
@@ -74,6 +79,7 @@ impl Shard<'_, '_> {
         }
         self.rows.delete(key);
         self.put_catalog(namespace, catalog);
+        self.audit(entry)?;
         Ok(RunReply::Done)
     }
 
