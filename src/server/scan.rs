@@ -3,24 +3,26 @@
 //! A place is what a row's key has behind the prefix of its index, the same in every shard, and ends with a task's id.
 //! It is also what a cursor holds: rows may come and go between two pages, and none is shown twice or left out because
 //! of it, unless it was moved itself. A scan costs what it looks at, however much the index holds; and however many
-//! shards there are, and however large their rows, it holds about [`BYTES_AHEAD`].
+//! shards there are, and however large their rows, it holds about [`BYTES_AHEAD`], besides [`LANES_OPEN_MAX`] iterators.
 //!
 //! In a cluster each node scans the shards it leads, and the [`Part`]s are merged by place once more: a page ends at
 //! the first place behind which one of the parts may hold more, because what lies there is not known.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
 
 use crate::propose::slots::SlotOwners;
+use crate::store::engine::PinnedRows;
 use crate::store::keys::Key;
 use crate::store::{Store, StoreError};
 use crate::task::{GroupId, Slot, SlotSet, TaskId};
 
-/// Rows of one lane that are read at first, for most lanes have nothing on a page; and from then on.
+/// Lanes that keep their iterator, and so seek once and read nothing ahead. Each holds a block of every file that it has sought in.
+const LANES_OPEN_MAX: usize = 64;
+/// Rows of any other lane that are read at first, for most lanes have nothing on a page; and from then on.
 const ROWS_FIRST: usize = 4;
 const ROWS_AHEAD: usize = 64;
 /// Bytes of all shards that are read ahead, about: each has an equal part, and one row in any case.
@@ -66,18 +68,20 @@ pub(super) struct Scan<'a> {
     is_backwards: bool,
     /// The part of [`BYTES_AHEAD`] that each lane has.
     bytes_ahead: usize,
-    lanes: Vec<Rows>,
+    lanes: Vec<Rows<'a>>,
     /// The first unread place of each that has one.
     heads: BinaryHeap<Reverse<(Place, usize)>>,
 }
 
 /// Those of one lane.
-struct Rows {
+struct Rows<'a> {
     group: GroupId,
     owned: Option<Arc<SlotSet>>,
     prefix_bytes: usize,
     read: VecDeque<(Place, Vec<u8>)>,
+    /// Where to seek unless it is open; `None` behind its last row.
     next: Option<Key>,
+    open: Option<Box<dyn PinnedRows + 'a>>,
     until: Key,
 }
 
@@ -106,7 +110,7 @@ impl<'a> Scan<'a> {
             };
             let prefix_bytes = prefix.as_ref().len();
             let owned = owners.map(|owners| owners.owned(group)).transpose()?;
-            scan.lanes.push(Rows { group, owned, prefix_bytes, read: VecDeque::new(), next, until });
+            scan.lanes.push(Rows { group, owned, prefix_bytes, read: VecDeque::new(), next, open: None, until });
             scan.pull(scan.lanes.len() - 1, ROWS_FIRST)?;
         }
         Ok(scan)
@@ -130,7 +134,7 @@ impl<'a> Scan<'a> {
             // The range may be empty, the wrong way round.
             && from < lane.until
         {
-            let Rows { owned, prefix_bytes, read, next, until, .. } = lane;
+            let Rows { owned, prefix_bytes, read, next, open, until, .. } = lane;
             let is_owned = |place: &[u8]| {
                 owned.as_ref().is_none_or(|owned| slot_at(place).is_none_or(|slot| owned.contains(slot)))
             };
@@ -146,20 +150,24 @@ impl<'a> Scan<'a> {
                 continue;
             }
             let mut bytes = 0;
-            self.store.look_at_state(&from, until, |(key, value)| {
+            let mut walk = open.take().unwrap_or_else(|| self.store.walk_state(&from, until));
+            while let Some((key, value)) = walk.next()? {
                 let place = &key[*prefix_bytes..];
                 if is_owned(place) {
                     let held = if self.with_values { value.to_vec() } else { Vec::new() };
                     read.push_back((place.to_vec(), held));
                 }
+                if at < LANES_OPEN_MAX {
+                    (*next, *open) = (Some(from), Some(walk));
+                    break;
+                }
                 // Also what is not held: it was read from the disk.
                 bytes += key.len() + value.len();
-                if read.len() < rows && bytes < self.bytes_ahead {
-                    return ControlFlow::Continue(());
+                if read.len() >= rows || bytes >= self.bytes_ahead {
+                    *next = Some(behind(key));
+                    break;
                 }
-                *next = Some(behind(key));
-                ControlFlow::Break(())
-            })?;
+            }
         }
         if let Some((place, _)) = lane.read.front() {
             self.heads.push(Reverse((place.clone(), at)));
@@ -358,7 +366,8 @@ mod tests {
     #[test]
     fn however_large_rows_are_a_page_of_them_is_held() {
         let store = MemoryDisk::default().open();
-        let groups: Vec<GroupId> = (1..=64).map(GroupId).collect();
+        // More than stay open.
+        let groups: Vec<GroupId> = (1..=70).map(GroupId).collect();
         let prefix = |group: GroupId| Key::timeline_prefix(group);
         let place = |n: u64, group: GroupId| [n.to_be_bytes(), u64::from(group.0).to_be_bytes()].concat();
         for group in &groups {

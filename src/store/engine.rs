@@ -98,6 +98,10 @@ pub trait Engine: Send + Sync {
     /// however long it takes to read them.
     fn pin(&self, family: Family, from: &Key, until: Option<&Key>) -> Box<dyn PinnedRows + '_>;
 
+    /// The rows of the state from `from` on and before `until`, for a reader that takes a few at a time and is soon done. Only the
+    /// first costs a seek. What is written meanwhile may be seen or not.
+    fn walk_state(&self, from: &Key, until: &Key) -> Box<dyn PinnedRows + '_>;
+
     /// The state of `group` as it is now, and first of all the rows of it named by `head`; see [`super::export`].
     fn export(self: Arc<Self>, group: GroupId, head: Vec<Key>) -> BoxFuture<'static, Result<Export, StoreError>>;
 

@@ -254,6 +254,10 @@ impl Engine for Mounted {
         Box::new(Copied { rows: rows.into_iter(), shown: None })
     }
 
+    fn walk_state(&self, from: &Key, until: &Key) -> Box<dyn PinnedRows + '_> {
+        Box::new(Walk { disk: self, from: from.as_ref().to_vec(), until: until.clone(), shown: None })
+    }
+
     /// By a task, as a simulation has no threads.
     fn export(self: Arc<Self>, group: GroupId, head: Vec<Key>) -> BoxFuture<'static, Result<Export, StoreError>> {
         async move {
@@ -290,6 +294,22 @@ impl PinnedRows for Copied {
     fn next(&mut self) -> Result<Option<BorrowedRow<'_>>, StoreError> {
         self.shown = self.rows.next();
         Ok(self.shown.as_ref().map(|(key, value)| (key.as_slice(), value.as_slice())))
+    }
+}
+
+struct Walk<'a> {
+    disk: &'a Mounted,
+    from: Vec<u8>,
+    until: Key,
+    shown: Option<Row>,
+}
+
+impl PinnedRows for Walk<'_> {
+    fn next(&mut self) -> Result<Option<BorrowedRow<'_>>, StoreError> {
+        self.shown = range(&self.disk.lock().state.now, &self.from, Some(self.until.as_ref())).next().map(row);
+        let Some((key, value)) = &self.shown else { return Ok(None) };
+        self.from = [key.as_slice(), &[0]].concat();
+        Ok(Some((key.as_slice(), value.as_slice())))
     }
 }
 

@@ -250,6 +250,11 @@ impl Store {
         self.engine.pin(family, from, until)
     }
 
+    /// See [`Engine::walk_state`].
+    pub fn walk_state(&self, from: &Key, until: &Key) -> Box<dyn PinnedRows + '_> {
+        self.engine.walk_state(from, until)
+    }
+
     /// See [`Engine::memtable_bytes`].
     pub fn memtable_bytes(&self) -> u64 {
         self.engine.memtable_bytes()

@@ -292,6 +292,13 @@ impl Engine for RocksEngine {
         Box::new(PinnedIterator { engine: self, iterator, family, from: Some(from.clone()) })
     }
 
+    fn walk_state(&self, from: &Key, until: &Key) -> Box<dyn PinnedRows + '_> {
+        let mut options = scan_options();
+        options.set_iterate_upper_bound(until.as_ref());
+        let iterator = self.db.raw_iterator_cf_opt(&self.family(Family::State), options);
+        Box::new(PinnedIterator { engine: self, iterator, family: Family::State, from: Some(from.clone()) })
+    }
+
     fn export(self: Arc<Self>, group: GroupId, head: Vec<Key>) -> BoxFuture<'static, Result<Export, StoreError>> {
         export(self, group, head).boxed()
     }
