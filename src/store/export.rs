@@ -12,7 +12,9 @@
 //! ```
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
+use super::directory::Directory;
 use super::engine::{Row, StagedRows};
 use super::error::StoreError;
 use super::keys::Key;
@@ -30,6 +32,7 @@ pub async fn export(store: Store, group: GroupId, head: Vec<Key>) -> Result<Expo
 /// Rows of a shard on their way in; nothing of it counts before [`Staged::ingest`]. What is there of them goes when it is
 /// dropped.
 pub struct Staging {
+    directory: Arc<Directory>,
     group: GroupId,
     rows: Box<dyn StagedRows>,
     last: Option<Vec<u8>>,
@@ -38,6 +41,7 @@ pub struct Staging {
 
 /// All rows of a shard.
 pub struct Staged {
+    directory: Arc<Directory>,
     group: GroupId,
     rows: Box<dyn StagedRows>,
     applied: Option<Applied>,
@@ -47,7 +51,7 @@ impl Staging {
     /// For `store`, which is to take it in. `folder` must not be in use by another.
     pub fn begin(store: &Store, group: GroupId, folder: PathBuf) -> Result<Self, StoreError> {
         let rows = store.engine.stage(group, folder)?;
-        Ok(Self { group, rows, last: None, applied: None })
+        Ok(Self { directory: store.directory.clone(), group, rows, last: None, applied: None })
     }
 
     pub fn add(&mut self, rows: &[Row]) -> Result<(), StoreError> {
@@ -70,9 +74,9 @@ impl Staging {
     }
 
     pub fn finish(self) -> Result<Staged, StoreError> {
-        let Self { group, mut rows, applied, last: _ } = self;
+        let Self { directory, group, mut rows, applied, last: _ } = self;
         rows.finish()?;
-        Ok(Staged { group, rows, applied })
+        Ok(Staged { directory, group, rows, applied })
     }
 }
 
@@ -85,6 +89,8 @@ impl Staged {
     /// Takes them into the store they were staged for, in one step: after a crash the shard is as before, or all new.
     pub fn ingest(self) -> Result<(), StoreError> {
         tracing::info!(group = %self.group, "taking in a snapshot");
-        self.rows.ingest()
+        let ingested = self.rows.ingest();
+        self.directory.note_snapshot();
+        ingested
     }
 }

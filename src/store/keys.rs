@@ -126,11 +126,59 @@ pub fn history_hour(at_ms: InstantMs) -> InstantMs {
 }
 
 /// Which text of a task an index is over.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TagKind {
     Name = 0,
     /// `key=value`, of tasks from before [`Format::QUOTAS`](super::format::Format::QUOTAS).
     Label = 1,
+}
+
+/// Rows whose keys begin with an owner, and which lists read for all owners.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Index {
+    Tags(TagKind),
+    LabelUses,
+    Usage,
+}
+
+impl Index {
+    /// What comes before the owner; the same for all kinds of tags.
+    pub(super) fn prefix(self, group: GroupId) -> [u8; 3] {
+        let [high, low] = group.0.to_be_bytes();
+        [high, low, self.tag()]
+    }
+
+    pub(super) fn range(self, group: GroupId) -> (Key, Key) {
+        (Key::new(group.0, self.tag(), &[]), Key::new(group.0, self.tag() + 1, &[]))
+    }
+
+    /// Behind the last row of an owner: no text has a byte of 255.
+    pub(super) fn behind(self, group: GroupId, owner: Owner) -> Key {
+        let next = if let Self::Tags(kind) = self { kind as u8 + 1 } else { u8::MAX };
+        Key::new(group.0, self.tag(), &[&owner.to_bytes(), &[next]])
+    }
+
+    fn tag(self) -> u8 {
+        match self {
+            Self::Tags(_) => BY_TAG,
+            Self::LabelUses => LABEL_USE,
+            Self::Usage => USAGE,
+        }
+    }
+}
+
+/// The beginning of a key of an [`Index`]; `None` of any other key.
+pub(super) fn index_head(key: &[u8]) -> Option<(GroupId, Index, Owner)> {
+    let (&[high, low, tag], rest) = key.split_first_chunk::<3>()?;
+    let (owner, rest) = rest.split_first_chunk()?;
+    let index = match (tag, rest.first()) {
+        (BY_TAG, Some(0)) => Index::Tags(TagKind::Name),
+        (BY_TAG, Some(1)) => Index::Tags(TagKind::Label),
+        (LABEL_USE, _) => Index::LabelUses,
+        (USAGE, _) => Index::Usage,
+        _ => return None,
+    };
+    Some((GroupId(u16::from_be_bytes([high, low])), index, Owner::from_bytes(*owner)))
 }
 
 const META_APPLIED: u8 = 1;
@@ -310,11 +358,6 @@ impl Key {
         Self::new(group.0, BY_CLIENT, &[&owner.to_bytes()])
     }
 
-    /// The prefix of the usage of all owners.
-    pub fn usage_prefix(group: GroupId) -> Self {
-        Self::new(group.0, USAGE, &[])
-    }
-
     /// Of everything that a client has, in whichever namespace: what follows begins with the namespace's number.
     pub fn by_client_everywhere_prefix(group: GroupId, client: ClientNumber) -> Self {
         Self::new(group.0, BY_CLIENT, &[&client.0.to_be_bytes()])
@@ -324,22 +367,12 @@ impl Key {
         Self::new(group.0, BY_TAG, &[&owner.to_bytes(), &[kind as u8]])
     }
 
-    /// Of everybody's names, and labels of old; an owner follows.
-    pub fn by_tag_everywhere_prefix(group: GroupId) -> Self {
-        Self::new(group.0, BY_TAG, &[])
-    }
-
     pub fn by_label_prefix(group: GroupId, owner: Owner) -> Self {
         Self::new(group.0, BY_LABEL, &[&owner.to_bytes()])
     }
 
     pub fn label_use_prefix(group: GroupId, owner: Owner) -> Self {
         Self::new(group.0, LABEL_USE, &[&owner.to_bytes()])
-    }
-
-    /// Of everybody's labels; an owner follows.
-    pub fn label_use_everywhere_prefix(group: GroupId) -> Self {
-        Self::new(group.0, LABEL_USE, &[])
     }
 
     pub fn dead_letter_prefix(group: GroupId) -> Self {

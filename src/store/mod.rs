@@ -23,10 +23,12 @@
 //! - [`folder`]: who may open a data folder; [`space`]: room on the disk; `freeing`: how it is given back
 //! - [`wal`]: damage that RocksDB would not get past; `synced`: damage that it would not notice
 //! - [`export`]: a shard's rows as a stream, and back
+//! - `directory`: who has rows in the indexes of a shard
 //! - [`flags`]: its settings
 
 pub mod calendar_keys;
 pub mod codec;
+mod directory;
 pub mod engine;
 mod error;
 pub mod export;
@@ -102,6 +104,7 @@ impl Default for Means {
 #[derive(Clone)]
 pub struct Store {
     engine: Arc<dyn Engine>,
+    directory: Arc<directory::Directory>,
     formats: Arc<Formats>,
     synced: Option<Arc<Synced>>,
 }
@@ -133,7 +136,7 @@ impl Store {
     }
 
     fn on(engine: impl Engine + 'static) -> Self {
-        Self { engine: Arc::new(engine), formats: Arc::default(), synced: None }
+        Self { engine: Arc::new(engine), directory: Arc::default(), formats: Arc::default(), synced: None }
     }
 
     /// The same, of a node that reads and writes in these.
@@ -155,7 +158,8 @@ impl Store {
 
     /// Stores all of `writes` or, after a crash, none.
     pub fn write_state(&self, writes: impl IntoIterator<Item = (Key, Write)>) -> Result<(), StoreError> {
-        self.engine.write_state(&mut writes.into_iter())
+        let mut note = self.directory.noter();
+        self.engine.write_state(&mut writes.into_iter().inspect(|(key, _)| note(key)))
     }
 
     pub fn get_state(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {

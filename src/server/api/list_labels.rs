@@ -16,7 +16,7 @@ use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_byte
 use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, after, place_behind, token};
 use crate::store::codec;
 use crate::store::format::Format;
-use crate::store::keys::Key;
+use crate::store::keys::{Index, Key};
 use crate::store::rows::LabelUseRow;
 use crate::task::{GroupId, Invalid, Right};
 use crate::wire::proto::{LabelCount, ListLabelsRequest, ListLabelsResponse};
@@ -67,7 +67,7 @@ impl InParts for ListLabelsRequest {
         };
         let mut lanes = Vec::new();
         for &group in groups {
-            for owner in owners(&service.store, &Key::label_use_everywhere_prefix(group), reach)? {
+            for owner in owners(&service.store, group, Index::LabelUses, reach)? {
                 let prefix = Key::label_use_prefix(group, owner);
                 let (from, until) = (self.prefix.as_bytes().to_vec(), after(self.prefix.as_bytes()));
                 lanes.push(Lane { group, prefix, from, until });

@@ -28,7 +28,7 @@ use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_byte
 use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, after, before, mirrored, place_behind, token};
 use crate::shard;
 use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, TagKind, parse_state};
+use crate::store::keys::{Index, Key, TagKind};
 use crate::store::overlay::{Rows, get_row};
 use crate::store::rows::{CursorRow, LabelUseRow, NEVER, PolicyRow, ScheduleRow, ShardMetaRow, TaskRow, TimelineRow};
 use crate::store::{Store, StoreError, codec};
@@ -43,8 +43,6 @@ const LOOKED_AT_PER_TASK: usize = 20;
 const LOOKED_AT_MIN: usize = 1_000;
 /// Clients with names or labels in one shard whose indexes are read as one.
 const CLIENTS_MAX: usize = 1_000;
-/// Of a shard, those included that are out of reach.
-const WALKED_MAX: usize = 20_000;
 /// Policies of a shard that are looked through for a destination, before its tasks are.
 const POLICIES_MAX: usize = 64;
 /// Schedules of a shard that are read for every page. With more, they are looked for among the names of all its tasks.
@@ -202,30 +200,12 @@ impl Order {
     }
 }
 
-/// Who has something in an index whose keys begin with `all` and an owner: found by going from one to the next, whatever each
-/// has.
-pub(super) fn owners(store: &Store, all: &Key, reach: Reach) -> Result<Vec<Owner>, Problem> {
-    if let Reach::Own(owner) = reach {
-        return Ok(vec![owner]);
-    }
-    let until = Key::from_stored(after(all.as_ref()).expect("a prefix begins with the group's number"));
-    let (mut from, mut owners) = (all.clone(), Vec::new());
-    for _ in 0..WALKED_MAX {
-        if owners.len() > CLIENTS_MAX {
-            break;
-        }
-        let Some((key, _)) = store.scan_state(&from, &until, 1)?.pop() else { return Ok(owners) };
-        let Some((_, Parsed::ByTag(owner, _) | Parsed::Usage(owner) | Parsed::LabelUse(owner, _))) = parse_state(&key)
-        else {
-            return Err(StoreError::damaged("an index of tasks", "a key is not one of ours").into());
-        };
-        if reach.holds(owner) {
-            owners.push(owner);
-        }
-        from = Key::from_stored(after(all.join(&owner.to_bytes()).as_ref()).expect("it begins like the prefix"));
-    }
-    let text = format!("client_id: {} clients or more have names and labels; say whose are meant", owners.len());
-    Err(Invalid::new(text).into())
+/// Who may have something in an index of a shard.
+pub(super) fn owners(store: &Store, group: GroupId, index: Index, reach: Reach) -> Result<Vec<Owner>, Problem> {
+    store.owners(group, index, reach, CLIENTS_MAX)?.ok_or_else(|| {
+        Invalid::new(format!("client_id: {CLIENTS_MAX} clients or more have names and labels; say whose are meant"))
+            .into()
+    })
 }
 
 /// Of these labels, the one that fewest tasks have; `None` when none has all of them.
@@ -320,7 +300,7 @@ impl Filter {
         let lanes = self.lanes(service, group)?;
         let (Order::Timeline, Some(all)) = (&self.order, lanes.first()) else { return Ok(lanes) };
         // By their usage: a search in their timelines would walk over all that has fired lately.
-        let Ok(owners) = owners(&service.store, &Key::usage_prefix(group), self.reach) else {
+        let Ok(owners) = owners(&service.store, group, Index::Usage, self.reach) else {
             return Ok(lanes);
         };
         let lane = |owner| Lane {
@@ -360,12 +340,12 @@ impl Filter {
             Order::OfClient(owner) => lanes.push(by_due(Key::by_client_prefix(group, *owner))),
             Order::Labels(reach, labels) => {
                 let end = |label: &str| [label.as_bytes(), &[0]].concat();
-                for owner in owners(store, &Key::label_use_everywhere_prefix(group), *reach)? {
+                for owner in owners(store, group, Index::LabelUses, *reach)? {
                     if let Some(label) = rarest(store, group, owner, labels)? {
                         lanes.push(by_due(Key::by_label_prefix(group, owner).join(&end(label))));
                     }
                 }
-                for owner in owners(store, &Key::by_tag_everywhere_prefix(group), *reach)? {
+                for owner in owners(store, group, Index::Tags(TagKind::Label), *reach)? {
                     let prefix = Key::by_tag_prefix(group, owner, TagKind::Label).join(&end(&labels[0]));
                     lanes.push(Lane { group, prefix, from: Place::new(), until: None });
                 }
@@ -373,11 +353,11 @@ impl Filter {
             Order::Text(reach, kind, text) => {
                 let (first, until) = (text.as_bytes(), after(text.as_bytes()));
                 let by_text = |prefix: Key| Lane { group, prefix, from: first.to_vec(), until: until.clone() };
-                for owner in owners(store, &Key::by_tag_everywhere_prefix(group), *reach)? {
+                for owner in owners(store, group, Index::Tags(*kind), *reach)? {
                     lanes.push(by_text(Key::by_tag_prefix(group, owner, *kind)));
                 }
                 if *kind == TagKind::Label {
-                    let owners = owners(store, &Key::label_use_everywhere_prefix(group), *reach)?.into_iter();
+                    let owners = owners(store, group, Index::LabelUses, *reach)?.into_iter();
                     lanes.extend(owners.map(|owner| by_text(Key::by_label_prefix(group, owner))));
                 }
             }
