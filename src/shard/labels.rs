@@ -29,10 +29,11 @@ fn labels(task: &TaskRow) -> Vec<String> {
 
 /// The places of a task in the index of texts, as it is written in `format`.
 pub(super) fn tag_keys(group: GroupId, id: TaskId, task: &TaskRow, format: Format) -> Vec<Key> {
-    let name = tags(task).and_then(Tags::name).map(|name| Key::by_tag(group, task.owner, TagKind::Name, name, id));
+    let name = |kind| tags(task).and_then(Tags::name).map(|name| Key::by_tag(group, task.owner, kind, name, id));
+    let schedule = if task.schedule.is_some() && format >= Format::PANEL { name(TagKind::Schedule) } else { None };
     let old_labels = if format < Format::QUOTAS { labels(task) } else { Vec::new() };
     let old_labels = old_labels.iter().map(|label| Key::by_tag(group, task.owner, TagKind::Label, label, id));
-    name.into_iter().chain(old_labels).collect()
+    name(TagKind::Name).into_iter().chain(schedule).chain(old_labels).collect()
 }
 
 impl Shard<'_, '_> {

@@ -2,13 +2,18 @@
 //!
 //! A search costs a seek in every file for each owner, and one more. So an index is searched once, and from then on each write notes
 //! its owner before it is stored. Nobody is struck off: the directory may name owners whose rows are gone, but never lacks one.
+//! In the same way it knows which shards have schedules that are older than their index.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Store;
+use super::engine::Engine;
 use super::error::StoreError;
+use super::format::Format;
 use super::keys::{Index, Key, index_head};
+use super::overlay::Write;
 use crate::task::locks::Mutex;
 use crate::task::{GroupId, Owner, Reach};
 
@@ -21,6 +26,10 @@ const SEEKS_MAX: usize = 20_000;
 pub(super) struct Directory {
     /// By [`Index::prefix`].
     entries: Mutex<BTreeMap<[u8; 3], Entry>>,
+    /// The sum of the two counters at the start of a shard's last search for an old schedule, and the one that it found.
+    schedule_searches: Mutex<BTreeMap<GroupId, (u64, Option<Key>)>>,
+    /// Batches that have stored old schedules.
+    old_schedules: AtomicU64,
     /// Snapshots taken in. Their rows are not noted, so each makes all earlier searches void.
     snapshots: AtomicU64,
 }
@@ -33,16 +42,22 @@ struct Entry {
 }
 
 impl Directory {
-    /// To be shown each key of a batch before the batch is stored.
-    pub fn noter(&self) -> impl FnMut(&Key) {
-        let mut last = None;
-        move |key: &Key| {
-            if let Some((group, index, owner)) = index_head(key.as_ref())
-                && last.replace((group, index, owner)) != Some((group, index, owner))
+    /// [`Engine::write_state`], taking note of what is written.
+    pub fn write(&self, engine: &dyn Engine, writes: impl Iterator<Item = (Key, Write)>) -> Result<(), StoreError> {
+        let (mut last, mut has_old_schedule) = (None, false);
+        let written = engine.write_state(&mut writes.inspect(|(key, write)| {
+            if let Some(head @ (group, index, owner)) = index_head(key.as_ref())
+                && last.replace(head) != Some(head)
             {
                 self.note(group, index, owner);
             }
+            has_old_schedule |= matches!(write, Write::Put(row) if key.is_schedule() && is_old(row));
+        }));
+        if has_old_schedule {
+            // After the write, so that a search beside it is void, too.
+            self.old_schedules.fetch_add(1, Ordering::SeqCst);
         }
+        written
     }
 
     pub fn note_snapshot(&self) {
@@ -58,7 +73,30 @@ impl Directory {
     }
 }
 
+fn is_old(schedule: &[u8]) -> bool {
+    Format::of(schedule) < Some(Format::PANEL)
+}
+
 impl Store {
+    /// Whether the index of schedules may lack some of a shard's, because they were stored before [`Format::PANEL`].
+    pub fn has_old_schedules(&self, group: GroupId) -> Result<bool, StoreError> {
+        let Directory { schedule_searches, old_schedules, snapshots, .. } = &*self.directory;
+        let now = old_schedules.load(Ordering::SeqCst) + snapshots.load(Ordering::SeqCst);
+        let last = schedule_searches.lock().get(&group).cloned();
+        match last {
+            Some((at, None)) if at == now => return Ok(false),
+            Some((_, Some(key))) if self.get_state(&key)?.is_some_and(|row| is_old(&row)) => return Ok(true),
+            _ => {}
+        }
+        let ((from, until), mut found) = (Key::schedule_range(group), None);
+        self.look_at_state(&from, &until, |(key, row)| {
+            found = is_old(row).then(|| Key::from_stored(key.to_vec()));
+            if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        schedule_searches.lock().insert(group, (now, found.clone()));
+        Ok(found.is_some())
+    }
+
     /// All within `reach` who have rows in an index, and perhaps some who have none. `None` if a search finds more than `most`, or
     /// takes too long.
     pub fn owners(
@@ -103,9 +141,8 @@ mod tests {
     use super::super::export::Staging;
     use super::super::keys::TagKind;
     use super::super::memory::MemoryDisk;
-    use super::super::overlay::Write;
     use super::*;
-    use crate::task::{ClientNumber, NamespaceId, TaskId};
+    use crate::task::{ClientNumber, DedupHash, NamespaceId, TaskId};
 
     const GROUP: GroupId = GroupId(1);
     const NAMESPACE: NamespaceId = NamespaceId(0);
@@ -124,6 +161,17 @@ mod tests {
         let mut staging = Staging::begin(store, GROUP, "unused".into()).unwrap();
         staging.add(rows).unwrap();
         staging.finish().unwrap().ingest().unwrap();
+    }
+
+    #[test]
+    fn old_schedules_are_noticed_when_they_come_and_go() {
+        let (store, key) = (MemoryDisk::default().open(), Key::schedule(GROUP, DedupHash([1; 16])));
+        for (format, is_old) in [(Format::PANEL, false), (Format::QUEUES, true), (Format::PANEL, false)] {
+            store.write_state([(key.clone(), Write::Put(vec![format.0]))]).unwrap();
+            assert_eq!(store.has_old_schedules(GROUP).unwrap(), is_old, "{format:?}");
+        }
+        take_in(&store, &[(key.into_bytes(), vec![Format::QUEUES.0])]);
+        assert!(store.has_old_schedules(GROUP).unwrap(), "one came in a snapshot");
     }
 
     #[test]

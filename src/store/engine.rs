@@ -138,7 +138,7 @@ pub type BorrowedRow<'a> = (&'a [u8], &'a [u8]);
 /// Looks at one row after the other.
 pub type Look<'a> = &'a mut dyn FnMut(BorrowedRow<'_>) -> ControlFlow<()>;
 
-/// Rows of one moment, read once, in key order.
+/// Rows that are read once, in key order.
 pub trait PinnedRows {
     /// The next key and its value; `None` after the last.
     fn next(&mut self) -> Result<Option<BorrowedRow<'_>>, StoreError>;

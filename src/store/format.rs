@@ -51,7 +51,7 @@ impl Format {
     pub const TIMETABLES: Self = Self(16);
     /// With it, there are workflows and their runs.
     pub const WORKFLOWS: Self = Self(16);
-    /// With it, there is what the panel needs: counts, `Request::LogOut` and `Request::ReplayWith`.
+    /// With it, there is what the panel needs: counts, an index of schedules, `Request::LogOut` and `Request::ReplayWith`.
     pub const PANEL: Self = Self(16);
     /// The newest that this release knows.
     pub const NEWEST: Self = Self::WORKFLOWS;

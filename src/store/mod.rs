@@ -158,8 +158,7 @@ impl Store {
 
     /// Stores all of `writes` or, after a crash, none.
     pub fn write_state(&self, writes: impl IntoIterator<Item = (Key, Write)>) -> Result<(), StoreError> {
-        let mut note = self.directory.noter();
-        self.engine.write_state(&mut writes.into_iter().inspect(|(key, _)| note(key)))
+        self.directory.write(self.engine.as_ref(), writes.into_iter())
     }
 
     pub fn get_state(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {

@@ -32,7 +32,7 @@ use crate::store::keys::{Index, Key, TagKind};
 use crate::store::overlay::{Rows, get_row};
 use crate::store::rows::{CursorRow, LabelUseRow, NEVER, PolicyRow, ScheduleRow, ShardMetaRow, TaskRow, TimelineRow};
 use crate::store::{Store, StoreError, codec};
-use crate::task::{DedupHash, GroupId, InstantMs, Invalid, Owner, PolicyId, Reach, Right, Tags, TaskId};
+use crate::task::{GroupId, InstantMs, Invalid, Owner, PolicyId, Reach, Right, Tags, TaskId};
 use crate::wire::convert::url_shown;
 use crate::wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskState};
 
@@ -45,7 +45,8 @@ const LOOKED_AT_MIN: usize = 1_000;
 const CLIENTS_MAX: usize = 1_000;
 /// Policies of a shard that are looked through for a destination, before its tasks are.
 const POLICIES_MAX: usize = 64;
-/// Schedules of a shard that are read for every page. With more, they are looked for among the names of all its tasks.
+/// Schedules that are read for every page, of a shard that has some from before their index. With more, they are looked for among the
+/// names of all its tasks.
 const SCHEDULES_MAX: usize = 256;
 
 impl Operation for ListTasksRequest {
@@ -194,7 +195,7 @@ impl Order {
             Order::Timeline => 't',
             Order::OfClient(_) => 'c',
             Order::Labels(..) => 'd',
-            Order::Text(_, TagKind::Name, _) => 'n',
+            Order::Text(_, TagKind::Name | TagKind::Schedule, _) => 'n',
             Order::Text(_, TagKind::Label, _) => 'l',
         }
     }
@@ -326,7 +327,12 @@ impl Filter {
         if !self.may_go_there(store, group)? {
             return Ok(Vec::new());
         }
-        if let Some(lanes) = self.schedule_lanes(store, group)? {
+        let of_schedules = self.is_schedule == Some(true) && matches!(self.order, Order::Text(_, TagKind::Name, _));
+        let are_indexed = of_schedules && !store.has_old_schedules(group)?;
+        if of_schedules
+            && !are_indexed
+            && let Some(lanes) = self.schedule_lanes(store, group)?
+        {
             return Ok(lanes);
         }
         // What was removed at the beginning of a timeline is not looked at.
@@ -351,12 +357,14 @@ impl Filter {
                 }
             }
             Order::Text(reach, kind, text) => {
+                // A schedule has the same place in both indexes, so shards need not agree on one.
+                let kind = if are_indexed { TagKind::Schedule } else { *kind };
                 let (first, until) = (text.as_bytes(), after(text.as_bytes()));
                 let by_text = |prefix: Key| Lane { group, prefix, from: first.to_vec(), until: until.clone() };
-                for owner in owners(store, group, Index::Tags(*kind), *reach)? {
-                    lanes.push(by_text(Key::by_tag_prefix(group, owner, *kind)));
+                for owner in owners(store, group, Index::Tags(kind), *reach)? {
+                    lanes.push(by_text(Key::by_tag_prefix(group, owner, kind)));
                 }
-                if *kind == TagKind::Label {
+                if kind == TagKind::Label {
                     let owners = owners(store, group, Index::LabelUses, *reach)?.into_iter();
                     lanes.extend(owners.map(|owner| by_text(Key::by_label_prefix(group, owner))));
                 }
@@ -367,11 +375,8 @@ impl Filter {
 
     /// For a list of schedules, a lane of one row for each, so that a few are found at once among a million other names.
     fn schedule_lanes(&self, store: &Store, group: GroupId) -> Result<Option<Vec<Lane>>, StoreError> {
-        if self.is_schedule != Some(true) || !matches!(self.order, Order::Text(_, TagKind::Name, _)) {
-            return Ok(None);
-        }
-        let [first, last] = [0, u8::MAX].map(|byte| Key::schedule(group, DedupHash([byte; 16])));
-        let rows = store.scan_state(&first, &last.join(&[0]), SCHEDULES_MAX + 1)?;
+        let (from, until) = Key::schedule_range(group);
+        let rows = store.scan_state(&from, &until, SCHEDULES_MAX + 1)?;
         if rows.len() > SCHEDULES_MAX {
             return Ok(None);
         }
@@ -538,6 +543,24 @@ mod tests {
         assert_eq!(found, ids);
         let all = rig.ask(&rig.admin(), ListTasksRequest::default()).await.unwrap();
         assert_eq!(all.tasks.len(), 6, "an administrator sees everybody's");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_page_of_schedules_is_full_behind_many_other_names() {
+        for (format, schedules) in [(Format::QUEUES, 5), (Format::PANEL, 3 * SCHEDULES_MAX)] {
+            let rig = Rig::start_in(format).await.with_all_shards().await;
+            let others = (0..LOOKED_AT_MIN).map(|n| Task { name: format!("a{n}"), ..in_an_hour() });
+            let hourly = Task { schedule: true, repeat_interval_ms: 3_600_000, ..Task::default() };
+            let schedules = (0..schedules).map(|n| Task { name: format!("s{n:03}"), ..hourly.clone() });
+            let client = rig.client();
+            for tasks in others.chain(schedules).collect::<Vec<_>>().chunks(100) {
+                futures::future::try_join_all(tasks.iter().map(|task| rig.ask(&client, task.clone()))).await.unwrap();
+            }
+            let request = ListTasksRequest { is_schedule: Some(true), limit: 3, ..Default::default() };
+            let found = rig.ask(&rig.admin(), request).await.unwrap().tasks;
+            let names: Vec<_> = found.into_iter().map(|task| task.name).collect();
+            assert_eq!(names, ["s000", "s001", "s002"], "{format:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
