@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { story } from "./browser.mjs";
 import { api, reaches, until } from "./cluster.mjs";
-import { bury, callback, register, registerAll, times } from "./seed.mjs";
+import { addClient, bury, callback, register, registerAll, times } from "./seed.mjs";
 import { received } from "./servers.mjs";
 
 const arrives = (payload) => until(`${payload} arrives`, () => received.has(payload));
@@ -85,6 +85,30 @@ export function tasks() {
       await page.getByRole("heading", { name: heading, exact: true }).waitFor();
       if (heading === "Tasks") await ui.row("needle").waitFor();
     }
+  });
+
+  story("a bulk change is stopped", async (ui) => {
+    // Each extra run counts against the rate, so the change would take minutes.
+    await addClient("slow", "producer");
+    await registerAll(times(300, () => ({ payload: "slow", delay: "1d", every: "1d", callback })), "slow");
+    await api("PUT clients/slow/quota", { registrations_per_second: 1 });
+    const { id } = await api("POST tasks/trigger", { filter: { client: "slow" } });
+    await ui.open("bulk");
+    await ui.click("Stop", ui.row("trigger"));
+    await ui.sees("Stopped. What was changed stays so.");
+    await ui.sees("stopped", ui.row("trigger"));
+    const { state, done } = await api(`GET bulk/${id}`);
+    assert.equal(state, "stopped");
+    assert(done < 300, `it went on to change all ${done} tasks`);
+    assert.equal(await ui.button("Stop").count(), 0);
+  });
+
+  story("the time zone is chosen once", async ({ page, ...ui }) => {
+    await ui.open("tasks");
+    await page.getByLabel("Time zone").focus();
+    await ui.fill({ "Time zone": "Asia/Tokyo" });
+    await page.reload();
+    await page.locator('time[title$="Asia/Tokyo"]').first().waitFor();
   });
 
   story("a bulk change shows its count first", async (ui) => {

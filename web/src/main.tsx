@@ -1,3 +1,4 @@
+import "./api/early";
 import { createRoot } from "react-dom/client";
 import "./styles/base.css";
 import "./styles/parts.css";

@@ -1,5 +1,5 @@
 import { QueryCache } from "@tanstack/react-query";
-import { QueryClient, useQuery } from "@tanstack/react-query";
+import { QueryClient, queryOptions, useQuery } from "@tanstack/react-query";
 import { call, hasStatus, urlOf } from "./client";
 import type { AnswerOf, Operation, ParamsOf } from "./types";
 
@@ -19,6 +19,9 @@ export const cache: QueryClient = new QueryClient({
   },
 });
 
+export const sessionQuery = (namespace?: string) =>
+  queryOptions({ queryKey: [SESSION_KEY, namespace], queryFn: () => call("get /v1/session", {}) });
+
 interface Options {
   enabled?: boolean;
   /** Milliseconds between reads, for what no event announces. */
@@ -32,13 +35,16 @@ export function useApi<O extends Operation & `get ${string}`>(
   params: ParamsOf<O>,
   { enabled, every = 5000, live }: Options = {},
 ) {
-  return useQuery<AnswerOf<O>>({
+  const options = queryOptions<AnswerOf<O>>({
     queryKey: [urlOf(operation, params)],
     queryFn: ({ signal }) => call(operation, params, undefined, { signal }),
     enabled,
     refetchInterval: every,
     meta: { live },
   });
+  // Now and not in an effect, so that the node works while the page is built.
+  if (enabled !== false && !cache.getQueryState(options.queryKey)) void cache.prefetchQuery(options);
+  return useQuery(options);
 }
 
 /** Reads again whatever is on the screen. */

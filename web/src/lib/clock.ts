@@ -1,12 +1,14 @@
 import { createStore } from "./store";
+import { OWN_ZONE } from "./time";
 
 const KEY = "boomerang.zone";
-const own = Intl.DateTimeFormat().resolvedOptions().timeZone;
+const chosen = localStorage.getItem(KEY);
 
-export const ZONES = [...new Set([own, "UTC", ...Intl.supportedValuesOf("timeZone")])];
+let all: string[] | undefined;
+export const zones = () => (all ??= [...new Set([OWN_ZONE, "UTC", ...Intl.supportedValuesOf("timeZone")])]);
 
 /** The zone in which all times are shown and entered. */
-export const viewerZone = createStore(ZONES.find((zone) => zone === localStorage.getItem(KEY)) ?? own);
+export const viewerZone = createStore(chosen && zones().includes(chosen) ? chosen : OWN_ZONE);
 
 export function chooseZone(zone: string) {
   viewerZone.set(zone);

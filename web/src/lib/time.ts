@@ -7,14 +7,19 @@ export const DAY = 24 * HOUR;
 
 export const millis = (at: Api["Instant"]) => new Date(at).getTime();
 
-const formats = new Map<string, Intl.DateTimeFormat>();
+// Swedish dates are those of ISO 8601.
+const formatIn = (timeZone?: string) =>
+  new Intl.DateTimeFormat("sv", { timeZone, dateStyle: "short", timeStyle: "medium" });
+
+// A format is slow to make, so the one that tells the browser's zone is kept.
+const ownFormat = formatIn();
+export const OWN_ZONE = ownFormat.resolvedOptions().timeZone;
+const formats = new Map([[OWN_ZONE, ownFormat]]);
 
 /** What clocks show in a zone, like `2027-03-28 03:30:00`. */
 export function wallTime(at: Api["Instant"], timeZone: string): string {
   if (Number.isNaN(millis(at))) return String(at);
-  // Swedish dates are those of ISO 8601.
-  const format =
-    formats.get(timeZone) ?? new Intl.DateTimeFormat("sv", { timeZone, dateStyle: "short", timeStyle: "medium" });
+  const format = formats.get(timeZone) ?? formatIn(timeZone);
   formats.set(timeZone, format);
   return format.format(millis(at));
 }

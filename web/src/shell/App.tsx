@@ -1,7 +1,7 @@
 import { useQuery } from "@tanstack/react-query";
 import { useEffect } from "react";
 import { call, hasStatus } from "../api/client";
-import { SESSION_KEY } from "../api/queries";
+import { sessionQuery } from "../api/queries";
 import { SessionContext } from "../api/session";
 import { route } from "../lib/route";
 import { MINUTE } from "../lib/time";
@@ -15,8 +15,7 @@ import { Shell } from "./Shell";
 export function App() {
   const { namespace } = route.use().search;
   const query = useQuery({
-    queryKey: [SESSION_KEY, namespace],
-    queryFn: () => call("get /v1/session", {}),
+    ...sessionQuery(namespace),
     refetchInterval: ({ state }) => (hasStatus(state.error, 401) ? false : state.error ? 3000 : MINUTE),
   });
   const error = useLastError(query);

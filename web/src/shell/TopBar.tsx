@@ -1,8 +1,8 @@
-import { memo, useEffect } from "react";
+import { memo, useEffect, useState } from "react";
 import { call } from "../api/client";
 import { cache } from "../api/queries";
 import { useSession } from "../api/session";
-import { chooseZone, viewerZone, ZONES } from "../lib/clock";
+import { chooseZone, viewerZone, zones } from "../lib/clock";
 import { go, listLink, route } from "../lib/route";
 import { t } from "../texts";
 import { openDialog } from "../ui/Dialog";
@@ -22,6 +22,26 @@ async function logOut(event: { stopPropagation(): void }) {
   // As a sign of activity, the click would race to set the cookie again.
   event.stopPropagation();
   await call("delete /v1/session", {}).then(() => cache.resetQueries(), announce);
+}
+
+/** Its hundreds of options are made when somebody turns to it: they would delay the first page. */
+function ZoneChoice() {
+  const current = viewerZone.use();
+  const [isFilled, setFilled] = useState(false);
+  const fill = () => setFilled(true);
+  return (
+    <select
+      aria-label={t.shell.timeZone}
+      value={current}
+      onFocus={fill}
+      onPointerDown={fill}
+      onChange={({ target }) => chooseZone(target.value)}
+    >
+      {(isFilled ? zones() : [current]).map((zone) => (
+        <option key={zone}>{zone}</option>
+      ))}
+    </select>
+  );
 }
 
 export const TopBar = memo(function TopBar() {
@@ -48,15 +68,7 @@ export const TopBar = memo(function TopBar() {
           ))}
         </select>
       )}
-      <select
-        aria-label={t.shell.timeZone}
-        value={viewerZone.use()}
-        onChange={({ target }) => chooseZone(target.value)}
-      >
-        {ZONES.map((zone) => (
-          <option key={zone}>{zone}</option>
-        ))}
-      </select>
+      <ZoneChoice />
       <span className="chip" title={session.roles.join(", ")}>
         {session.client}
       </span>

@@ -1,5 +1,7 @@
+import type { UseQueryResult } from "@tanstack/react-query";
 import { useApi } from "../../api/queries";
 import { useRights } from "../../api/session";
+import type { AnswerOf } from "../../api/types";
 import { inWords } from "../../lib/format";
 import { link, queryString, refined, route } from "../../lib/route";
 import { t } from "../../texts";
@@ -28,6 +30,7 @@ export function LetterList() {
   const { search } = route.use();
   const filter: LetterFilter = Object.fromEntries(FILTERS.map(({ name }) => [name, search[name]]));
   const query = useApi("get /v1/dead-letters", { ...filter, ...usePaging() }, { live: true });
+  const causes = useApi("get /v1/dead-letters/groups", filter, { every: 15_000, enabled: !search.cursor });
   return (
     <Page
       title={t.deadLetters}
@@ -41,7 +44,7 @@ export function LetterList() {
       }
     >
       <Filters filters={FILTERS} />
-      {!search.cursor && <Causes key={queryString(filter)} filter={filter} />}
+      {!search.cursor && <Causes key={queryString(filter)} query={causes} />}
       <Paged
         label={t.deadLetters}
         query={query}
@@ -64,8 +67,7 @@ export function LetterList() {
   );
 }
 
-function Causes({ filter }: { filter: LetterFilter }) {
-  const query = useApi("get /v1/dead-letters/groups", filter, { every: 15_000 });
+function Causes({ query }: { query: UseQueryResult<AnswerOf<"get /v1/dead-letters/groups">> }) {
   return (
     <Loaded query={query}>
       {({ groups, complete }) =>

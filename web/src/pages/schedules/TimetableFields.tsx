@@ -1,5 +1,5 @@
 import type { Api } from "../../api/types";
-import { viewerZone, ZONES } from "../../lib/clock";
+import { viewerZone, zones } from "../../lib/clock";
 import { t } from "../../texts";
 import { Field, NumberField, Select, TextArea, TimeField } from "../../ui/fields";
 import { linesOf } from "./timetable";
@@ -23,7 +23,7 @@ export function TimetableFields({ of }: { of: Api["Timetable"] }) {
         />
         <Field label={t.schedules.zone} name="zone" list="zones" initial={of.zone} />
         <datalist id="zones">
-          {ZONES.map((zone) => (
+          {zones().map((zone) => (
             <option key={zone} value={zone} />
           ))}
         </datalist>

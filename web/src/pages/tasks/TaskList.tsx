@@ -1,3 +1,4 @@
+import { useDeferredValue } from "react";
 import { useApi } from "../../api/queries";
 import { useRights } from "../../api/session";
 import { viewerZone } from "../../lib/clock";
@@ -23,13 +24,12 @@ export function TaskList() {
   const may = useRights();
   const filter = useTaskFilter();
   const query = useApi("get /v1/tasks", { ...filter, ...usePaging(), at: route.use().search.at }, { live: true });
-  const total = useApi("get /v1/tasks/count", filter, { every: 15_000, enabled: query.isSuccess }).data;
   return (
     <Page
       title={t.tasksTitle}
       actions={
         <>
-          <span className="total">{total && t.taskCount(t.accuracy[total.accuracy] ?? "", total.count)}</span>
+          <Total isListed={query.isSuccess} />
           {!filter.name && !filter.name_part && <Open label={t.tasks.jumpToTime} dialog={<Jump />} />}
           {may.change() && <Open label={t.tasks.changeAll} dialog={<BulkForm filter={filter} />} />}
           {may.register && <Open primary label={t.registerTask} dialog={<RegisterTask />} />}
@@ -56,6 +56,13 @@ export function TaskList() {
       />
     </Page>
   );
+}
+
+/** The count costs the nodes far more than the page, so it is asked for once the rows are drawn, and does not draw them again. */
+function Total({ isListed }: { isListed: boolean }) {
+  const enabled = useDeferredValue(isListed) && isListed;
+  const total = useApi("get /v1/tasks/count", useTaskFilter(), { every: 15_000, enabled }).data;
+  return <span className="total">{total && t.taskCount(t.accuracy[total.accuracy] ?? "", total.count)}</span>;
 }
 
 function Jump() {
