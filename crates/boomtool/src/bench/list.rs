@@ -1,7 +1,7 @@
 //! `bench list`: whether a page of a list takes as long beside a million tasks as beside a thousand.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
@@ -27,6 +27,8 @@ const PAGE: u32 = 10;
 const DUE_IN_MS: u64 = 4 * 3_600_000;
 /// Whatever is slower by less than this is as quick.
 const MOMENT_US: u64 = 1_000;
+/// Nodes are at rest when they use less than a tenth of a core for this long.
+const REST_MS: u64 = 500;
 
 /// What is asked for.
 enum Asked {
@@ -43,14 +45,18 @@ pub(super) async fn run(args: ListBench, global: &Global) -> Result<Report, Tool
     let nodes = Nodes::Own(Box::new(LocalCluster::start(nodes, server, global, load.quiet).await?));
     let own = json!({ "few": few, "many": many, "pages": pages });
     let configuration = configuration(&load, nodes.configuration(), own);
-    let bench = Bench::start(&load, &nodes, Protocol::Tcp, 0).await?.with_batches(BATCH, false).with_tags();
+    // Keys spread the few over all shards, as the many are. A batch without them goes to one.
+    let bench = Bench::start(&load, &nodes, Protocol::Tcp, 0).await?.with_batches(BATCH, true).with_tags();
     let client = Client::connect(nodes.options()).await?;
 
     let mut registering = bench.register("registering the few", few, Schedule::In(DUE_IN_MS)).await;
     bench.progress.phase("listing beside the few", 0);
     let mut failures = BTreeMap::new();
     let beside_few = ask_for_all(&client, pages, &mut failures).await;
+    let bench = bench.with_batches(BATCH, false);
     registering.absorb(bench.register("registering the many", many - few, Schedule::In(DUE_IN_MS)).await);
+    bench.progress.phase("waiting for files to be merged", 0);
+    let merging = until_at_rest(&nodes, registering.took).await?;
     bench.progress.phase("listing beside the many", 0);
     let beside_many = ask_for_all(&client, pages, &mut failures).await;
     client.close().await;
@@ -85,9 +91,23 @@ pub(super) async fn run(args: ListBench, global: &Global) -> Result<Report, Tool
         more: Map::from_iter([
             ("lists".to_owned(), Value::Array(lists)),
             ("registering_ms".to_owned(), json!(millis(took))),
+            ("merging_ms".to_owned(), json!(millis(merging))),
         ]),
         failures,
     })
+}
+
+/// Waits, for about `most` at most, until the nodes have worked off what registering has left them. Returns how long that took.
+async fn until_at_rest(nodes: &Nodes, most: Duration) -> Result<Duration, ToolError> {
+    let (begun, mut before_ms) = (Instant::now(), None);
+    while begun.elapsed() < most {
+        let used_ms = nodes.reading().await?.map_or(0, |reading| reading.node_cpu_ms);
+        if before_ms.replace(used_ms).is_some_and(|before_ms| used_ms < before_ms + REST_MS / 10) {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(REST_MS)).await;
+    }
+    Ok(begun.elapsed())
 }
 
 /// Each kind of list, and how long its pages took.
