@@ -28,11 +28,11 @@ use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_byte
 use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, after, before, mirrored, place_behind, token};
 use crate::shard;
 use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, TagKind, parse_state};
+use crate::store::keys::{Index, Key, TagKind};
 use crate::store::overlay::{Rows, get_row};
 use crate::store::rows::{CursorRow, LabelUseRow, NEVER, PolicyRow, ScheduleRow, ShardMetaRow, TaskRow, TimelineRow};
 use crate::store::{Store, StoreError, codec};
-use crate::task::{DedupHash, GroupId, InstantMs, Invalid, Owner, PolicyId, Reach, Right, Tags, TaskId};
+use crate::task::{GroupId, InstantMs, Invalid, Owner, PolicyId, Reach, Right, Tags, TaskId};
 use crate::wire::convert::url_shown;
 use crate::wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskState};
 
@@ -43,11 +43,10 @@ const LOOKED_AT_PER_TASK: usize = 20;
 const LOOKED_AT_MIN: usize = 1_000;
 /// Clients with names or labels in one shard whose indexes are read as one.
 const CLIENTS_MAX: usize = 1_000;
-/// Of a shard, those included that are out of reach.
-const WALKED_MAX: usize = 20_000;
 /// Policies of a shard that are looked through for a destination, before its tasks are.
 const POLICIES_MAX: usize = 64;
-/// Schedules of a shard that are read for every page. With more, they are looked for among the names of all its tasks.
+/// Schedules that are read for every page, of a shard that has some from before their index. With more, they are looked for among the
+/// names of all its tasks.
 const SCHEDULES_MAX: usize = 256;
 
 impl Operation for ListTasksRequest {
@@ -196,36 +195,18 @@ impl Order {
             Order::Timeline => 't',
             Order::OfClient(_) => 'c',
             Order::Labels(..) => 'd',
-            Order::Text(_, TagKind::Name, _) => 'n',
+            Order::Text(_, TagKind::Name | TagKind::Schedule, _) => 'n',
             Order::Text(_, TagKind::Label, _) => 'l',
         }
     }
 }
 
-/// Who has something in an index whose keys begin with `all` and an owner: found by going from one to the next, whatever each
-/// has.
-pub(super) fn owners(store: &Store, all: &Key, reach: Reach) -> Result<Vec<Owner>, Problem> {
-    if let Reach::Own(owner) = reach {
-        return Ok(vec![owner]);
-    }
-    let until = Key::from_stored(after(all.as_ref()).expect("a prefix begins with the group's number"));
-    let (mut from, mut owners) = (all.clone(), Vec::new());
-    for _ in 0..WALKED_MAX {
-        if owners.len() > CLIENTS_MAX {
-            break;
-        }
-        let Some((key, _)) = store.scan_state(&from, &until, 1)?.pop() else { return Ok(owners) };
-        let Some((_, Parsed::ByTag(owner, _) | Parsed::Usage(owner) | Parsed::LabelUse(owner, _))) = parse_state(&key)
-        else {
-            return Err(StoreError::damaged("an index of tasks", "a key is not one of ours").into());
-        };
-        if reach.holds(owner) {
-            owners.push(owner);
-        }
-        from = Key::from_stored(after(all.join(&owner.to_bytes()).as_ref()).expect("it begins like the prefix"));
-    }
-    let text = format!("client_id: {} clients or more have names and labels; say whose are meant", owners.len());
-    Err(Invalid::new(text).into())
+/// Who may have something in an index of a shard.
+pub(super) fn owners(store: &Store, group: GroupId, index: Index, reach: Reach) -> Result<Vec<Owner>, Problem> {
+    store.owners(group, index, reach, CLIENTS_MAX)?.ok_or_else(|| {
+        Invalid::new(format!("client_id: {CLIENTS_MAX} clients or more have names and labels; say whose are meant"))
+            .into()
+    })
 }
 
 /// Of these labels, the one that fewest tasks have; `None` when none has all of them.
@@ -320,7 +301,7 @@ impl Filter {
         let lanes = self.lanes(service, group)?;
         let (Order::Timeline, Some(all)) = (&self.order, lanes.first()) else { return Ok(lanes) };
         // By their usage: a search in their timelines would walk over all that has fired lately.
-        let Ok(owners) = owners(&service.store, &Key::usage_prefix(group), self.reach) else {
+        let Ok(owners) = owners(&service.store, group, Index::Usage, self.reach) else {
             return Ok(lanes);
         };
         let lane = |owner| Lane {
@@ -346,7 +327,12 @@ impl Filter {
         if !self.may_go_there(store, group)? {
             return Ok(Vec::new());
         }
-        if let Some(lanes) = self.schedule_lanes(store, group)? {
+        let of_schedules = self.is_schedule == Some(true) && matches!(self.order, Order::Text(_, TagKind::Name, _));
+        let are_indexed = of_schedules && !store.has_old_schedules(group)?;
+        if of_schedules
+            && !are_indexed
+            && let Some(lanes) = self.schedule_lanes(store, group)?
+        {
             return Ok(lanes);
         }
         // What was removed at the beginning of a timeline is not looked at.
@@ -360,24 +346,26 @@ impl Filter {
             Order::OfClient(owner) => lanes.push(by_due(Key::by_client_prefix(group, *owner))),
             Order::Labels(reach, labels) => {
                 let end = |label: &str| [label.as_bytes(), &[0]].concat();
-                for owner in owners(store, &Key::label_use_everywhere_prefix(group), *reach)? {
+                for owner in owners(store, group, Index::LabelUses, *reach)? {
                     if let Some(label) = rarest(store, group, owner, labels)? {
                         lanes.push(by_due(Key::by_label_prefix(group, owner).join(&end(label))));
                     }
                 }
-                for owner in owners(store, &Key::by_tag_everywhere_prefix(group), *reach)? {
+                for owner in owners(store, group, Index::Tags(TagKind::Label), *reach)? {
                     let prefix = Key::by_tag_prefix(group, owner, TagKind::Label).join(&end(&labels[0]));
                     lanes.push(Lane { group, prefix, from: Place::new(), until: None });
                 }
             }
             Order::Text(reach, kind, text) => {
+                // A schedule has the same place in both indexes, so shards need not agree on one.
+                let kind = if are_indexed { TagKind::Schedule } else { *kind };
                 let (first, until) = (text.as_bytes(), after(text.as_bytes()));
                 let by_text = |prefix: Key| Lane { group, prefix, from: first.to_vec(), until: until.clone() };
-                for owner in owners(store, &Key::by_tag_everywhere_prefix(group), *reach)? {
-                    lanes.push(by_text(Key::by_tag_prefix(group, owner, *kind)));
+                for owner in owners(store, group, Index::Tags(kind), *reach)? {
+                    lanes.push(by_text(Key::by_tag_prefix(group, owner, kind)));
                 }
-                if *kind == TagKind::Label {
-                    let owners = owners(store, &Key::label_use_everywhere_prefix(group), *reach)?.into_iter();
+                if kind == TagKind::Label {
+                    let owners = owners(store, group, Index::LabelUses, *reach)?.into_iter();
                     lanes.extend(owners.map(|owner| by_text(Key::by_label_prefix(group, owner))));
                 }
             }
@@ -387,11 +375,8 @@ impl Filter {
 
     /// For a list of schedules, a lane of one row for each, so that a few are found at once among a million other names.
     fn schedule_lanes(&self, store: &Store, group: GroupId) -> Result<Option<Vec<Lane>>, StoreError> {
-        if self.is_schedule != Some(true) || !matches!(self.order, Order::Text(_, TagKind::Name, _)) {
-            return Ok(None);
-        }
-        let [first, last] = [0, u8::MAX].map(|byte| Key::schedule(group, DedupHash([byte; 16])));
-        let rows = store.scan_state(&first, &last.join(&[0]), SCHEDULES_MAX + 1)?;
+        let (from, until) = Key::schedule_range(group);
+        let rows = store.scan_state(&from, &until, SCHEDULES_MAX + 1)?;
         if rows.len() > SCHEDULES_MAX {
             return Ok(None);
         }
@@ -558,6 +543,24 @@ mod tests {
         assert_eq!(found, ids);
         let all = rig.ask(&rig.admin(), ListTasksRequest::default()).await.unwrap();
         assert_eq!(all.tasks.len(), 6, "an administrator sees everybody's");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_page_of_schedules_is_full_behind_many_other_names() {
+        for (format, schedules) in [(Format::QUEUES, 5), (Format::PANEL, 3 * SCHEDULES_MAX)] {
+            let rig = Rig::start_in(format).await.with_all_shards().await;
+            let others = (0..LOOKED_AT_MIN).map(|n| Task { name: format!("a{n}"), ..in_an_hour() });
+            let hourly = Task { schedule: true, repeat_interval_ms: 3_600_000, ..Task::default() };
+            let schedules = (0..schedules).map(|n| Task { name: format!("s{n:03}"), ..hourly.clone() });
+            let client = rig.client();
+            for tasks in others.chain(schedules).collect::<Vec<_>>().chunks(100) {
+                futures::future::try_join_all(tasks.iter().map(|task| rig.ask(&client, task.clone()))).await.unwrap();
+            }
+            let request = ListTasksRequest { is_schedule: Some(true), limit: 3, ..Default::default() };
+            let found = rig.ask(&rig.admin(), request).await.unwrap().tasks;
+            let names: Vec<_> = found.into_iter().map(|task| task.name).collect();
+            assert_eq!(names, ["s000", "s001", "s002"], "{format:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
