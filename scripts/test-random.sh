@@ -11,6 +11,7 @@ modules() { # modules <folder>
 }
 modules=$(modules src)
 of_task=$(modules crates/task/src)
+of_wheel=$(modules crates/wheel/src)
 of_wire=$(modules crates/wire/src)
 of_jepsen=$(modules jepsen/src)
 of_it=$(modules tests/it)
@@ -22,6 +23,7 @@ while [ "$round" -le "${ROUNDS:-10}" ]; do
     echo "Round $round of ${ROUNDS:-10}"
     cargo test --quiet -p boomerang --lib -- $modules
     cargo test --quiet -p boomerang-task --lib -- $of_task
+    cargo test --quiet -p boomerang-wheel --lib -- $of_wheel
     cargo test --quiet -p boomerang-wire --lib -- $of_wire
     cargo test --quiet -p boomerang-jepsen --lib -- $of_jepsen
     cargo test --quiet -p boomerang --test it -- $of_it

@@ -49,7 +49,7 @@ pub mod settings;
 pub mod shard;
 pub mod store;
 pub mod threads;
-pub mod wheel;
 
 pub use boomerang_task as task;
+pub use boomerang_wheel as wheel;
 pub use boomerang_wire as wire;

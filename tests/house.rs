@@ -103,7 +103,6 @@ mod imports {
         "certs",
         "threads",
         "callback",
-        "wheel",
         "store",
         "shard",
         "raft",
@@ -118,7 +117,7 @@ mod imports {
         "node",
     ];
     /// Crates that the server shows under names of its own.
-    const OUTSIDE: [&str; 2] = ["task", "wire"];
+    const OUTSIDE: [&str; 3] = ["task", "wheel", "wire"];
 
     /// A crate: its files by the module each holds.
     struct Sources(BTreeMap<Module, File>);

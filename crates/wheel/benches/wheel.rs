@@ -1,7 +1,7 @@
 //! `cargo bench`: what the timing wheel costs by itself, next to two others, in the same run and with the same timers.
 //! Prints one line of JSON for each.
 //!
-//! - `boomerang`: `boomerang::wheel`; finds a timer by its id, and takes a cancelled one out at once.
+//! - `boomerang`: `boomerang_wheel`; finds a timer by its id, and takes a cancelled one out at once.
 //! - `delay_queue`: `tokio_util::time::DelayQueue`, a wheel with a slab. It cancels by a key of its own, so a map from id
 //!   to key is kept beside it, as anybody must who cancels by id. It follows the real clock: it is left alone until
 //!   everything in it is due, and then emptied as fast as it goes. With debug assertions it walks the whole list of a
@@ -31,8 +31,8 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio_util::time::{DelayQueue, delay_queue};
 
-use boomerang::task::{Slot, TaskId, when};
-use boomerang::wheel::{Wheel, WheelConfig};
+use boomerang_task::{Slot, TaskId, when};
+use boomerang_wheel::{Wheel, WheelConfig};
 
 /// The wheel's clock at the start: as large as real instants are, since that decides how far timers move.
 const BASE_MS: u64 = 1_800_000_000_000;
@@ -348,7 +348,7 @@ fn millis(duration: Duration) -> u64 {
 /// Nanoseconds are processor time of one thread. Memory is what the resident memory of the process grew by. Exit code 1:
 /// one of them lost a timer, or fired one early or wrongly.
 #[derive(Parser)]
-#[command(name = "cargo bench --bench wheel --")]
+#[command(name = "cargo bench -p boomerang-wheel --bench wheel --")]
 struct Cli {
     /// How many timers
     #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = value_parser!(u32).range(2..=1_000_000_000))]
