@@ -26,7 +26,7 @@ use std::fmt;
 use std::hash::Hash;
 
 use self::index::Index;
-use self::slab::{Entry, Slab};
+use self::slab::Slab;
 use self::slots::{LEVELS_MAX, Slots};
 
 /// Longest tick. A coarser wheel would make every timer late by more than a person notices.
@@ -99,21 +99,6 @@ impl WheelConfig {
     fn ms_of_tick(&self, tick: u64) -> u64 {
         tick.saturating_mul(self.tick_ms)
     }
-
-    /// A timer as the slab keeps it: the tick it fires at, and how long before that tick it is
-    /// really due.
-    fn entry<K>(&self, due_ms: u64, id: K) -> Entry<K> {
-        let due_tick = self.tick_of_due(due_ms);
-        // Wrapping, because the last tick may end beyond u64; the difference is exact all the same.
-        let early_ms = due_tick.wrapping_mul(self.tick_ms).wrapping_sub(due_ms);
-        let early_ms = u16::try_from(early_ms).expect("less than a tick, so less than TICK_MS_MAX");
-        Entry::new(id, due_tick, early_ms)
-    }
-
-    /// The due that [`WheelConfig::entry`] was given.
-    fn due_ms<K>(&self, entry: &Entry<K>) -> u64 {
-        entry.due_tick.wrapping_mul(self.tick_ms).wrapping_sub(u64::from(entry.early_ms))
-    }
 }
 
 /// The timing wheel. See the head of the module.
@@ -140,11 +125,12 @@ impl<K: TimerId> Wheel<K> {
         if let Err(error) = config.validate() {
             panic!("{error}");
         }
+        let cursor = config.tick_of_now(now_ms);
         Self {
             config,
             now_ms,
-            slots: Slots::new(config.levels, config.tick_of_now(now_ms)),
-            slab: Slab::new(),
+            slots: Slots::new(config.levels, config.tick_ms, cursor),
+            slab: Slab::new(config.ms_of_tick(cursor)),
             index: Index::new(),
         }
     }
@@ -156,7 +142,7 @@ impl<K: TimerId> Wheel<K> {
         let Some(vacancy) = self.index.vacancy(&self.slab, &id) else {
             return false;
         };
-        let slot = self.slab.insert(self.config.entry(due_ms, id));
+        let slot = self.slab.insert(due_ms, id);
         vacancy.insert(slot);
         self.slots.push_back(&mut self.slab, slot);
         true
@@ -170,7 +156,7 @@ impl<K: TimerId> Wheel<K> {
         let Some(vacancy) = self.index.vacancy(&self.slab, &id) else {
             return false;
         };
-        let slot = self.slab.insert(self.config.entry(due_ms, id));
+        let slot = self.slab.insert(due_ms, id);
         vacancy.insert(slot);
         self.slots.push_front_if_ready(&mut self.slab, slot);
         true
@@ -186,8 +172,8 @@ impl<K: TimerId> Wheel<K> {
     /// One of the timers that expire last, to the width of a slot, with its due; `None` when all that are left are ready.
     #[must_use]
     pub fn last(&self) -> Option<(u64, K)> {
-        let timer = &self.slab[self.slots.last_waiting()?];
-        Some((self.config.due_ms(timer), timer.id))
+        let timer = self.slots.last_waiting()?;
+        Some((self.slab.due_ms(timer), self.slab[timer].id))
     }
 
     /// Adds a timer or moves it to another due; returns the old due of one that was there. A moved
@@ -199,10 +185,8 @@ impl<K: TimerId> Wheel<K> {
             return None;
         };
         self.slots.unlink(&mut self.slab, slot);
-        let old_due_ms = self.config.due_ms(&self.slab[slot]);
-        let moved = self.config.entry(due_ms, id);
-        self.slab[slot].due_tick = moved.due_tick;
-        self.slab[slot].early_ms = moved.early_ms;
+        let old_due_ms = self.slab.due_ms(slot);
+        self.slab.set_due(slot, due_ms);
         self.slots.push_back(&mut self.slab, slot);
         Some(old_due_ms)
     }
@@ -210,7 +194,7 @@ impl<K: TimerId> Wheel<K> {
     /// The due of a timer.
     #[must_use]
     pub fn due_of(&self, id: &K) -> Option<u64> {
-        self.index.find(&self.slab, id).map(|slot| self.config.due_ms(&self.slab[slot]))
+        self.index.find(&self.slab, id).map(|slot| self.slab.due_ms(slot))
     }
 
     /// Whether a timer is in the wheel, ready ones included.
@@ -297,7 +281,7 @@ impl<K: TimerId> Wheel<K> {
     /// two for each timer removed.
     fn forget(&mut self, slot: u32) -> u64 {
         self.slots.unlink(&mut self.slab, slot);
-        let due_ms = self.config.due_ms(&self.slab[slot]);
+        let due_ms = self.slab.due_ms(slot);
         self.slab.remove(slot);
         while self.slab.is_sparse() {
             if let Some((from, to)) = self.slab.drop_last() {

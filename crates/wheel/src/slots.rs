@@ -49,6 +49,8 @@ pub(super) struct Place {
 pub(super) struct Slots {
     /// Number of ordinary rows; the far row comes after them, then the ready list.
     levels: u32,
+    /// Length of a tick in milliseconds.
+    tick_ms: u64,
     /// The tick the wheel has reached.
     cursor: u64,
     /// Per row, which slots hold timers.
@@ -62,10 +64,11 @@ pub(super) struct Slots {
 
 impl Slots {
     /// Empty slots with the cursor at a tick.
-    pub(super) fn new(levels: u32, cursor: u64) -> Self {
+    pub(super) fn new(levels: u32, tick_ms: u64, cursor: u64) -> Self {
         let waiting = (levels as usize + 1) * SLOTS as usize;
         Self {
             levels,
+            tick_ms,
             cursor,
             busy: [0; ROWS_MAX],
             lists: vec![EMPTY; waiting + 1].into_boxed_slice(),
@@ -74,8 +77,9 @@ impl Slots {
         }
     }
 
-    /// The slot in which a timer due at a tick waits, seen from the cursor.
-    fn place_of(&self, due_tick: u64) -> Place {
+    /// The slot in which a timer due at an instant waits, seen from the cursor.
+    fn place_of(&self, due_ms: u64) -> Place {
+        let due_tick = due_ms.div_ceil(self.tick_ms);
         if due_tick <= self.cursor {
             return self.ready();
         }
@@ -136,7 +140,7 @@ impl Slots {
         }
         match self.next_busy() {
             Some((place, start_tick)) if start_tick <= target_tick => {
-                self.cursor = start_tick;
+                self.move_cursor(slab, start_tick);
                 let list = self.take(place);
                 if place.row == 0 {
                     // All of a slot of the lowest row is due at the same tick, which is now the
@@ -151,10 +155,15 @@ impl Slots {
             }
             _ => {
                 assert!(target_tick >= self.cursor, "the cursor never goes back");
-                self.cursor = target_tick;
+                self.move_cursor(slab, target_tick);
                 false
             }
         }
+    }
+
+    fn move_cursor<K: Copy>(&mut self, slab: &mut Slab<K>, tick: u64) {
+        self.cursor = tick;
+        slab.follow(tick.saturating_mul(self.tick_ms));
     }
 
     /// Spreads a list over the places its timers have under the new cursor, keeping their order.
@@ -173,7 +182,7 @@ impl Slots {
 
     /// Appends a timer to the list its due tick belongs to.
     pub(super) fn push_back<K: Copy>(&mut self, slab: &mut Slab<K>, timer: u32) {
-        let place = self.place_of(slab[timer].due_tick);
+        let place = self.place_of(slab.due_ms(timer));
         self.set_busy(place);
         let list = self.list(place);
         let before = std::mem::replace(&mut list.tail, timer);
@@ -188,7 +197,7 @@ impl Slots {
 
     /// Puts a timer that the cursor has reached before all that are ready, and any other to where it belongs.
     pub(super) fn push_front_if_ready<K: Copy>(&mut self, slab: &mut Slab<K>, timer: u32) {
-        if slab[timer].due_tick > self.cursor {
+        if self.place_of(slab.due_ms(timer)) != self.ready() {
             return self.push_back(slab, timer);
         }
         let ready = self.ready();
@@ -208,7 +217,7 @@ impl Slots {
     pub(super) fn unlink<K: Copy>(&mut self, slab: &mut Slab<K>, timer: u32) {
         let entry = &slab[timer];
         let (prev, next) = (entry.prev, entry.next);
-        let place = self.place_of(entry.due_tick);
+        let place = self.place_of(slab.due_ms(timer));
         let list = self.list(place);
         if prev == NIL {
             debug_assert_eq!(list.head, timer, "first of a list it is not in");
@@ -232,7 +241,7 @@ impl Slots {
     pub(super) fn relink<K: Copy>(&mut self, slab: &mut Slab<K>, timer: u32) {
         let entry = &slab[timer];
         let (prev, next) = (entry.prev, entry.next);
-        let place = self.place_of(entry.due_tick);
+        let place = self.place_of(slab.due_ms(timer));
         let list = self.list(place);
         if prev == NIL {
             list.head = timer;
@@ -273,7 +282,7 @@ impl Slots {
             let mut prev = NIL;
             let mut timer = list.head;
             while timer != NIL {
-                assert_eq!(self.place_of(slab[timer].due_tick), place, "timer {timer}");
+                assert_eq!(self.place_of(slab.due_ms(timer)), place, "timer {timer}");
                 assert_eq!(slab[timer].prev, prev, "timer {timer} at {place:?}");
                 timers.push(timer);
                 prev = timer;

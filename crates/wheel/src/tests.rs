@@ -298,6 +298,27 @@ fn clear_forgets_all_but_the_time() {
     assert_eq!(expire(&mut wheel, 0), [(90, 1)], "the clock still stands at 100");
 }
 
+#[test]
+fn dues_at_the_edges_of_32_bits_stay_exact() {
+    const TURN_MS: u64 = 1 << 32;
+    let now_ms = 400 * TURN_MS - 5_000;
+    let floor_ms = now_ms - 9 * 24 * 3_600_000;
+    let edges = [floor_ms, 400 * TURN_MS, floor_ms + TURN_MS, 402 * TURN_MS];
+    let dues: Vec<u64> = edges.into_iter().flat_map(|edge| edge - 3..edge + 3).collect();
+    for tick_ms in [1, 7, TICK_MS_MAX] {
+        let mut wheel = wheel(tick_ms, 4, now_ms);
+        for &due_ms in &dues {
+            wheel.insert(due_ms, due_ms);
+        }
+        // One at a time, so that the others wait while the clock is far ahead.
+        let mut out = Vec::new();
+        while wheel.expire(500 * TURN_MS, 1, &mut out) {
+            wheel.validate();
+        }
+        assert_eq!(out, dues.iter().map(|&due_ms| (due_ms, due_ms)).collect::<Vec<_>>());
+    }
+}
+
 /// A wheel with `count` timers in the next half hour, and their ids in another order.
 fn filled(rng: &mut StdRng, count: usize) -> (Wheel<Id>, Vec<Id>) {
     let mut wheel = Wheel::new(WheelConfig::default(), 0);
@@ -316,7 +337,7 @@ fn memory_comes_back() {
     let rng = &mut seed.rng();
     let (mut wheel, ids) = filled(rng, COUNT);
     let full = wheel.allocated_bytes();
-    assert!(full < COUNT * 52, "{full} bytes");
+    assert!(full < COUNT * 40, "{full} bytes");
 
     // Half by cancel and half by time, mixed; on the way down memory stays in proportion.
     let (mut now_ms, mut out) = (0, Vec::new());
