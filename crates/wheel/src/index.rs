@@ -68,6 +68,14 @@ impl Index {
         Some(number)
     }
 
+    /// Forgets a timer whose number is known, without comparing ids.
+    pub(super) fn remove_number<K: TimerId>(&mut self, slab: &Slab<K>, timer: u32) {
+        let hash = hash_of(&slab[timer].id);
+        let table = &mut self.tables[table_of(hash)];
+        table.find_entry(hash, |&number| number == timer).expect("every timer is in the index").remove();
+        shrink_if_sparse(table, slab);
+    }
+
     /// Gives a timer that moved within the slab its new number.
     pub(super) fn replace<K: TimerId>(&mut self, id: &K, from: u32, to: u32) {
         let hash = hash_of(id);
@@ -130,14 +138,19 @@ impl IdHasher {
 }
 
 impl Hasher for IdHasher {
+    // Inlined, the length is a constant and this is a load for each word instead of a call of memcpy.
+    #[inline]
     fn write(&mut self, bytes: &[u8]) {
-        for part in bytes.chunks(size_of::<u64>()) {
-            let mut word = [0; size_of::<u64>()];
-            word[..part.len()].copy_from_slice(part);
+        let (words, rest) = bytes.as_chunks();
+        for &word in words {
             self.write_u64(u64::from_le_bytes(word));
+        }
+        for &byte in rest {
+            self.write_u64(byte.into());
         }
     }
 
+    #[inline]
     fn write_u64(&mut self, word: u64) {
         let product = u128::from(self.0 ^ word) * u128::from(Self::FACTOR);
         #[allow(clippy::cast_possible_truncation, reason = "the two halves are what is wanted")]

@@ -39,6 +39,9 @@ const TICK_MS_DEFAULT: u64 = 1;
 /// minutes.
 const LEVELS_DEFAULT: u32 = 4;
 
+/// Most timers that leave in one step of `expire`.
+const TAKEN_TOGETHER: usize = 32;
+
 /// What identifies a timer: a task id in production, a number in tests.
 pub trait TimerId: Copy + Eq + Hash + fmt::Debug {}
 
@@ -166,7 +169,11 @@ impl<K: TimerId> Wheel<K> {
     /// cancelled before).
     pub fn cancel(&mut self, id: &K) -> Option<u64> {
         let slot = self.index.remove(&self.slab, id)?;
-        Some(self.forget(slot))
+        let due_ms = self.slab.due_ms(slot);
+        self.slots.unlink(&mut self.slab, slot);
+        self.slab.remove(slot);
+        self.compact();
+        Some(due_ms)
     }
 
     /// One of the timers that expire last, to the width of a slot, with its due; `None` when all that are left are ready.
@@ -242,16 +249,8 @@ impl<K: TimerId> Wheel<K> {
         let target_tick = self.config.tick_of_now(self.now_ms);
         let mut room = max;
         loop {
-            while room > 0
-                && let Some(slot) = self.slots.first_ready()
-            {
-                let id = self.slab[slot].id;
-                let removed = self.index.remove(&self.slab, &id);
-                debug_assert_eq!(removed, Some(slot), "the index knows every timer");
-                let due_ms = self.forget(slot);
-                assert!(due_ms <= self.now_ms, "{id:?} due {due_ms} fires early");
-                out.push((due_ms, id));
-                room -= 1;
+            while room > 0 && self.slots.first_ready().is_some() {
+                room -= self.take_ready(room.min(TAKEN_TOGETHER), out);
             }
             // The cursor moves on only when nothing is ready, so that ready timers all belong to
             // its tick and leave in the order they came. With no room left this looks for one more,
@@ -265,6 +264,31 @@ impl<K: TimerId> Wheel<K> {
         }
     }
 
+    /// Moves at most `max` ready timers to `out`, and returns how many. Each step is done for all
+    /// of them before the next, so that their cache misses overlap.
+    fn take_ready(&mut self, max: usize, out: &mut Vec<(u64, K)>) -> usize {
+        let mut taken = [0; TAKEN_TOGETHER];
+        let mut count = 0;
+        while count < max
+            && let Some(slot) = self.slots.first_ready()
+        {
+            let (due_ms, id) = (self.slab.due_ms(slot), self.slab[slot].id);
+            assert!(due_ms <= self.now_ms, "{id:?} due {due_ms} fires early");
+            self.slots.unlink(&mut self.slab, slot);
+            out.push((due_ms, id));
+            taken[count] = slot;
+            count += 1;
+        }
+        for &slot in &taken[..count] {
+            self.index.remove_number(&self.slab, slot);
+        }
+        for &slot in &taken[..count] {
+            self.slab.remove(slot);
+        }
+        self.compact();
+        count
+    }
+
     /// Removes all timers and gives their memory back. The clock stays.
     pub fn clear(&mut self) {
         *self = Self::new(self.config, self.now_ms);
@@ -276,20 +300,15 @@ impl<K: TimerId> Wheel<K> {
         self.slab.allocated_bytes() + self.index.allocated_bytes() + self.slots.allocated_bytes()
     }
 
-    /// Takes a timer, already gone from the index, out of its list and the slab; returns its due.
-    /// Where that leaves too many holes, timers from the slab's end are moved into them: at most
-    /// two for each timer removed.
-    fn forget(&mut self, slot: u32) -> u64 {
-        self.slots.unlink(&mut self.slab, slot);
-        let due_ms = self.slab.due_ms(slot);
-        self.slab.remove(slot);
+    /// While there are too many holes, moves timers from the slab's end into them: at most two for
+    /// each timer removed.
+    fn compact(&mut self) {
         while self.slab.is_sparse() {
             if let Some((from, to)) = self.slab.drop_last() {
                 self.slots.relink(&mut self.slab, to);
                 self.index.replace(&self.slab[to].id, from, to);
             }
         }
-        due_ms
     }
 }
 

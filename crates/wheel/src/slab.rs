@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A removed timer leaves a hole; a new one takes the latest hole, else the next number. Growth
-//! adds a chunk: nothing is copied or doubled. When holes outnumber a chunk and half the timers,
+//! adds a chunk: nothing is copied or doubled. When holes outnumber a chunk and the timers,
 //! the wheel calls `drop_last` until they do not: the last timer moves into a hole and the end
 //! moves down. So memory follows the number of timers, wherever the survivors lay. Holes are doubly
 //! linked, as the last number may be one.
@@ -165,7 +165,7 @@ impl<K: Copy> Slab<K> {
     /// Whether there are more holes than are worth keeping. One removal adds at most two to what is
     /// too many.
     pub(super) fn is_sparse(&self) -> bool {
-        self.holes > CHUNK + (self.used - self.holes) / 2
+        self.holes > CHUNK + (self.used - self.holes)
     }
 
     /// Gives up the last number in use. A timer there moves into a hole: returned as (from, to),
@@ -227,7 +227,9 @@ impl<K: Copy> Slab<K> {
 
     /// Heap memory held.
     pub(super) fn allocated_bytes(&self) -> usize {
-        self.chunks.len() * size_of::<[Entry<K>; CHUNK as usize]>() + self.chunks.capacity() * size_of::<Chunk<K>>() + self.distant.len() * DISTANT_BYTES
+        self.chunks.len() * size_of::<[Entry<K>; CHUNK as usize]>()
+            + self.chunks.capacity() * size_of::<Chunk<K>>()
+            + self.distant.len() * DISTANT_BYTES
     }
 
     /// Panics unless `timers`, sorted, are exactly the numbers of the live entries, and the holes

@@ -78,6 +78,7 @@ impl Slots {
     }
 
     /// The slot in which a timer due at an instant waits, seen from the cursor.
+    #[inline]
     fn place_of(&self, due_ms: u64) -> Place {
         let due_tick = due_ms.div_ceil(self.tick_ms);
         if due_tick <= self.cursor {
@@ -217,6 +218,11 @@ impl Slots {
     pub(super) fn unlink<K: Copy>(&mut self, slab: &mut Slab<K>, timer: u32) {
         let entry = &slab[timer];
         let (prev, next) = (entry.prev, entry.next);
+        if prev != NIL && next != NIL {
+            slab[prev].next = next;
+            slab[next].prev = prev;
+            return;
+        }
         let place = self.place_of(slab.due_ms(timer));
         let list = self.list(place);
         if prev == NIL {

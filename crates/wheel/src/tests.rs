@@ -21,7 +21,7 @@ const EMPTY_BYTES_MAX: usize = 60_000;
 /// begun and a spare one.
 const SLACK_BYTES_MAX: usize = 130_000;
 
-/// The most per timer beyond that, while the wheel empties: half as many holes, and an index that
+/// The most per timer beyond that, while the wheel empties: as many holes, and an index that
 /// is about to shrink.
 const TIMER_BYTES_MAX: usize = 100;
 
