@@ -22,6 +22,7 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 
 use rustix::process::{getpriority_process, setpriority_process};
+use thread_priority::{RealtimeThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy};
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 
@@ -63,6 +64,25 @@ fn be_nicer(steps: i32) {
     {
         tracing::debug!(%error, "a thread does not give way");
     }
+}
+
+/// Lets this thread's sleeps end on time. By default Linux adds up to 50 µs, to wake several threads together.
+pub fn wake_on_time() {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = rustix::thread::set_current_timer_slack(Some(std::num::NonZeroU64::MIN)) {
+        tracing::debug!(%error, "a thread keeps its timer slack");
+    }
+}
+
+/// Puts this thread ahead of all ordinary threads of the machine: `SCHED_FIFO` with `priority`, 1 to 99.
+pub fn run_in_real_time(priority: u8) -> io::Result<()> {
+    let priority = ThreadPriority::Crossplatform(priority.try_into().map_err(io::Error::other)?);
+    let policy = ThreadSchedulePolicy::Realtime(RealtimeThreadSchedulePolicy::Fifo);
+    let thread = thread_priority::thread_native_id();
+    thread_priority::set_thread_priority_and_policy(thread, priority, policy).map_err(|error| match error {
+        thread_priority::Error::OS(code) => io::Error::from_raw_os_error(code),
+        other => io::Error::other(other),
+    })
 }
 
 fn half_of_the_cores() -> usize {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::ledger::{Ledger, Turn};
 use crate::blocking;
 use crate::task::{GroupId, InstantMs};
+use crate::threads;
 
 pub(super) enum Driver {
     Thread(std::thread::JoinHandle<()>),
@@ -35,6 +36,10 @@ impl Driver {
     ) -> Self {
         let thread = std::thread::Builder::new().name("wheel-driver".into()).spawn(move || {
             let _kept = kept;
+            threads::wake_on_time();
+            if let Some(Err(error)) = ledger.settings().driver_priority.map(threads::run_in_real_time) {
+                tracing::error!(%error, "--driver-priority was allowed at the start and is refused now");
+            }
             loop {
                 match ledger.turn(&arm) {
                     Turn::Again => {}

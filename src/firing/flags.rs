@@ -2,6 +2,7 @@
 
 use super::{BURST_RATE_PER_CORE, FiringSettings};
 use crate::flags::{WrongFlag, duration_ms, within, wrong};
+use crate::threads;
 
 /// Whoever wants to look back further wants it somewhere else.
 const HISTORY_MS_MAX: u64 = 31 * 24 * 3_600_000;
@@ -22,6 +23,10 @@ pub struct FiringFlags {
     /// Levels of the timing wheel, 64 slots each [default: 4]
     #[arg(long, value_name = "N", env = "BOOMERANG_WHEEL_LEVELS")]
     pub wheel_levels: Option<u32>,
+    /// Run the thread that drives the wheels under SCHED_FIFO with this priority, 1 to 99. Needs CAP_SYS_NICE, or a 'ulimit -r' that
+    /// high [default: an ordinary thread]
+    #[arg(long, value_name = "N", env = "BOOMERANG_DRIVER_PRIORITY")]
+    pub driver_priority: Option<u8>,
     /// Tasks due within this span are kept in memory [default: 30m]
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_WINDOW")]
     pub window: Option<String>,
@@ -62,6 +67,7 @@ impl FiringFlags {
         settings.wheel.tick_ms = self.tick_ms.unwrap_or(settings.wheel.tick_ms);
         settings.wheel.levels = self.wheel_levels.unwrap_or(settings.wheel.levels);
         settings.wheel.validate().map_err(|error| wrong("--tick-ms, --wheel-levels", error.to_string()))?;
+        settings.driver_priority = self.driver_priority.map(allowed_priority).transpose()?;
         if let Some(window_ms) = duration_ms("--window", self.window.as_deref())? {
             settings.window_ms = within("--window", window_ms, 1_000, 30 * 24 * 3_600_000)?;
         }
@@ -87,5 +93,36 @@ impl FiringFlags {
         letters.share_percent =
             within("--dead-letters-share", self.dead_letters_share.unwrap_or(letters.share_percent), 1, 100)?;
         Ok(settings)
+    }
+}
+
+/// Tries the priority on a thread that ends at once: limits, capabilities and control groups all have a say.
+fn allowed_priority(priority: u8) -> Result<u8, WrongFlag> {
+    within("--driver-priority", priority, 1, 99)?;
+    let tried = std::thread::spawn(move || threads::run_in_real_time(priority)).join().expect("it does not panic");
+    tried.map(|()| priority).map_err(|error| {
+        let needs = format!("CAP_SYS_NICE or 'ulimit -r {priority}' (systemd: LimitRTPRIO={priority})");
+        wrong("--driver-priority", format!("the system refuses SCHED_FIFO: {error}; it needs {needs}"))
+    })
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use rustix::process::{Resource, Rlimit, setrlimit};
+    use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+
+    use super::*;
+
+    #[test]
+    fn a_priority_without_the_right_to_it_is_refused() {
+        let checking = std::thread::spawn(|| {
+            setrlimit(Resource::Rtprio, Rlimit { current: Some(0), maximum: Some(0) }).unwrap();
+            let mut rights = capabilities(None).unwrap();
+            rights.effective.remove(CapabilitySet::SYS_NICE);
+            set_capabilities(None, rights).unwrap();
+            FiringFlags { driver_priority: Some(7), ..FiringFlags::default() }.check()
+        });
+        let refusal = checking.join().unwrap().unwrap_err().to_string();
+        assert!(refusal.contains("--driver-priority") && refusal.contains("ulimit -r 7"), "{refusal}");
     }
 }

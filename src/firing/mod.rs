@@ -83,6 +83,8 @@ const BURST_RATE_PER_CORE: u64 = 2_000;
 #[derive(Debug, Clone, Copy)]
 pub struct FiringSettings {
     pub wheel: WheelConfig,
+    /// The `SCHED_FIFO` priority of the driver, 1 to 99; without one it is an ordinary thread.
+    pub driver_priority: Option<u8>,
     /// What is due within this span is kept in memory.
     pub window_ms: u64,
     /// The most timers in all wheels of the node; the window is shorter when it is reached.
@@ -116,6 +118,7 @@ impl Default for FiringSettings {
     fn default() -> Self {
         Self {
             wheel: WheelConfig::default(),
+            driver_priority: None,
             window_ms: 30 * 60 * 1000,
             timers_max: 4_000_000,
             in_flight_max: 16_384,
