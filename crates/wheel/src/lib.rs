@@ -26,7 +26,7 @@ use std::fmt;
 use std::hash::Hash;
 
 use self::index::Index;
-use self::slab::{Entry, Slab};
+use self::slab::Slab;
 use self::slots::{LEVELS_MAX, Slots};
 
 /// Longest tick. A coarser wheel would make every timer late by more than a person notices.
@@ -38,6 +38,9 @@ const TICK_MS_DEFAULT: u64 = 1;
 /// Default number of levels: 64^4 ticks of 1 ms are 4.6 hours, well beyond the window of 30
 /// minutes.
 const LEVELS_DEFAULT: u32 = 4;
+
+/// Most timers that leave in one step of `expire`.
+const TAKEN_TOGETHER: usize = 32;
 
 /// What identifies a timer: a task id in production, a number in tests.
 pub trait TimerId: Copy + Eq + Hash + fmt::Debug {}
@@ -99,21 +102,6 @@ impl WheelConfig {
     fn ms_of_tick(&self, tick: u64) -> u64 {
         tick.saturating_mul(self.tick_ms)
     }
-
-    /// A timer as the slab keeps it: the tick it fires at, and how long before that tick it is
-    /// really due.
-    fn entry<K>(&self, due_ms: u64, id: K) -> Entry<K> {
-        let due_tick = self.tick_of_due(due_ms);
-        // Wrapping, because the last tick may end beyond u64; the difference is exact all the same.
-        let early_ms = due_tick.wrapping_mul(self.tick_ms).wrapping_sub(due_ms);
-        let early_ms = u16::try_from(early_ms).expect("less than a tick, so less than TICK_MS_MAX");
-        Entry::new(id, due_tick, early_ms)
-    }
-
-    /// The due that [`WheelConfig::entry`] was given.
-    fn due_ms<K>(&self, entry: &Entry<K>) -> u64 {
-        entry.due_tick.wrapping_mul(self.tick_ms).wrapping_sub(u64::from(entry.early_ms))
-    }
 }
 
 /// The timing wheel. See the head of the module.
@@ -140,11 +128,12 @@ impl<K: TimerId> Wheel<K> {
         if let Err(error) = config.validate() {
             panic!("{error}");
         }
+        let cursor = config.tick_of_now(now_ms);
         Self {
             config,
             now_ms,
-            slots: Slots::new(config.levels, config.tick_of_now(now_ms)),
-            slab: Slab::new(),
+            slots: Slots::new(config.levels, config.tick_ms, cursor),
+            slab: Slab::new(config.ms_of_tick(cursor)),
             index: Index::new(),
         }
     }
@@ -156,7 +145,7 @@ impl<K: TimerId> Wheel<K> {
         let Some(vacancy) = self.index.vacancy(&self.slab, &id) else {
             return false;
         };
-        let slot = self.slab.insert(self.config.entry(due_ms, id));
+        let slot = self.slab.insert(due_ms, id);
         vacancy.insert(slot);
         self.slots.push_back(&mut self.slab, slot);
         true
@@ -170,7 +159,7 @@ impl<K: TimerId> Wheel<K> {
         let Some(vacancy) = self.index.vacancy(&self.slab, &id) else {
             return false;
         };
-        let slot = self.slab.insert(self.config.entry(due_ms, id));
+        let slot = self.slab.insert(due_ms, id);
         vacancy.insert(slot);
         self.slots.push_front_if_ready(&mut self.slab, slot);
         true
@@ -180,14 +169,18 @@ impl<K: TimerId> Wheel<K> {
     /// cancelled before).
     pub fn cancel(&mut self, id: &K) -> Option<u64> {
         let slot = self.index.remove(&self.slab, id)?;
-        Some(self.forget(slot))
+        let due_ms = self.slab.due_ms(slot);
+        self.slots.unlink(&mut self.slab, slot);
+        self.slab.remove(slot);
+        self.compact();
+        Some(due_ms)
     }
 
     /// One of the timers that expire last, to the width of a slot, with its due; `None` when all that are left are ready.
     #[must_use]
     pub fn last(&self) -> Option<(u64, K)> {
-        let timer = &self.slab[self.slots.last_waiting()?];
-        Some((self.config.due_ms(timer), timer.id))
+        let timer = self.slots.last_waiting()?;
+        Some((self.slab.due_ms(timer), self.slab[timer].id))
     }
 
     /// Adds a timer or moves it to another due; returns the old due of one that was there. A moved
@@ -199,10 +192,8 @@ impl<K: TimerId> Wheel<K> {
             return None;
         };
         self.slots.unlink(&mut self.slab, slot);
-        let old_due_ms = self.config.due_ms(&self.slab[slot]);
-        let moved = self.config.entry(due_ms, id);
-        self.slab[slot].due_tick = moved.due_tick;
-        self.slab[slot].early_ms = moved.early_ms;
+        let old_due_ms = self.slab.due_ms(slot);
+        self.slab.set_due(slot, due_ms);
         self.slots.push_back(&mut self.slab, slot);
         Some(old_due_ms)
     }
@@ -210,7 +201,7 @@ impl<K: TimerId> Wheel<K> {
     /// The due of a timer.
     #[must_use]
     pub fn due_of(&self, id: &K) -> Option<u64> {
-        self.index.find(&self.slab, id).map(|slot| self.config.due_ms(&self.slab[slot]))
+        self.index.find(&self.slab, id).map(|slot| self.slab.due_ms(slot))
     }
 
     /// Whether a timer is in the wheel, ready ones included.
@@ -258,16 +249,8 @@ impl<K: TimerId> Wheel<K> {
         let target_tick = self.config.tick_of_now(self.now_ms);
         let mut room = max;
         loop {
-            while room > 0
-                && let Some(slot) = self.slots.first_ready()
-            {
-                let id = self.slab[slot].id;
-                let removed = self.index.remove(&self.slab, &id);
-                debug_assert_eq!(removed, Some(slot), "the index knows every timer");
-                let due_ms = self.forget(slot);
-                assert!(due_ms <= self.now_ms, "{id:?} due {due_ms} fires early");
-                out.push((due_ms, id));
-                room -= 1;
+            while room > 0 && self.slots.first_ready().is_some() {
+                room -= self.take_ready(room.min(TAKEN_TOGETHER), out);
             }
             // The cursor moves on only when nothing is ready, so that ready timers all belong to
             // its tick and leave in the order they came. With no room left this looks for one more,
@@ -281,6 +264,31 @@ impl<K: TimerId> Wheel<K> {
         }
     }
 
+    /// Moves at most `max` ready timers to `out`, and returns how many. Each step is done for all
+    /// of them before the next, so that their cache misses overlap.
+    fn take_ready(&mut self, max: usize, out: &mut Vec<(u64, K)>) -> usize {
+        let mut taken = [0; TAKEN_TOGETHER];
+        let mut count = 0;
+        while count < max
+            && let Some(slot) = self.slots.first_ready()
+        {
+            let (due_ms, id) = (self.slab.due_ms(slot), self.slab[slot].id);
+            assert!(due_ms <= self.now_ms, "{id:?} due {due_ms} fires early");
+            self.slots.unlink(&mut self.slab, slot);
+            out.push((due_ms, id));
+            taken[count] = slot;
+            count += 1;
+        }
+        for &slot in &taken[..count] {
+            self.index.remove_number(&self.slab, slot);
+        }
+        for &slot in &taken[..count] {
+            self.slab.remove(slot);
+        }
+        self.compact();
+        count
+    }
+
     /// Removes all timers and gives their memory back. The clock stays.
     pub fn clear(&mut self) {
         *self = Self::new(self.config, self.now_ms);
@@ -292,20 +300,15 @@ impl<K: TimerId> Wheel<K> {
         self.slab.allocated_bytes() + self.index.allocated_bytes() + self.slots.allocated_bytes()
     }
 
-    /// Takes a timer, already gone from the index, out of its list and the slab; returns its due.
-    /// Where that leaves too many holes, timers from the slab's end are moved into them: at most
-    /// two for each timer removed.
-    fn forget(&mut self, slot: u32) -> u64 {
-        self.slots.unlink(&mut self.slab, slot);
-        let due_ms = self.config.due_ms(&self.slab[slot]);
-        self.slab.remove(slot);
+    /// While there are too many holes, moves timers from the slab's end into them: at most two for
+    /// each timer removed.
+    fn compact(&mut self) {
         while self.slab.is_sparse() {
             if let Some((from, to)) = self.slab.drop_last() {
                 self.slots.relink(&mut self.slab, to);
                 self.index.replace(&self.slab[to].id, from, to);
             }
         }
-        due_ms
     }
 }
 
