@@ -23,7 +23,7 @@ build test test-random verify fix coverage release strangers upgrade-test: ours
 ours:
 	@mkdir -p $(CARGO_TARGET_DIR)
 	@[ "$$(cat $(CARGO_TARGET_DIR)/clone 2>/dev/null)" = "$(CURDIR)" ] || { \
-		touch src/lib.rs crates/*/src/lib.rs crates/*/src/main.rs jepsen/src/lib.rs; \
+		touch src/lib.rs src/wheel/mod.rs crates/*/src/lib.rs crates/*/src/main.rs jepsen/src/lib.rs; \
 		echo "$(CURDIR)" >$(CARGO_TARGET_DIR)/clone; }
 
 setup: ## Install what the system lacks: compiler, libclang, protoc, etcd, iproute2

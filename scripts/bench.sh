@@ -1,7 +1,7 @@
 #!/bin/bash
 # The table of docs/PERFORMANCE.md: one line of JSON, then Markdown. Both stay in OUT (default: BIN) as table.json and table.md.
 # Arguments go to `boomtool bench table`, and the exit code is its own. BIN names the folder of the release binaries. WHEEL names
-# the program of crates/wheel/benches/wheel.rs: unset, it is built; empty, the wheel is left out.
+# the program of src/wheel/benches/wheel.rs: unset, it is built; empty, the wheel is left out.
 set -euo pipefail
 
 BIN=${BIN:?the folder with boomerang and boomtool}

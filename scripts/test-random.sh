@@ -11,7 +11,7 @@ modules() { # modules <folder>
 }
 modules=$(modules src)
 of_task=$(modules crates/task/src)
-of_wheel=$(modules crates/wheel/src)
+of_wheel=$(modules src/wheel)
 of_wire=$(modules crates/wire/src)
 of_jepsen=$(modules jepsen/src)
 of_it=$(modules tests/it)

@@ -362,7 +362,8 @@ mod imports {
     /// A file may use what the head of its own room defines: the words of the room. That is no circle.
     #[test]
     fn no_circle_of_imports_is_larger_than_two_files() {
-        let mut crates = vec![root().join("src/lib.rs"), root().join("jepsen/src/lib.rs")];
+        let mut crates =
+            vec![root().join("src/lib.rs"), root().join("src/wheel/mod.rs"), root().join("jepsen/src/lib.rs")];
         for folder in fs::read_dir(root().join("crates")).unwrap() {
             let folder = folder.unwrap().path().join("src");
             crates.extend([folder.join("lib.rs"), folder.join("main.rs")].into_iter().find(|file| file.exists()));

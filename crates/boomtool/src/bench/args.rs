@@ -260,7 +260,7 @@ pub struct TableBench {
     /// Factor for all numbers of tasks, from 0.0001 to 10; rates of firing stay as they are
     #[arg(long, value_name = "FACTOR", default_value_t = 1.0, value_parser = parse_scale)]
     pub scale: f64,
-    /// The program built from crates/wheel/benches/wheel.rs; without it the wheel is not measured
+    /// The program built from src/wheel/benches/wheel.rs; without it the wheel is not measured
     #[arg(long, value_name = "FILE", required_if_eq("rows", "wheel"))]
     pub wheel: Option<PathBuf>,
     /// Also write the JSON into this file

@@ -1,4 +1,4 @@
-//! The wheel's row. The tool is built without the server, so `crates/wheel/benches/wheel.rs` measures it, and its lines are read here.
+//! The wheel's row. The tool is built without the server, so `src/wheel/benches/wheel.rs` measures it, and its lines are read here.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
