@@ -83,6 +83,7 @@ async fn failed_on(all: &[NodeProcess]) -> Vec<&'static str> {
         operators::nodes_and_groups_are_shown,
         operators::each_trouble_is_told_once,
         operators::payload_bytes_are_limited,
+        operators::a_refusal_names_the_rate,
         operators::dead_letters_are_limited,
         operators::metrics_are_plain_text_and_by_namespace,
         web::only_listed_origins_may_ask,

@@ -25,6 +25,7 @@ pub async fn clients_and_keys_come_and_go(nodes: &Nodes<'_>) {
     for _ in nodes.all {
         answer(by_key("/v1/tasks"), 200).await;
         answer(by_key("/v1/clients"), 403).await;
+        assert!(has(&answer(by_key("/v1/roles"), 200).await["roles"], "name", "producer"));
     }
     answer(by_key("/v1/tasks?namespace=default"), 401).await;
     answer(nodes.request(Method::DELETE, &format!("/v1/keys/{id}")), 204).await;
@@ -106,6 +107,20 @@ pub async fn payload_bytes_are_limited(nodes: &Nodes<'_>) {
     assert_each_node_refuses(nodes, &of_size(41), "payload_bytes", 100).await;
     wait_for_room(nodes, &of_size(40)).await;
     nodes.get_when("/v1/stats", |stats| stats["namespace"]["payload_bytes"] == 100).await;
+}
+
+pub async fn a_refusal_names_the_rate(nodes: &Nodes<'_>) {
+    set_quota(nodes, json!({"registrations_per_second": 1})).await;
+    for _ in nodes.all {
+        let request = with_json(nodes.request(Method::POST, "/v1/tasks"), &in_an_hour("x"));
+        let refused = until("a node refuses the second task within a second", || async {
+            Some(send(request.try_clone().unwrap()).await).filter(|response| response.status() == 429)
+        })
+        .await;
+        let header = |name: &str| refused.headers()[name].to_str().unwrap();
+        assert_eq!(header("ratelimit-policy"), r#""registrations_per_second";q=1;w=1"#);
+        assert_eq!(header("ratelimit"), format!(r#""registrations_per_second";r=0;t={}"#, header("retry-after")));
+    }
 }
 
 pub async fn dead_letters_are_limited(nodes: &Nodes<'_>) {
