@@ -69,7 +69,7 @@ pub(super) struct Slab<K> {
     holes: u32,
     /// The hole to fill next.
     first_hole: u32,
-    /// The earliest due that an entry can name. It wraps around below zero.
+    /// The earliest due that an entry can name.
     floor_ms: u64,
     /// The dues that entries cannot name, by the timer's number.
     distant: BTreeMap<u32, u64>,
@@ -77,13 +77,13 @@ pub(super) struct Slab<K> {
 
 impl<K: Copy> Slab<K> {
     pub(super) fn new(cursor_ms: u64) -> Self {
-        let floor_ms = cursor_ms.wrapping_sub(OVERDUE_MS_MAX);
+        let floor_ms = cursor_ms.saturating_sub(OVERDUE_MS_MAX);
         Self { chunks: Vec::new(), used: 0, holes: 0, first_hole: NIL, floor_ms, distant: BTreeMap::new() }
     }
 
     /// Follows the cursor forward. No timer may be due more than a tick before it.
     pub(super) fn follow(&mut self, cursor_ms: u64) {
-        self.floor_ms = cursor_ms.wrapping_sub(OVERDUE_MS_MAX);
+        self.floor_ms = cursor_ms.saturating_sub(OVERDUE_MS_MAX);
     }
 
     pub(super) fn due_ms(&self, number: u32) -> u64 {
