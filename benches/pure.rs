@@ -1,0 +1,128 @@
+//! `make bench-pure`: the time of the pure parts, by criterion, which compares each run with the one before.
+
+use std::hint::black_box;
+
+use boomerang::shard::{self, Batch, Register, Request, Settle};
+use boomerang::store::format::Format;
+use boomerang::store::memory::MemoryDisk;
+use boomerang::store::overlay::{Overlay, in_order};
+use boomerang::store::rows::ShardMetaRow;
+use boomerang::task::timetable::{Context, Timetable, Zone};
+use boomerang::task::{Callback, GroupId, Outcome, Owner, Policy, Protocol, Retry, Slot, TaskId};
+use boomerang::wheel::{Wheel, WheelConfig};
+use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const GROUP: GroupId = GroupId(1);
+/// Requests in a log entry.
+const REQUESTS: u64 = 1_000;
+/// Few enough for the processor's caches; the wheel's own bench has a million.
+const TIMERS: u64 = 10_000;
+const SPREAD_MS: u64 = 10_000;
+
+/// Dues and ids, scattered, and the same in every run.
+fn tasks(count: u64) -> impl Iterator<Item = (u64, TaskId)> {
+    let bits = (0..count).map(|number| number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    bits.map(|bits| (NOW_MS + 1 + bits % SPREAD_MS, TaskId::new(NOW_MS, Slot(0), bits)))
+}
+
+fn entry(now_ms: u64, request: impl Fn((u64, TaskId)) -> Request) -> Batch {
+    let requests = tasks(REQUESTS).map(request).collect();
+    Batch { format: Format::NEWEST, now_ms, armed_ms: now_ms, history_each: u64::MAX, requests, ..Batch::default() }
+}
+
+fn registrations() -> Batch {
+    let callback = Callback::new(Protocol::Tcp, "127.0.0.1:9").unwrap();
+    let register = |(due_ms, id)| {
+        Request::Register(Register {
+            id,
+            owner: Owner::default(),
+            client: "bench".parse().unwrap(),
+            policy: 0,
+            due_ms,
+            recurrence: None,
+            tags: None,
+            dedup: None,
+            numbered: None,
+            payload: vec![7; 100].into(),
+            headers: None,
+            schedule: None,
+            without_room: false,
+        })
+    };
+    Batch { policies: vec![Policy { callback, retry: Retry::default(), dead_letter: None }], ..entry(NOW_MS, register) }
+}
+
+fn settles() -> Batch {
+    entry(NOW_MS + SPREAD_MS, |(dispatched_ms, id)| {
+        Request::Settle(Settle { id, occurrence: 0, attempt: 1, outcome: Outcome::Acknowledged, dispatched_ms })
+    })
+}
+
+fn wheel(criterion: &mut Criterion) {
+    let timers: Vec<_> = tasks(TIMERS).collect();
+    let mut ids: Vec<_> = timers.iter().map(|(_, id)| *id).collect();
+    ids.sort_unstable();
+    let filled = || {
+        let mut wheel = Wheel::new(WheelConfig::default(), NOW_MS);
+        assert!(timers.iter().all(|&(due_ms, id)| wheel.insert(due_ms, id)));
+        wheel
+    };
+    let cancel = |wheel: &mut Wheel<TaskId>| assert!(ids.iter().all(|id| wheel.cancel(id).is_some()));
+    let expire = |wheel: &mut Wheel<TaskId>| {
+        let mut out = Vec::with_capacity(timers.len());
+        wheel.expire(NOW_MS + SPREAD_MS, usize::MAX, &mut out);
+        out
+    };
+    criterion
+        .benchmark_group("wheel")
+        .throughput(Throughput::Elements(TIMERS))
+        .bench_function("insert", |bencher| bencher.iter(filled))
+        .bench_function("cancel", |bencher| bencher.iter_batched_ref(filled, cancel, BatchSize::PerIteration))
+        .bench_function("expire", |bencher| bencher.iter_batched_ref(filled, expire, BatchSize::PerIteration));
+}
+
+fn apply(criterion: &mut Criterion) {
+    let mut group = criterion.benchmark_group("apply");
+    group.throughput(Throughput::Elements(REQUESTS));
+    let (store, mut meta) = (MemoryDisk::default().open(), ShardMetaRow::default());
+    for (name, batch, pending) in [("register", registrations(), REQUESTS), ("settle", settles(), 0)] {
+        let apply = |(mut meta, batch): (ShardMetaRow, Batch)| {
+            let mut rows = Overlay::new(&store);
+            black_box(shard::apply(GROUP, &mut rows, &mut meta, batch).unwrap());
+            assert_eq!(meta.pending, pending, "tasks left after {name}");
+            (meta, rows.into_writes())
+        };
+        group.bench_function(name, |bencher| {
+            bencher.iter_batched(|| (meta, batch.clone()), apply, BatchSize::PerIteration)
+        });
+        let (after, writes) = apply((meta, batch));
+        store.write_state(in_order(writes)).unwrap();
+        meta = after;
+    }
+}
+
+fn codec(criterion: &mut Criterion) {
+    let batch = registrations();
+    let bytes = batch.encode(0);
+    criterion
+        .benchmark_group("codec")
+        .throughput(Throughput::Elements(REQUESTS))
+        .bench_function("encode", |bencher| bencher.iter(|| black_box(&batch).encode(bytes.len())))
+        .bench_function("decode", |bencher| bencher.iter(|| Batch::decode(black_box(&bytes)).unwrap()));
+}
+
+fn cron(criterion: &mut Criterion) {
+    let mut group = criterion.benchmark_group("cron");
+    let context = Context::new(Zone::bundled("Europe/Berlin").unwrap(), 0, NOW_MS);
+    for (name, line) in [("office hours", "*/5 9-17 * * MON-FRI"), ("leap day", "0 0 29 2 *")] {
+        let timetable = Timetable::cron(line);
+        let compile = || black_box(&timetable).compile(&context).unwrap();
+        let compiled = compile();
+        group.bench_function(format!("compile {name}"), |bencher| bencher.iter(compile));
+        group.bench_function(format!("next {name}"), |bencher| bencher.iter(|| compiled.next_after(black_box(NOW_MS))));
+    }
+}
+
+criterion_group!(benches, wheel, apply, codec, cron);
+criterion_main!(benches);
