@@ -127,6 +127,13 @@ panel-e2e: $(if $(PANEL_BIN),,release build) ## Drive the panel in Chromium agai
 	@[ -d web/node_modules ] || (cd web && npm ci)
 	@BIN=$(or $(PANEL_BIN),$(BENCH_BIN)) LAUNCHER=$(or $(PANEL_BIN),$(BIN))/cluster node --test-reporter=spec web/e2e/all.mjs
 
+.PHONY: bench-pure instructions
+bench-pure: setup ours ## Time wheel, apply, codec and cron with criterion, against the run before (ARGS=cron)
+	cargo bench -p boomerang --features criterion --bench pure -- $(ARGS)
+
+instructions: setup ours ## Count the instructions of a task: 3 % more than recorded fails (UPDATE=1 records; needs valgrind)
+	@scripts/instructions.sh
+
 overload: release ## Three nodes, offered twice what they carry for ten minutes: exit code 1 if a promise is broken
 	@$(BENCH_BIN)/boomtool bench overload $(ARGS)
 

@@ -45,6 +45,8 @@ mod get_task;
 mod group_dead_letters;
 mod heartbeat;
 mod history;
+#[cfg(test)]
+mod instructions;
 mod labels;
 mod list_audit;
 mod list_bulk;

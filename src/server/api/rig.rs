@@ -96,6 +96,8 @@ pub enum Receivers {
     Refuse,
     /// They take it, and never answer.
     Hang,
+    /// They take it, and accept it once they are set to do so.
+    Wait,
 }
 
 struct Delivered(watch::Receiver<Receivers>, watch::Sender<u64>);
@@ -103,11 +105,16 @@ struct Delivered(watch::Receiver<Receivers>, watch::Sender<u64>);
 impl Carrier for Delivered {
     fn carry(&self, _: Delivery, within: Duration) -> BoxFuture<'static, Result<(), Failure>> {
         let receivers = *self.0.borrow();
+        let mut later = self.0.clone();
         self.1.send_modify(|count| *count += 1);
         async move {
             match receivers {
                 Receivers::Accept => Ok(()),
                 Receivers::Refuse => Err(Failure::new(FailureClass::BadStatus, "no")),
+                Receivers::Wait => {
+                    let accepted = later.wait_for(|now| *now == Receivers::Accept).await;
+                    accepted.map(drop).map_err(|_| Failure::new(FailureClass::Timeout, "the test is over"))
+                }
                 Receivers::Hang => {
                     tokio::time::sleep(within).await;
                     Err(Failure::new(FailureClass::Timeout, "no answer in time"))
