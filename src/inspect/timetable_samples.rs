@@ -60,6 +60,7 @@ pub fn fill_in(format: Format, store: &Store) {
         Plan { version: 1, occurrence: 6, from: Next::After(2), revision, left_out, done_ms: 4, next: Some(next) };
     let mut requests =
         vec![Request::Review(Box::new(Review { plans: vec![(id(), plan.clone(), Some(moved))], progress }))];
+    requests.push(Request::Replan(id()));
     let riders = [Rider::Plan(plan), Rider::Timetable(timed, timing), Rider::Note("why".into())];
     requests.extend(riders.map(|rider| Request::Rider(Box::new(rider))));
     for act in [
