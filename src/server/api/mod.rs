@@ -3,7 +3,7 @@
 //! Which operations there are is one table, [`crate::wire::for_each_operation!`]. A new one is a line there, its messages in
 //! `proto/client.proto`, and a file here with what it does, named below.
 //!
-//! - [`operation`]: what an operation is; [`erased`]: all of them behind one type
+//! - [`operation`]: what an operation is
 //! - tasks: [`register_task`], [`register_tasks`], [`cancel_task`], [`cancel_tasks`], [`update_task`], [`pause_task`],
 //!   [`trigger_task`], [`backfill_task`], [`get_task`], [`list_tasks`]; what they share: [`tasks`], [`gathered`]
 //! - timetables: [`preview_schedule`], [`zones`], [`list_zone_changes`], [`date_lists`]; what they share: [`timetables`]; the ledger:
@@ -37,7 +37,6 @@ mod create_key;
 mod date_lists;
 mod dead_letters;
 mod drain_worker;
-pub(super) mod erased;
 mod finish_job;
 mod gathered;
 mod get_dead_letter;
@@ -110,6 +109,7 @@ use tokio_util::sync::CancellationToken;
 use super::Service;
 use super::access::sessions::Session;
 use super::problem::Problem;
+use super::routing::erased::{AnyAnswer, AnyRequest, AnyRespond, done_here, erase, typed};
 use super::routing::leader;
 use crate::task::GroupId;
 use crate::wire::answers::Answer;
@@ -118,7 +118,6 @@ use crate::wire::operations;
 use crate::wire::proto;
 use crate::wire::proto::boomerang_envelope::Payload;
 use crate::wire::routing::{Asker, Target};
-use erased::{AnyAnswer, AnyRequest, AnyRespond, done_here, erase, typed};
 use operation::{Operation, PartRead, answered};
 
 /// What is no request, and why; in words for whoever sent it.

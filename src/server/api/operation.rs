@@ -76,7 +76,8 @@ pub(in crate::server) trait Operation: Request {
 }
 
 /// Takes the answer to one request, and has it for whoever waits.
-pub(super) fn answered<A: Send + 'static>() -> (RespondWith<A>, impl Future<Output = Result<A, Problem>> + Send) {
+pub(in crate::server) fn answered<A: Send + 'static>()
+-> (RespondWith<A>, impl Future<Output = Result<A, Problem>> + Send) {
     let (out, answer) = oneshot::channel();
     let respond = Box::new(move |answer| {
         // Whoever asked may be gone.

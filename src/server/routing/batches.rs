@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 
+use super::erased::{done_here, erase, typed};
 use super::forward::{self, Forwarded};
 use super::leader::lost;
 use super::router::{Patience, Route};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
-use crate::server::api::erased::{done_here, erase, typed};
 use crate::server::api::operation::Operation;
 use crate::server::problem::Problem;
 use crate::task::GroupId;

@@ -14,13 +14,13 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::erased::{AnyAnswer, AnyRequest};
 use super::router::Route;
 use crate::placement::LeaderAt;
 use crate::server::Service;
 use crate::server::access::auth::{Stored, Who};
 use crate::server::access::caller::Caller;
 use crate::server::access::sessions::Session;
-use crate::server::api::erased::{AnyAnswer, AnyRequest};
 use crate::server::problem::Problem;
 use crate::server::quotas::messages::{Given, LoadHere, Want, holder_to};
 use crate::server::scan::Part;

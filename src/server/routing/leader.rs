@@ -6,11 +6,11 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::erased::{AnyAnswer, AnyRequest, AnyRespond, done_here, erase, typed};
 use super::forward::{self, Forwarded};
 use super::router::{Patience, Route};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
-use crate::server::api::erased::{AnyAnswer, AnyRequest, AnyRespond, done_here, erase, typed};
 use crate::server::api::operation::Operation;
 use crate::server::problem::Problem;
 use crate::task::GroupId;

@@ -15,10 +15,11 @@
 //! tried again until somebody leads, and one that may be done twice even when nobody knows. Everything else is answered
 //! with "may have been done".
 //!
-//! - [`router`]: who leads, as seen from here; [`forward`]: asks another node
+//! - [`router`]: who leads, as seen from here; [`forward`]: asks another node; [`erased`]: a request of any kind, as it travels
 //! - [`leader`]: a request for one leader; [`batches`]: for those of each item; [`pages`]: for all of them
 
 pub(super) mod batches;
+pub(super) mod erased;
 pub(super) mod forward;
 pub(super) mod leader;
 pub(super) mod pages;

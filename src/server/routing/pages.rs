@@ -10,12 +10,12 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use prost::Message;
 
+use super::erased::{AnyRequest, erase};
 use super::forward::{self, Forwarded};
 use super::leader::in_the_background;
 use super::router::{Patience, Route, shown};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
-use crate::server::api::erased::{AnyRequest, erase};
 use crate::server::api::operation::{Operation, PartRead, Respond};
 use crate::server::problem::Problem;
 use crate::server::scan::{Part, Room, merge};

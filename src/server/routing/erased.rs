@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-use super::operation::{Operation, PartRead, Respond, answered};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
+use crate::server::api::operation::{Operation, PartRead, Respond, answered};
 use crate::server::problem::Problem;
 use crate::store::format::Format;
 use crate::task::{GroupId, Right};
