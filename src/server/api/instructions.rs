@@ -3,7 +3,7 @@
 
 use futures::future::join_all;
 
-use super::rig::{HERE, Receivers, Rig, anywhere};
+use super::rig::{ELSEWHERE, HERE, Receivers, Rig, anywhere};
 use crate::random;
 use crate::store::keys::Key;
 use crate::store::overlay::get_row;
@@ -23,12 +23,13 @@ fn phase_ends(round: u64, name: &str) {
 }
 
 fn pending(rig: &Rig) -> u64 {
-    let key = Key::shard_meta(GroupId::of_shard(HERE));
-    get_row::<ShardMetaRow>(&rig.service.store, &key).unwrap().map_or(0, |meta| meta.pending)
+    let meta = |shard| get_row::<ShardMetaRow>(&rig.service.store, &Key::shard_meta(GroupId::of_shard(shard))).unwrap();
+    [HERE, ELSEWHERE].into_iter().filter_map(meta).map(|meta| meta.pending).sum()
 }
 
 async fn phases() {
     let rig = Box::pin(Rig::start()).await;
+    let rig = Box::pin(rig.with_all_shards()).await;
     let client = rig.client();
     let task = proto::Task { delay_ms: 10, payload: vec![7; 100].into(), ..anywhere() };
     for round in 0..=ROUNDS {
