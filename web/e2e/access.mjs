@@ -1,12 +1,14 @@
 // Logins, rights, and the pages of administrators.
 import assert from "node:assert/strict";
 import { story } from "./browser.mjs";
-import { api, nodeUrl, PASSWORD, until } from "./cluster.mjs";
-import { PAGES } from "./seed.mjs";
+import { api, nodeUrl, PASSWORD, reaches, until } from "./cluster.mjs";
+import { callback, PAGES, register } from "./seed.mjs";
 import { PANEL, RECEIVER } from "./servers.mjs";
 
 const CHANGES =
-  /^(Register|Create|Submit|Start|Edit|Pause|Run now|Cancel|Change all|Replay|Discard|Purge|Drain|Delete|Retry|Set quota|Send|Approve|Reject)/;
+  /^(Register|Create|Submit|Start|Edit|Pause|Run now|Cancel|Change all|Replay|Discard|Purge|Drain|Delete|Retry|Set quota|Send|Approve|Reject|Resume|Shut down|Stop|Backfill|Rotate|Revoke|Remove|Move|Rebalance)/;
+const NOT_FOR_OPERATORS =
+  /^(Register|Create (schedule|workflow|key)|Submit|Start|Set quota|Rotate|Revoke|Remove|Move|Rebalance)/;
 
 export function access() {
   story(
@@ -79,6 +81,34 @@ export function access() {
   );
 
   story(
+    "an operator changes the tasks of others, but neither registers nor administers",
+    async ({ page, ...ui }) => {
+      const task = `tasks/${(await register({})).id}`;
+      await ui.open(task);
+      await ui.click("Pause");
+      await reaches(task, "paused");
+      for (const route of Object.values(PAGES)) {
+        await ui.open(route);
+        assert.deepEqual(await ui.button(NOT_FOR_OPERATORS).allInnerTexts(), [], `at ${route}`);
+      }
+      for (const route of ["clients", "keys", "audit", "cluster"]) {
+        await ui.open(route);
+        await ui.sees("Your role may not see this");
+      }
+      for (const [method, path, body] of [
+        ["POST", "tasks", { payload: "hello", delay: "1d", callback }],
+        ["POST", "keys", { client: "shop" }],
+        ["PUT", "namespaces/staging/quota", {}],
+      ]) {
+        const request = { method, headers: { "content-type": "application/json" }, body: JSON.stringify(body) };
+        const status = await page.evaluate(async ([url, request]) => (await fetch(url, request)).status, [`v1/${path}`, request]);
+        assert.equal(status, 403, `${method} ${path} was answered with ${status}, not refused`);
+      }
+    },
+    "oncall",
+  );
+
+  story(
     "a producer sees only its own",
     async (ui) => {
       await ui.open("tasks?name=trial-ends");
@@ -93,6 +123,17 @@ export function access() {
     await ui.open("queues");
     await ui.fill({ Namespace: "staging" });
     await ui.sees("boomtool job submit");
+  });
+
+  story("a namespace gets a quota, with undo", async (ui) => {
+    const within = ui.row("Whole namespace");
+    const limit = async () => (await api("GET stats?namespace=staging")).namespace.quota.tasks;
+    await ui.open("quotas?namespace=staging");
+    await ui.act("Set quota", { Tasks: "34" }, { within });
+    await ui.sees("0 of 34", within);
+    assert.equal(await limit(), 34);
+    await ui.undo("Saved");
+    await until("the quota is gone", async () => (await limit()) == null);
   });
 
   story("a client gets a role, keys and a quota, is removed, and the audit log tells", async (ui) => {

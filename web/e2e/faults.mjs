@@ -1,4 +1,5 @@
 // Lost connections, lost nodes, and the page of the cluster.
+import assert from "node:assert/strict";
 import { story } from "./browser.mjs";
 import { api, killNode, nodeUrl, PATIENCE_MS, reaches, startNodes, until } from "./cluster.mjs";
 import { register } from "./seed.mjs";
@@ -55,6 +56,19 @@ export function faults() {
     await ui.open("cluster");
     await ui.click("Verify all");
     await ui.dialog.getByText("All replicas agree").waitFor({ timeout: LONG_MS });
+  });
+
+  story("a single group is verified", async ({ page, ...ui }) => {
+    const { id } = (await settled("all groups are well"))[1];
+    const asked = new Set();
+    page.on("request", (request) => {
+      const [, group] = /groups\/(\d+)\/verify/.exec(request.url()) ?? [];
+      if (group) asked.add(Number(group));
+    });
+    await ui.open("cluster");
+    await ui.click("Verify", ui.rows("Groups").nth(1));
+    await ui.dialog.getByText("All replicas agree").waitFor({ timeout: LONG_MS });
+    assert.deepEqual([...asked], [id]);
   });
 
   story("a fourth node gets a replica, is drained and forgotten; shards are added", async (ui) => {

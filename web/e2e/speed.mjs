@@ -7,6 +7,9 @@ import { addClient, callback, largeRun, LISTS, loudJob, PAGES, registerAll, time
 
 const HEAP_SECONDS = Number(process.env.HEAP_SECONDS ?? 120);
 const EVENTS_A_SECOND = Number(process.env.EVENTS_A_SECOND ?? 5000);
+/** Time for the compiler and the caches to settle before the first sample of the heap. */
+const WARM_UP_SECONDS = Math.min(HEAP_SECONDS / 4, 120);
+const HEAP_SAMPLES = 12;
 
 const median = (values) => values.toSorted((a, b) => a - b)[values.length >> 1];
 const medianOfThree = async (measure) => median([await measure(), await measure(), await measure()]);
@@ -113,17 +116,24 @@ export function speed() {
     }
     await open("");
     const tools = await page.context().newCDPSession(page);
-    const [heap, rates] = [[], []];
-    while (heap.length < 12) {
-      await setTimeout((HEAP_SECONDS * 1000) / 12);
+    async function usedBytes() {
+      await setTimeout(500);
       await tools.send("HeapProfiler.collectGarbage");
-      heap.push((await tools.send("Runtime.getHeapUsage")).usedSize);
-      rates.push(2 * (await api("GET activity")).per_second.fired);
+      return (await tools.send("Runtime.getHeapUsage")).usedSize;
     }
-    await connection("live");
-    test.diagnostic(`${median(rates)} events a second for ${HEAP_SECONDS} s; KB: ${heap.map((bytes) => bytes >> 10)}`);
+    const [began, heap, rates] = [performance.now(), [], []];
+    const elapsed = () => (performance.now() - began) / 1000;
+    while (heap.length < HEAP_SAMPLES) {
+      const due = WARM_UP_SECONDS + ((HEAP_SECONDS - WARM_UP_SECONDS) * heap.length) / (HEAP_SAMPLES - 1);
+      await setTimeout(1000 * Math.max(0, due - elapsed()));
+      heap.push(await medianOfThree(usedBytes));
+      rates.push(Math.round(2 * (await api("GET activity")).per_second.fired));
+      test.diagnostic(`after ${Math.round(elapsed())} s: heap ${heap.at(-1) >> 10} KB, ${rates.at(-1)} events a second`);
+    }
+    test.diagnostic(`events a second: ${median(rates)} reached (median), ${EVENTS_A_SECOND} asked for`);
+    // The last sample against the first, so that all of a steady leak counts.
+    atMost(test, 10, "% growth", { heap: 100 * (heap.at(-1) / heap[0] - 1) });
     assert(median(rates) >= 0.9 * EVENTS_A_SECOND, "the cluster did not reach the rate");
-    // The first quarter is for the compiler to warm up.
-    atMost(test, 10, "% growth", { heap: 100 * (median(heap.slice(9)) / median(heap.slice(3, 6)) - 1) });
+    await connection("live");
   });
 }

@@ -127,6 +127,16 @@ export function tasks() {
     }
   });
 
+  story("a bulk trigger delivers what matches, and nothing else", async (ui) => {
+    const payloads = times(3, (n) => `early-${n}`);
+    await registerAll(payloads.map((payload) => ({ payload, delay: "1d", labels: { batch: "early" }, callback })));
+    const spared = await register({ labels: { batch: "late" } });
+    await ui.open("tasks?label=batch%3Dearly");
+    await ui.act("Change all", { Action: "trigger" }, { shows: "This will trigger 3 tasks. It cannot be undone." });
+    for (const payload of payloads) await arrives(payload);
+    assert.equal((await api(`GET tasks/${spared.id}`))?.state, "scheduled");
+  });
+
   story("rows change in place, and none moves under the pointer", async (ui) => {
     const { id } = await register({ name: "live-b" });
     await ui.open("tasks?name=live-");

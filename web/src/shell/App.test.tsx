@@ -41,6 +41,21 @@ test("a login leads to the page that was asked for, and the end of the session b
   await screen.findByText(/session has ended/);
 });
 
+test("single sign-on is offered only if the node has it, and leads back to the page that was asked for", async () => {
+  let oidc = true;
+  fakeNode({ "GET v1/session": () => refusal(401), "GET v1/login": () => ({ oidc }) });
+  go("#/jobs?queue=mail&state=failed");
+  start();
+  const link = await screen.findByRole("link", { name: "Single sign-on" });
+  // Relative, so that it works behind a path prefix.
+  expect(link.getAttribute("href")).toBe("v1/login/oidc?to=%2Fjobs%3Fqueue%3Dmail%26state%3Dfailed");
+
+  oidc = false;
+  await cache.invalidateQueries({ queryKey: ["v1/login"] });
+  await waitFor(() => expect(screen.queryByRole("link", { name: "Single sign-on" })).toBeNull());
+  screen.getByRole("button", { name: "Log in" });
+});
+
 test("Ctrl-K finds a task by its name", async () => {
   fakeNode({ "GET v1/session": () => sessionWith(), "GET v1/tasks": () => ({ tasks: [SAMPLE_TASK] }) });
   start();

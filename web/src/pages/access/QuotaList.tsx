@@ -3,13 +3,14 @@ import { useApi } from "../../api/queries";
 import { useRights, useSession } from "../../api/session";
 import type { Api } from "../../api/types";
 import { byteSize } from "../../lib/format";
-import { listLink } from "../../lib/route";
+import { listLink, route } from "../../lib/route";
 import { Values } from "../../lib/values";
 import { t } from "../../texts";
 import { FormDialog } from "../../ui/FormDialog";
 import { Loaded } from "../../ui/Loaded";
 import { Meter } from "../../ui/Meter";
 import { Page } from "../../ui/Page";
+import { PAGE_ROWS, Pager } from "../../ui/Paged";
 import { Table } from "../../ui/Table";
 import { Open } from "../../ui/buttons";
 import { NumberField } from "../../ui/fields";
@@ -17,13 +18,17 @@ import { NumberField } from "../../ui/fields";
 export function QuotaList() {
   const may = useRights();
   const query = useApi("get /v1/stats", { each: may.seeAll });
+  // The API has no cursor here: it answers with at most 1,000 clients, by name.
+  const { cursor = "" } = route.use().search;
+  const rest = (query.data?.clients ?? []).filter((usage) => usage.client! >= cursor);
   return (
     <Page title={t.quotas}>
       <Loaded query={query}>
         {({ namespace, clients, client }) => (
           <Table
+            key={cursor}
             label={t.quotas}
-            rows={[...(namespace ? [namespace] : []), ...(clients?.length ? clients : [client])]}
+            rows={[...(namespace ? [namespace] : []), ...(clients?.length ? rest.slice(0, PAGE_ROWS) : [client])]}
             rowKey={(usage) => usage.client ?? ""}
             columns={[
               [t.client, (usage) => usage.client ?? <strong>{t.access.wholeNamespace}</strong>, 2.8],
@@ -60,6 +65,7 @@ export function QuotaList() {
           />
         )}
       </Loaded>
+      <Pager next={rest[PAGE_ROWS]?.client} />
     </Page>
   );
 }

@@ -23,6 +23,7 @@ const counted = (title: string, state: Api["JobState"]): Column<Api["Queue"]> =>
 
 export function QueueList() {
   const may = useRights();
+  // The API has no cursor here: a namespace has at most 1,000 queues.
   const query = useApi("get /v1/queues", {}, { every: 2000 });
   const { name = "", cursor = "" } = route.use().search;
   const rest: Api["Queue"][] = (query.data?.queues ?? [])

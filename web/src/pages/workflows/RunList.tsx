@@ -52,9 +52,13 @@ export function RunList() {
           [t.state, (run) => <Badge state={run.state} />, 2.2],
           [
             t.workflows.stepsEnded,
-            ({ steps }) => {
+            ({ id, steps }) => {
               const all = sum(Object.values(steps));
-              return <Meter value={all - steps.waiting - steps.running} max={all} />;
+              return (
+                <a href={link("runs", id)}>
+                  <Meter value={all - steps.waiting - steps.running} max={all} />
+                </a>
+              );
             },
             3.3,
           ],

@@ -9,6 +9,7 @@ import { Card, Code, Facts } from "../../ui/Page";
 import { Time } from "../../ui/Time";
 import { Took } from "../../ui/Took";
 import { CancelRun, Decide, RetryRun, runHasEnded } from "./actions";
+import { useMayDecide } from "./useMayDecide";
 
 export function StepCard({ run, name }: { run: Api["WorkflowRun"]; name: string }) {
   const query = useApi("get /v1/runs/{id}/steps", { id: run.id, step: name, outputs: true }, { live: true });
@@ -50,19 +51,18 @@ export function StepCard({ run, name }: { run: Api["WorkflowRun"]; name: string 
 
 function Actions({ run, step }: { run: Api["WorkflowRun"]; step: Api["WorkflowStep"] }) {
   const mayChange = useRights().change(run.client);
+  const mayDecide = useMayDecide(run, step);
   const { id } = run;
   if (runHasEnded(run)) return mayChange && <RetryRun id={id} step={step.id} />;
   return (
-    mayChange && (
-      <>
-        {step.kind === "approval" && step.state === "running" && (
-          <>
-            <Decide id={id} step={step} verb="approve" />
-            <Decide id={id} step={step} verb="reject" />
-          </>
-        )}
-        {!step.ended && <CancelRun id={id} step={step.id} />}
-      </>
-    )
+    <>
+      {mayDecide && (
+        <>
+          <Decide id={id} step={step} verb="approve" />
+          <Decide id={id} step={step} verb="reject" />
+        </>
+      )}
+      {mayChange && !step.ended && <CancelRun id={id} step={step.id} />}
+    </>
   );
 }
