@@ -1,6 +1,6 @@
 #!/bin/sh
-# Checks both SDKs: what is generated from docs/openapi.json, types, unit tests, and the scenarios against nodes of their own. BOOMERANG_BIN
-# names another node than the one that 'make build' has made. With 'install' it only installs the tools.
+# Checks both SDKs: what is generated from docs/openapi.json, types, unit tests, and, against nodes of their own, the scenarios and the
+# README's Python program. BOOMERANG_BIN names another node than the one that 'make build' has made. With 'install' it only installs the tools.
 set -eu
 cd "$(dirname "$0")/../sdk"
 TARGET=${CARGO_TARGET_DIR:-$HOME/.cache/boomerang/target}

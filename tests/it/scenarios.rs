@@ -26,17 +26,15 @@ use serde_json::{Map, Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
+use crate::common::node::ADMIN_PASSWORD;
 
 const SECRET: &str = "whsec_c2NlbmFyaW9z";
 /// What is wrong there, the types of the client do not let anybody say.
 const OF_JSON: &str = "wrong_input";
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_client_plays_every_scenario() {
-    let node = NodeProcess::start(&["--callback-allow", "127.0.0.1"]);
-    let address = node.started.tcp.to_string();
+/// Against the node with this TCP address, in the namespace `default`. `any_node` calls it for one node and for three.
+pub async fn play_all(address: &str) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("sdk/scenarios");
     let files = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let scenarios = files.filter(|path| path.extension().is_some_and(|extension| extension == "json"));
@@ -44,7 +42,7 @@ async fn the_client_plays_every_scenario() {
     assert!(scenarios.len() > 10, "{scenarios:?}");
     for path in scenarios {
         let scenario: Value = serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
-        let mut player = Player::start(&address).await;
+        let mut player = Player::start(address).await;
         for (number, step) in scenario["steps"].as_array().unwrap().iter().enumerate() {
             let played = player.play(step).await;
             played.unwrap_or_else(|why| panic!("{}, step {number}, {step}: {why}", path.display()));

@@ -33,7 +33,9 @@ async fn with_id(request: Request, next: Next) -> Response {
     let made = || HeaderValue::try_from(random_hex(ID_BYTES)).expect("digits are visible");
     let id = given.cloned().unwrap_or_else(made);
     let span = tracing::info_span!("request", id = id.to_str().unwrap_or_default());
-    let mut response = next.run(request).instrument(span).await;
+    let mut response = next.run(request).instrument(span.clone()).await;
+    // Without the path, which may hold a token or a receiver's credentials.
+    tracing::debug!(parent: &span, status = response.status().as_u16(), "answered");
     response.headers_mut().insert(REQUEST_ID, id);
     response
 }

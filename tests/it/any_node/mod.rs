@@ -11,8 +11,10 @@ mod operators;
 mod original;
 mod tasks;
 mod timetables;
+mod tools;
 mod web;
 mod workflows;
+mod wrong_input;
 
 use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
@@ -34,7 +36,9 @@ use crate::common::{PATIENCE, now_ms, until};
 use crate::rest::client;
 
 const PANEL: &str = "https://panel.example";
-const FLAGS: [&str; 5] = ["--insecure-plaintext", "--compat-jobs", "--compat-original-web", "--cors-origins", PANEL];
+const LOG: &str = "--log=info,openraft=error,boomerang::server::rest::layers=debug";
+const FLAGS: [&str; 6] =
+    ["--insecure-plaintext", "--compat-jobs", "--compat-original-web", "--cors-origins", PANEL, LOG];
 const SECRET: &str = "whsec_c2VjcmV0IG9mIHRoZSBzaG9w";
 /// The payload that an [`Inbox`] refuses.
 const UNWANTED: &str = "unwanted";
@@ -88,9 +92,14 @@ async fn failed_on(all: &[NodeProcess]) -> Vec<&'static str> {
         operators::metrics_are_plain_text_and_by_namespace,
         web::only_listed_origins_may_ask,
         web::large_answers_are_compressed,
+        web::a_body_beyond_the_limit_is_refused,
         web::answers_have_request_ids,
         web::anybody_can_read_the_documentation,
+        wrong_input::a_wrong_type_in_any_field_is_refused_with_its_path,
         original::its_panel_works,
+        original::a_task_is_kept_until_its_client_has_a_callback,
+        original::small_times_in_a_list_are_spans_from_now,
+        original::a_task_that_is_gone_is_not_found,
         original::a_length_sent_alone_is_acknowledged_at_once,
         events::a_stream_goes_on_after_the_last_event,
         events::missed_occurrences_are_told,
@@ -118,6 +127,9 @@ async fn failed_on(all: &[NodeProcess]) -> Vec<&'static str> {
         workflows::events_and_tasks_start_runs,
         workflows::wrong_workflows_and_verbs_are_refused,
         grpc::a_workflow_runs,
+        tools::boomtool_cancels_many_and_watches,
+        tools::boomtool_shows_a_quota_in_each_format,
+        tools::the_client_plays_every_scenario,
         // These keep the nodes busy.
         grpc::each_task_of_a_stream_is_answered_in_its_turn,
         events::a_flood_is_counted,
@@ -167,10 +179,15 @@ impl<'a> Nodes<'a> {
         }
     }
 
+    /// The node whose turn it is; the turn passes on.
+    fn next(&self) -> &'a NodeProcess {
+        let turn = self.turn.replace(self.turn.get() + 1);
+        &self.all[turn % self.all.len()]
+    }
+
     /// At the node whose turn it is.
     fn url(&self, path: &str) -> String {
-        let turn = self.turn.replace(self.turn.get() + 1);
-        format!("http://{}{path}", self.all[turn % self.all.len()].started.http)
+        format!("http://{}{path}", self.next().started.http)
     }
 
     fn request(&self, method: Method, path: &str) -> RequestBuilder {

@@ -4,11 +4,12 @@ use std::time::{Duration, Instant};
 
 use boomerang_testkit::Signal;
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{HOUR_MS, Nodes, answer, list, text, with_json};
-use crate::common::legacy::{ERROR, OK, Payload, SessionRefreshRequest};
+use crate::common::legacy::{Client, ERROR, ListTasksRequest, OK, Payload, SessionRefreshRequest, password_of};
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
+use crate::common::receiver::Receiver;
 use crate::common::{eventually, one_of_three};
 use crate::rest::client;
 
@@ -57,6 +58,55 @@ async fn dev_answers_the_panel_only_from_this_machine() {
         for (method, status) in [(Method::OPTIONS, 200), (Method::GET, 401), (Method::POST, 401)] {
             answer(client.request(method, &url).header(name, value), if is_foreign { 403 } else { status }).await;
         }
+    }
+}
+
+/// Makes or changes a producer in the namespace; a `callback` of `null` is none.
+async fn put_client(nodes: &Nodes<'_>, name: &str, callback: Value) {
+    let roles = [format!("producer@{}", nodes.namespace)];
+    let client = json!({"password": password_of(name), "roles": roles, "callback": callback});
+    nodes.ask(Method::PUT, &format!("/v1/clients/{name}"), client, 204).await;
+}
+
+/// A session at each node, of a new client without a callback.
+async fn sessions_of(nodes: &Nodes<'_>, name: &str) -> Vec<Client> {
+    put_client(nodes, name, Value::Null).await;
+    nodes.get_when("/v1/clients", |page| list(&page["clients"]).iter().any(|one| one["name"] == name)).await;
+    nodes.all.iter().map(|node| Client::login(node.started.tcp, name, &password_of(name))).collect()
+}
+
+pub async fn a_task_is_kept_until_its_client_has_a_callback(nodes: &Nodes<'_>) {
+    let mut sessions = sessions_of(nodes, "latecomer").await;
+    let mut waiting: Vec<String> = sessions.iter_mut().map(|session| session.throw(b"kept", 0).0).collect();
+    for id in &waiting {
+        nodes.get_when(&format!("/v1/tasks/{id}"), |task| task["last_failure"].is_object()).await;
+    }
+    let receiver = Receiver::that_accepts();
+    put_client(nodes, "latecomer", json!({"url": format!("tcp://{}", receiver.endpoint())})).await;
+    while !waiting.is_empty() {
+        let arrived = receiver.next_is(b"kept");
+        waiting.retain(|id| *id != arrived.task_id);
+    }
+}
+
+pub async fn small_times_in_a_list_are_spans_from_now(nodes: &Nodes<'_>) {
+    let mut sessions = sessions_of(nodes, "planner").await;
+    let [_, middle, _] = [1, 3, 5].map(|hours| sessions[0].throw(b"x", hours * HOUR_MS).0);
+    let spans = ListTasksRequest { scheduled_after: 2 * HOUR_MS, scheduled_before: 4 * HOUR_MS, ..Default::default() };
+    for session in &mut sessions {
+        let found: Vec<String> = session.list_all(&spans).into_iter().map(|task| task.task_id).collect();
+        assert_eq!(found, [middle.as_str()], "tasks that are due in two to four hours");
+    }
+}
+
+/// The original's backend knows it by these words.
+pub async fn a_task_that_is_gone_is_not_found(nodes: &Nodes<'_>) {
+    let mut sessions = sessions_of(nodes, "seeker").await;
+    let (id, _) = sessions[0].throw(b"x", HOUR_MS);
+    for session in &mut sessions {
+        let (cancelled, gone) = (session.cancel(&id), session.get(&id));
+        assert_eq!(cancelled.status, OK, "also when it was cancelled before: {cancelled:?}");
+        assert!(gone.status == ERROR && gone.error_message.contains("not found"), "a cancelled task: {gone:?}");
     }
 }
 

@@ -1,5 +1,6 @@
 //! What browsers and proxies rely on.
 
+use boomerang_wire::FRAME_BYTES_MAX;
 use reqwest::Method;
 
 use super::{Nodes, PANEL, answer, in_an_hour, send, text, with_json};
@@ -30,9 +31,25 @@ pub async fn large_answers_are_compressed(nodes: &Nodes<'_>) {
     assert_eq!(nodes.get(&path).await["payload"], payload, "only for those who ask for it");
 }
 
+pub async fn a_body_beyond_the_limit_is_refused(nodes: &Nodes<'_>) {
+    let task = in_an_hour("x").to_string();
+    let of_size = |bytes: usize| {
+        let request = nodes.request(Method::POST, "/v1/tasks").header("content-type", "application/json");
+        request.body(format!("{task}{}", " ".repeat(bytes - task.len())))
+    };
+    answer(of_size(FRAME_BYTES_MAX), 201).await;
+    for _ in nodes.all {
+        // Only the last byte is too much, so the node does not hang up while the body is still being sent.
+        let problem = answer(of_size(FRAME_BYTES_MAX + 1), 413).await;
+        let limit = format!("more than {FRAME_BYTES_MAX} bytes");
+        assert!(text(&problem["detail"]).contains(&limit), "the refusal names the limit: {problem}");
+    }
+}
+
 pub async fn answers_have_request_ids(nodes: &Nodes<'_>) {
     let given = send(nodes.request(Method::GET, "/v1/tasks").header("x-request-id", "order-7")).await;
     assert_eq!(given.headers()["x-request-id"], "order-7");
+    assert!(nodes.all.iter().any(|node| node.log().contains(r#"request{id="order-7"}"#)), "no log has the id order-7");
     let url = nodes.url("/v1/tasks");
     let (first, second) = (send(nodes.client.get(&url)).await, send(nodes.client.get(&url)).await);
     assert_ne!(first.headers()["x-request-id"], second.headers()["x-request-id"], "each refusal has its own");

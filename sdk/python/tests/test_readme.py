@@ -1,0 +1,29 @@
+"""The program under "From your program" in the README of the repository does what the README says."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from node import PASSWORD
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+def test_the_first_program_receives_its_webhook(node: str) -> None:
+    section = (ROOT / "README.md").read_text(encoding="utf-8").split("### From your program\n")[1]
+    program = section.split("<<'END'\n")[1].split("\nEND\n")[0]
+    # The node of the tests, any free port, and a shorter wait.
+    for written, instead in [
+        ("Boomerang()", f"Boomerang({node!r}, client='admin', password={PASSWORD!r})"),
+        ('"127.0.0.1", 9001', '"127.0.0.1", 0'),
+        ('"http://127.0.0.1:9001"', 'f"http://127.0.0.1:{server.server_port}"'),
+        ('delay="3s"', 'delay="100ms"'),
+    ]:
+        assert written in program, f"the program no longer has {written}:\n{program}"
+        program = program.replace(written, instead)
+    environment = {**os.environ, "PYTHONPATH": str(ROOT / "sdk/python/src")}
+    run = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=30)
+    assert (run.returncode, run.stdout) == (0, "hello, future me\n"), run.stderr
