@@ -2,16 +2,19 @@
 
 use std::time::Duration;
 
-use boomerang_client::{Client, Credentials, Options};
+use boomerang_client::{Client, ClientSettings, Credentials, Options, Tls};
+use boomerang_task::ClientId;
 use boomerang_testkit::{Handle, Process, Signal, without_settings};
-use boomerang_wire::proto::{self, job::State, run::State as Run};
+use boomerang_wire::proto::{self, event::What, job::State, run::State as Run};
 use tempfile::TempDir;
 
-use crate::common::node::{NodeProcess, program};
+use crate::common::node::{ADMIN_PASSWORD, NodeProcess, program, run_to_its_end};
 use crate::common::{PATIENCE, until};
 
 /// Says who it is, and stays, on the worker `first`; on any other it succeeds.
 const STAYS_ON_FIRST: &str = "echo $$; [ $BOOMERANG_JOB_WORKER != first ] || exec sleep 99";
+/// A last line of output that becomes the job's result.
+const RESULT: &str = r#"{"built":7}"#;
 
 struct Site {
     node: NodeProcess,
@@ -21,10 +24,32 @@ struct Site {
 
 impl Site {
     async fn start() -> Self {
-        let node = tokio::task::spawn_blocking(NodeProcess::start_dev).await.unwrap();
+        let start = || NodeProcess::start_dev_with(&["--log", "info,openraft=error,boomerang::server::work=debug"]);
+        let node = tokio::task::spawn_blocking(start).await.unwrap();
         let credentials = Credentials::Password { client_id: "admin".parse().unwrap(), password: String::new() };
         let client = Client::connect(Options::new(vec![node.started.tcp.to_string()], credentials)).await.unwrap();
         Self { node, client, folder: tempfile::tempdir().unwrap() }
+    }
+
+    /// `serve` with TLS. The folder has `ca.pem`, and `builder.pem` and `builder.key` for a client of that name.
+    async fn start_with_tls() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let out = folder.path().to_str().unwrap().to_owned();
+        let start = move || {
+            for [flag, name] in [["--node", "node,127.0.0.1"], ["--client", "builder"]] {
+                let made = run_to_its_end(&["certs", "--out", &out, flag, name]);
+                assert_eq!(made.code, Some(0), "{made:?}");
+            }
+            let [cert, key, ca] = ["node.pem", "node.key", "clients-ca.pem"].map(|name| format!("{out}/{name}"));
+            NodeProcess::start(&["--tls-cert", &cert, "--tls-key", &key, "--tls-client-ca", &ca])
+        };
+        let node = tokio::task::spawn_blocking(start).await.unwrap();
+        let tls = Some(Tls::trusting(&std::fs::read(folder.path().join("ca.pem")).unwrap()).unwrap());
+        let credentials =
+            Credentials::Password { client_id: "admin".parse().unwrap(), password: ADMIN_PASSWORD.into() };
+        let options = Options::new(vec![node.started.tcp.to_string()], credentials);
+        let client = Client::connect(Options { tls, ..options }).await.unwrap();
+        Self { node, client, folder }
     }
 
     fn agent(&self, id: &str, flags: &[&str]) -> Process {
@@ -70,13 +95,23 @@ impl Site {
 #[tokio::test]
 async fn a_shell_job_shows_output_and_exit_code_is_cancelled_and_times_out() {
     let site = Site::start().await;
-    let _agent = site.agent("first", &[]);
+    let agent = site.agent("first", &[]);
 
     let headers = Some(proto::Headers { correlation_id: "order-7".into(), ..Default::default() });
     let id =
         site.submit("echo $BOOMERANG_CORRELATION_ID; exit 3", 1, proto::NewJob { headers, ..Default::default() }).await;
     let job = site.ends(&id, State::Failed, &[("first", Run::Failed)]).await;
     assert_eq!((job.runs[0].exit_code, site.first_output(&id).await.as_str()), (Some(3), "order-7"));
+    let last_event = || async {
+        let request = proto::ListEventsRequest { task_id: id.clone(), ..Default::default() };
+        site.client.call(request).await.unwrap().events.into_iter().find(|event| event.what() == What::Dead)
+    };
+    let event = until("the event of the job's failure", last_event).await;
+    assert_eq!(event.correlation_id, "order-7", "the event lacks the correlation id: {event:?}");
+    for (whose, log) in [("agent", std::fs::read_to_string(agent.log()).unwrap()), ("node", site.node.log())] {
+        let has_both = |line: &str| line.contains(&id) && line.contains(r#"correlation_id="order-7""#);
+        assert!(log.lines().any(has_both), "no line of the {whose}'s log has the job and its correlation id:\n{log}");
+    }
 
     let id = site.submit(STAYS_ON_FIRST, 3, Default::default()).await;
     let process = site.process_of(&id).await;
@@ -86,6 +121,31 @@ async fn a_shell_job_shows_output_and_exit_code_is_cancelled_and_times_out() {
 
     let id = site.submit(STAYS_ON_FIRST, 1, proto::NewJob { timeout_ms: 300, ..Default::default() }).await;
     site.ends(&id, State::Failed, &[("first", Run::TimedOut)]).await;
+}
+
+#[tokio::test]
+async fn an_agent_with_only_the_role_worker_connects_by_tls_with_a_key_or_a_certificate() {
+    let site = Site::start_with_tls().await;
+    let builder: ClientId = "builder".parse().unwrap();
+    let roles = vec!["worker".parse().unwrap()];
+    site.client
+        .register_client(ClientSettings { roles, ..ClientSettings::new(builder.clone(), "not used") })
+        .await
+        .unwrap();
+    let token = format!("--token={}", site.client.create_api_key(&builder, "a test", None).await.unwrap().key);
+    let [ca, cert, key] =
+        ["ca.pem", "builder.pem", "builder.key"].map(|name| site.folder.path().join(name).display().to_string());
+    let by_key: &[&str] = &["--ca", &ca, &token];
+    let by_certificate: &[&str] = &["--ca", &ca, "--cert", &cert, "--key", &key];
+    for (worker, flags) in [("by-key", by_key), ("by-certificate", by_certificate)] {
+        let agent = site.agent(worker, flags);
+        let id = site.submit(&format!("echo '{RESULT}'"), 1, Default::default()).await;
+        let job = site.ends(&id, State::Succeeded, &[(worker, Run::Succeeded)]).await;
+        assert_eq!(job.runs[0].result, RESULT, "the result of {worker}");
+        assert_eq!(site.first_output(&id).await, RESULT, "the output of {worker}");
+        // Or it would take the next job, too.
+        assert!(agent.stop(PATIENCE).await.is_some_and(|status| status.success()), "{worker} does not stop in order");
+    }
 }
 
 #[tokio::test]

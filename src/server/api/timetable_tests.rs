@@ -6,6 +6,7 @@ use tokio::time::sleep;
 
 use super::rig::{HOUR_MS, Rig, check};
 use crate::firing::FiringSettings;
+use crate::shard::STAND_INS_MAX;
 use crate::store::format::Format;
 use crate::task::timetable::{BACKFILLED, Context, Overlap, Timetable, Zone, bundled_zones, seed};
 use crate::wire::convert::{task_of_job, timetable_to};
@@ -145,6 +146,21 @@ async fn an_occurrence_cancels_the_job_of_the_one_before() {
     let poll =
         proto::PollRequest { queues: vec!["mail".into()], worker_id: "w".into(), slots: 9, wait_ms: 100, free: None };
     assert_eq!(rig.ask(&rig.admin(), poll).await.unwrap().leases.len(), 1, "only the latest job is left");
+}
+
+#[tokio::test(start_paused = true)]
+async fn occurrences_that_may_overlap_are_skipped_beyond_the_cap() {
+    let rig = Rig::start().await.with_all_shards().await;
+    // No worker takes the jobs, so no occurrence ends.
+    let callback = task_of_job("mail", &proto::NewJob::default()).callback;
+    let task = Task { callback, ..schedule(&Timetable { overlap: Overlap::Allow, ..each_second() }) };
+    let first_ms = rig.ask(&rig.client(), task).await.unwrap().scheduled_time_ms;
+    let cap = STAND_INS_MAX as u64;
+    reached(&rig, cap + 2).await;
+    let all = ledger(&rig).await;
+    let told: Vec<_> = all.iter().map(|one| (one.occurrence, one.due_ms, one.outcome(), one.reason())).collect();
+    let skipped = |number: u64| (number, first_ms + 1_000 * number, Outcome::Skipped, Reason::OverCap);
+    assert_eq!(told, [skipped(cap), skipped(cap + 1)], "the first {cap} are under way, and no gap");
 }
 
 #[tokio::test(start_paused = true)]

@@ -97,12 +97,22 @@ mod tests {
 
     #[test]
     fn needs_become_limits_in_a_folder_that_stands_in_for_a_cgroup() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::create_dir(folder.path().join("job")).unwrap();
-        let files = ["cpu.max", "memory.max"];
-        files.iter().for_each(|file| fs::write(folder.path().join("job").join(file), "").unwrap());
-        let needs = proto::Resources { cpu_millis: 1_500, memory_bytes: 1 << 20, ..Default::default() };
-        let job = Cgroup(folder.path().into()).child("job", &needs).unwrap();
-        assert_eq!(files.map(|file| job.read(file)), ["150000 100000", "1048576"]);
+        let files = ["cpu.max", "memory.max", "memory.swap.max", "memory.oom.group"];
+        for (cpu_millis, memory_bytes, expected) in [
+            (1_500, 1 << 20, ["150000 100000", "1048576", "0", "1"]),
+            // The least that the kernel takes.
+            (1, 0, ["1000 100000", "", "", ""]),
+            (0, 4_096, ["", "4096", "0", "1"]),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            fs::create_dir(folder.path().join("job")).unwrap();
+            files.iter().for_each(|file| fs::write(folder.path().join("job").join(file), "").unwrap());
+            let needs = proto::Resources { cpu_millis, memory_bytes, ..Default::default() };
+            let parent = Cgroup(folder.path().into());
+            let job = parent.child("job", &needs).unwrap();
+            assert_eq!(files.map(|file| job.read(file)), expected, "{files:?} for {needs:?}");
+            let bare = parent.child("bare", &needs).unwrap();
+            assert_eq!(files.map(|file| bare.read(file)), [""; 4], "a limit was written without its controller");
+        }
     }
 }
