@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { setTimeout } from "node:timers/promises";
 import { story } from "./browser.mjs";
 import { api } from "./cluster.mjs";
-import { addClient, callback, largeRun, LISTS, loudJob, PAGES, registerAll, times } from "./seed.mjs";
+import { addClient, largeRun, LISTS, loudJob, PAGES, registerAll, times } from "./seed.mjs";
 
 const HEAP_SECONDS = Number(process.env.HEAP_SECONDS ?? 120);
 const EVENTS_A_SECOND = Number(process.env.EVENTS_A_SECOND ?? 5000);
@@ -103,16 +103,15 @@ export function speed() {
   });
 
   story("the heap stays flat under a flood of events", async ({ page, open, connection }, test) => {
+    // Due together, and sent to the discard port: the cluster then leaves the machine to the browser.
+    const flood = { payload: "flood", delay: 1, every: "1s", callback: { url: "udp://127.0.0.1:9" } };
     // Two events for each delivery; many clients, because a node sums up the events of one beyond 200 a second.
     for (const client of times(10, (n) => `flood-${n}`)) {
       await addClient(client, "producer");
       test.after(async () => {
         while ((await api(`DELETE clients/${client}?tasks=cancel`)).more);
       });
-      await registerAll(
-        times(EVENTS_A_SECOND / 20, (n) => ({ payload: "flood", delay: 1 + 4 * n, every: "1s", callback })),
-        client,
-      );
+      await registerAll(Array(EVENTS_A_SECOND / 20).fill(flood), client);
     }
     await open("");
     const tools = await page.context().newCDPSession(page);
