@@ -20,7 +20,8 @@
 //! - [`access`]: who somebody is, what it may do, and until when; [`guests`]: how many may be connected; [`tls`]: what they
 //!   speak in
 //! - [`logs`]: what jobs have printed
-//! - [`scan`]: an index of all shards as one; [`readers`]: who reads it; [`flags`]: the room's settings
+//! - [`scan`]: an index of all shards as one; [`sieve`]: those of several labels as one
+//! - [`readers`]: who reads it; [`flags`]: the room's settings
 
 pub mod access;
 mod api;
@@ -40,6 +41,7 @@ pub mod readers;
 pub mod rest;
 pub mod routing;
 mod scan;
+mod sieve;
 pub mod task_jobs;
 pub mod tcp;
 pub mod tls;

@@ -71,13 +71,15 @@ pub(super) struct Scan<'a> {
     lanes: Vec<Rows<'a>>,
     /// The first unread place of each that has one.
     heads: BinaryHeap<Reverse<(Place, usize)>>,
+    /// The lane of the row that came last.
+    last: usize,
 }
 
 /// Those of one lane.
 struct Rows<'a> {
     group: GroupId,
     owned: Option<Arc<SlotSet>>,
-    prefix_bytes: usize,
+    prefix: Key,
     read: VecDeque<(Place, Vec<u8>)>,
     /// Where to seek unless it is open; `None` behind its last row.
     next: Option<Key>,
@@ -99,8 +101,15 @@ impl<'a> Scan<'a> {
     fn begin(store: &'a Store, range: Range<'_>, is_backwards: bool) -> Result<Self, StoreError> {
         let Range { lanes, from: first, owners, with_values } = range;
         let bytes_ahead = BYTES_AHEAD / lanes.len().max(1);
-        let mut scan =
-            Self { store, with_values, is_backwards, bytes_ahead, lanes: Vec::new(), heads: BinaryHeap::new() };
+        let mut scan = Self {
+            store,
+            with_values,
+            is_backwards,
+            bytes_ahead,
+            lanes: Vec::new(),
+            heads: BinaryHeap::new(),
+            last: 0,
+        };
         for lane in lanes {
             let end = lane.end();
             let Lane { group, prefix, from, .. } = lane;
@@ -108,9 +117,8 @@ impl<'a> Scan<'a> {
                 true => (Some(prefix.join(&from)), end.min(prefix.join(&first))),
                 false => (Some(prefix.join((&from).max(&first))), end),
             };
-            let prefix_bytes = prefix.as_ref().len();
             let owned = owners.map(|owners| owners.owned(group)).transpose()?;
-            scan.lanes.push(Rows { group, owned, prefix_bytes, read: VecDeque::new(), next, open: None, until });
+            scan.lanes.push(Rows { group, owned, prefix, read: VecDeque::new(), next, open: None, until });
             scan.pull(scan.lanes.len() - 1, ROWS_FIRST)?;
         }
         Ok(scan)
@@ -123,7 +131,13 @@ impl<'a> Scan<'a> {
         let group = lane.group;
         let (place, value) = lane.read.pop_front().expect("a head was read");
         self.pull(at, ROWS_AHEAD)?;
+        self.last = at;
         Ok(Some((group, place, value)))
+    }
+
+    /// The prefix of the row that [`Self::next`] has given last.
+    pub fn last_prefix(&self) -> &Key {
+        &self.lanes[self.last].prefix
     }
 
     /// Puts the next place of one lane among the heads.
@@ -134,7 +148,8 @@ impl<'a> Scan<'a> {
             // The range may be empty, the wrong way round.
             && from < lane.until
         {
-            let Rows { owned, prefix_bytes, read, next, open, until, .. } = lane;
+            let Rows { owned, prefix, read, next, open, until, .. } = lane;
+            let prefix_bytes = prefix.as_ref().len();
             let is_owned = |place: &[u8]| {
                 owned.as_ref().is_none_or(|owned| slot_at(place).is_none_or(|slot| owned.contains(slot)))
             };
@@ -142,8 +157,8 @@ impl<'a> Scan<'a> {
                 let found = self.store.scan_state_back(&from, until, rows)?;
                 *next = (found.len() == rows).then_some(from);
                 for (key, value) in found {
-                    if is_owned(&key[*prefix_bytes..]) {
-                        read.push_back((mirrored(&key[*prefix_bytes..]), value));
+                    if is_owned(&key[prefix_bytes..]) {
+                        read.push_back((mirrored(&key[prefix_bytes..]), value));
                     }
                     *until = Key::from_stored(key);
                 }
@@ -152,7 +167,7 @@ impl<'a> Scan<'a> {
             let mut bytes = 0;
             let mut walk = open.take().unwrap_or_else(|| self.store.walk_state(&from, until));
             while let Some((key, value)) = walk.next()? {
-                let place = &key[*prefix_bytes..];
+                let place = &key[prefix_bytes..];
                 if is_owned(place) {
                     let held = if self.with_values { value.to_vec() } else { Vec::new() };
                     read.push_back((place.to_vec(), held));

@@ -392,6 +392,13 @@ impl Key {
         Self::new(group.0, BY_LABEL, &[&owner.to_bytes()])
     }
 
+    /// If this is a prefix in the index of labels: that of `label` for the same shard and owner.
+    pub fn with_label(&self, label: &str) -> Option<Self> {
+        let [high, low, BY_LABEL, rest @ ..] = &self.0[..] else { return None };
+        let owner = Owner::from_bytes(*rest.first_chunk()?);
+        Some(Self::new(u16::from_be_bytes([*high, *low]), BY_LABEL, &[&owner.to_bytes(), label.as_bytes(), &[0]]))
+    }
+
     pub fn label_use_prefix(group: GroupId, owner: Owner) -> Self {
         Self::new(group.0, LABEL_USE, &[&owner.to_bytes()])
     }

@@ -1,10 +1,10 @@
 //! Pages of tasks, in the order in which they are due, or in that of their names.
 //!
 //! Each filter that narrows much has an index of its own: a client's tasks, those of its tasks that have a label, its names. Of
-//! several labels, each shard goes along the one that fewest tasks have. What the other filters (state, recurring, a part of the
-//! name) leave out is looked at in vain. Indexes of several clients are read as one. A page that would have to look at too many
-//! rows to find the ones asked for, or would not fit into a frame, ends early, with a cursor to go on from: so its cost is bounded by
-//! its size, however many tasks there are.
+//! several labels, each shard goes along the one that fewest tasks have, and the others' indexes say which of these are worth
+//! reading. What the other filters (state, recurring, a part of the name) leave out is looked at in vain. Indexes of several clients
+//! are read as one. A page that would have to look at too many rows to find the ones asked for, or would not fit into a frame, ends
+//! early, with a cursor to go on from: so its cost is bounded by its size, however many tasks there are.
 //!
 //! A cursor is a gap between two places. With a small letter for its index it asks for the page behind the gap, with a capital one for
 //! the page before it.
@@ -26,6 +26,7 @@ use crate::server::problem::Problem;
 use crate::server::routing::leader::in_the_background;
 use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_bytes, read_all};
 use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, after, before, mirrored, place_behind, token};
+use crate::server::sieve::Sieve;
 use crate::shard;
 use crate::store::format::Format;
 use crate::store::keys::{Index, Key, TagKind};
@@ -116,6 +117,11 @@ fn part(
     let range = Range { lanes, from, owners, with_values: true };
     let mut scan =
         if is_backwards { Scan::backwards(&service.store, range)? } else { Scan::new(&service.store, range)? };
+    let labels = match &filter.order {
+        Order::Labels(_, labels) if !is_backwards => &labels[..],
+        _ => &[],
+    };
+    let mut sieve = Sieve::new(&service.store, labels);
     let room = request.room(service);
     let mut part = Part::default();
     let mut bytes = 0;
@@ -124,7 +130,9 @@ fn part(
         let Some((group, place, row)) = scan.next()? else { return Ok(Part { more_behind: None, ..part }) };
         looked_at += 1;
         let stored_at = is_backwards.then(|| mirrored(&place));
-        if let Some(task) = filter.take(service, group, stored_at.as_ref().unwrap_or(&place), &row)? {
+        if sieve.may_pass(scan.last_prefix(), &place)?
+            && let Some(task) = filter.take(service, group, stored_at.as_ref().unwrap_or(&place), &row)?
+        {
             bytes += ITEM_BYTES + task.encoded_len();
             if bytes > room.bytes && !part.items.is_empty() {
                 // The next page begins with it.
