@@ -19,6 +19,7 @@ const USER: u8 = 47;
 const MOVED: u8 = 48;
 
 pub(super) const READ_ALONE: [u8; 4] = [VERSION, ZONE, DATES, REVIEW];
+pub(super) const SELDOM_WRITTEN: [u8; 2] = [VERSION, REVIEW];
 
 /// A key without its group.
 #[derive(Debug, Clone, PartialEq, Eq)]

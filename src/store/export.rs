@@ -18,6 +18,7 @@ use super::directory::Directory;
 use super::engine::{Row, StagedRows};
 use super::error::StoreError;
 use super::keys::Key;
+use super::remembered::Remembered;
 use super::rows::Applied;
 use super::{Store, codec};
 use crate::task::GroupId;
@@ -33,6 +34,7 @@ pub async fn export(store: Store, group: GroupId, head: Vec<Key>) -> Result<Expo
 /// dropped.
 pub struct Staging {
     directory: Arc<Directory>,
+    remembered: Arc<Remembered>,
     group: GroupId,
     rows: Box<dyn StagedRows>,
     last: Option<Vec<u8>>,
@@ -42,6 +44,7 @@ pub struct Staging {
 /// All rows of a shard.
 pub struct Staged {
     directory: Arc<Directory>,
+    remembered: Arc<Remembered>,
     group: GroupId,
     rows: Box<dyn StagedRows>,
     applied: Option<Applied>,
@@ -51,7 +54,8 @@ impl Staging {
     /// For `store`, which is to take it in. `folder` must not be in use by another.
     pub fn begin(store: &Store, group: GroupId, folder: PathBuf) -> Result<Self, StoreError> {
         let rows = store.engine.stage(group, folder)?;
-        Ok(Self { directory: store.directory.clone(), group, rows, last: None, applied: None })
+        let (directory, remembered) = (store.directory.clone(), store.remembered.clone());
+        Ok(Self { directory, remembered, group, rows, last: None, applied: None })
     }
 
     pub fn add(&mut self, rows: &[Row]) -> Result<(), StoreError> {
@@ -74,9 +78,9 @@ impl Staging {
     }
 
     pub fn finish(self) -> Result<Staged, StoreError> {
-        let Self { directory, group, mut rows, applied, last: _ } = self;
+        let Self { directory, remembered, group, mut rows, applied, last: _ } = self;
         rows.finish()?;
-        Ok(Staged { directory, group, rows, applied })
+        Ok(Staged { directory, remembered, group, rows, applied })
     }
 }
 
@@ -89,6 +93,8 @@ impl Staged {
     /// Takes them into the store they were staged for, in one step: after a crash the shard is as before, or all new.
     pub fn ingest(self) -> Result<(), StoreError> {
         tracing::info!(group = %self.group, "taking in a snapshot");
+        let mut change = self.remembered.change();
+        change.touch_all();
         let ingested = self.rows.ingest();
         self.directory.note_snapshot();
         ingested

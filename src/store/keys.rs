@@ -267,6 +267,15 @@ impl Key {
         self.0.first_chunk().copied().filter(|[_, _, tag]| matches!(*tag, TASK | CURSOR))
     }
 
+    /// Whether it is of a small row that is read far more often than it is written, and so worth keeping in memory.
+    pub(super) fn is_seldom_written(&self) -> bool {
+        match self.0[..] {
+            [_, _, META, name] => name == META_OWNED,
+            [_, _, tag, ..] => work_keys::SELDOM_WRITTEN.contains(&tag) || calendar_keys::SELDOM_WRITTEN.contains(&tag),
+            _ => false,
+        }
+    }
+
     pub fn policy(group: GroupId, id: PolicyId) -> Self {
         Self::new(group.0, POLICY, &[&id.0])
     }

@@ -24,7 +24,7 @@
 //! - [`folder`]: who may open a data folder; [`space`]: room on the disk; `freeing`: how it is given back
 //! - [`wal`]: damage that RocksDB would not get past; `synced`: damage that it would not notice
 //! - [`export`]: a shard's rows as a stream, and back
-//! - `directory`: who has rows in the indexes of a shard
+//! - `directory`: who has rows in the indexes of a shard; `remembered`: rows that are often read and seldom written
 //! - [`flags`]: its settings
 
 pub mod calendar_keys;
@@ -42,6 +42,7 @@ pub mod logouts;
 pub mod memory;
 mod neighbours;
 pub mod overlay;
+mod remembered;
 mod rocks;
 pub mod rows;
 pub mod run_keys;
@@ -107,6 +108,7 @@ impl Default for Means {
 pub struct Store {
     engine: Arc<dyn Engine>,
     directory: Arc<directory::Directory>,
+    remembered: Arc<remembered::Remembered>,
     formats: Arc<Formats>,
     synced: Option<Arc<Synced>>,
 }
@@ -138,7 +140,8 @@ impl Store {
     }
 
     fn on(engine: impl Engine + 'static) -> Self {
-        Self { engine: Arc::new(engine), directory: Arc::default(), formats: Arc::default(), synced: None }
+        let (directory, remembered, formats) = Default::default();
+        Self { engine: Arc::new(engine), directory, remembered, formats, synced: None }
     }
 
     /// The same, of a node that reads and writes in these.
@@ -160,11 +163,12 @@ impl Store {
 
     /// Stores all of `writes` or, after a crash, none.
     pub fn write_state(&self, writes: impl IntoIterator<Item = (Key, Write)>) -> Result<(), StoreError> {
-        self.directory.write(self.engine.as_ref(), writes.into_iter())
+        let mut change = self.remembered.change();
+        self.directory.write(self.engine.as_ref(), writes.into_iter().inspect(|(key, write)| change.touch(key, write)))
     }
 
     pub fn get_state(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
-        self.engine.get(Family::State, key)
+        self.remembered.get(key, || self.engine.get(Family::State, key))
     }
 
     /// The values of `keys`, in their order.

@@ -35,6 +35,7 @@ const DEADLINE: u8 = 42;
 
 /// Tags of the rows that are read by their whole key.
 pub(super) const READ_ALONE: RangeInclusive<u8> = JOB..=CENSUS;
+pub(super) const SELDOM_WRITTEN: [u8; 3] = [QUEUE, WORKER, CENSUS];
 
 /// Stands for a lane or for a job's key.
 pub type Hash = [u8; 16];
