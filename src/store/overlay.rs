@@ -44,11 +44,17 @@ pub enum Write {
     DeleteRange(Key),
 }
 
+/// With a cheaper hash than the usual one. It has a random seed, and no table outlives its batch.
+type ByKey<V> = HashMap<Key, V, foldhash::fast::RandomState>;
+
+/// What is stored in one batch.
+pub type Writes = ByKey<Write>;
+
 pub struct Overlay<'a> {
     base: &'a dyn Rows,
-    writes: HashMap<Key, Write>,
+    writes: Writes,
     /// What `base` holds, as far as it was read ahead.
-    ahead: HashMap<Key, Option<Vec<u8>>>,
+    ahead: ByKey<Option<Vec<u8>>>,
     /// What was removed by the range, of what `base` holds.
     removed: Vec<(Key, Key)>,
     format: Format,
@@ -56,7 +62,7 @@ pub struct Overlay<'a> {
 
 /// Writes in the order in which they are carried out. Ranges come first: what is put into one was put there after it was emptied.
 /// The rest is in key order, which halves its cost: RocksDB needs no search to insert a row right behind the previous one.
-pub fn in_order(writes: HashMap<Key, Write>) -> Vec<(Key, Write)> {
+pub fn in_order(writes: Writes) -> Vec<(Key, Write)> {
     let is_row = |write: &Write| !matches!(write, Write::DeleteRange(_));
     let mut writes = Vec::from_iter(writes);
     writes.sort_unstable_by(|a, b| is_row(&a.1).cmp(&is_row(&b.1)).then_with(|| a.0.cmp(&b.0)));
@@ -65,7 +71,13 @@ pub fn in_order(writes: HashMap<Key, Write>) -> Vec<(Key, Write)> {
 
 impl<'a> Overlay<'a> {
     pub fn new(base: &'a dyn Rows) -> Self {
-        Self { base, writes: HashMap::new(), ahead: HashMap::new(), removed: Vec::new(), format: Format::default() }
+        Self {
+            base,
+            writes: Writes::default(),
+            ahead: ByKey::default(),
+            removed: Vec::new(),
+            format: Format::default(),
+        }
     }
 
     /// What is put from now on is written in this format.
@@ -198,7 +210,7 @@ impl<'a> Overlay<'a> {
         self.writes.insert(from, Write::DeleteRange(before.max(until)));
     }
 
-    pub fn into_writes(self) -> HashMap<Key, Write> {
+    pub fn into_writes(self) -> Writes {
         self.writes
     }
 }
@@ -218,7 +230,7 @@ impl Rows for MemoryRows {
 #[cfg(test)]
 impl MemoryRows {
     /// Stores `writes`, and checks what SingleDelete asks for.
-    pub fn store(&mut self, writes: HashMap<Key, Write>) {
+    pub fn store(&mut self, writes: Writes) {
         for (key, write) in in_order(writes) {
             match write {
                 Write::Put(value) => {

@@ -15,14 +15,14 @@
 //! Order: what is left here is written in the order in which it was left, except that state may wait for log that came
 //! after it. So what is applied is never written before the entries it comes from.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard};
 use std::thread::JoinHandle;
 
 use tokio::sync::oneshot;
 
 use super::keys::Key;
-use super::overlay::{Write, in_order};
+use super::overlay::{Write, Writes, in_order};
 use super::syncer::{Callback, Rounds, Syncer, SyncerThread};
 use super::{LogWrite, Store, StoreError};
 use crate::task::locks::{Condvar, Mutex};
@@ -199,7 +199,7 @@ impl Writer {
     }
 
     /// Stores all of `writes` or, after a crash, none. They can be read when this returns.
-    pub async fn write_state(&self, writes: HashMap<Key, Write>) -> Result<(), Arc<StoreError>> {
+    pub async fn write_state(&self, writes: Writes) -> Result<(), Arc<StoreError>> {
         // Sorted by the caller, so that the one thread that writes has less to do.
         let writes = in_order(writes);
         let Some(shared) = &self.shared else { return self.store.write_state(writes).map_err(Arc::new) };
@@ -231,7 +231,7 @@ impl Writer {
     /// Waits until everything that was left here before can be read.
     pub async fn settled(&self) -> Result<(), Arc<StoreError>> {
         match self.shared {
-            Some(_) => self.write_state(HashMap::new()).await,
+            Some(_) => self.write_state(Writes::default()).await,
             None => Ok(()),
         }
     }
@@ -380,8 +380,8 @@ mod tests {
         vec![LogWrite::Put(Key::log_entry(GROUP, n), n.to_be_bytes().to_vec())]
     }
 
-    fn row(n: u8) -> HashMap<Key, Write> {
-        HashMap::from([(Key::from_stored(vec![0, 1, n]), Write::Put(vec![n]))])
+    fn row(n: u8) -> Writes {
+        Writes::from_iter([(Key::from_stored(vec![0, 1, n]), Write::Put(vec![n]))])
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
