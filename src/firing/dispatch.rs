@@ -55,6 +55,9 @@ const FAILED_AT_ONCE: usize = 64;
 /// Those that cannot be stored for so long let the next ones have their turn.
 const FAILING_MAX: Duration = Duration::from_millis(500);
 
+/// How an attempt has ended, and where its task stands if it has a timetable.
+type Ended = (Settle, Option<Box<Standing>>);
+
 /// Raises a shard's watermark when the driver asks for it.
 pub(super) fn armer(parts: Arc<FiringParts>) -> impl Fn(GroupId, u64, InstantMs) + Send + Sync + 'static {
     let runtime = tokio::runtime::Handle::current();
@@ -167,7 +170,7 @@ fn dispatcher(group: GroupId, term: u64, parts: &FiringParts) -> Dispatcher {
 }
 
 /// Takes all steps there are, and sees to what comes of them. Returns who has failed, to be settled.
-fn work(dispatcher: &mut Dispatcher, parts: &Arc<FiringParts>) -> Result<Vec<Settle>, StoreError> {
+fn work(dispatcher: &mut Dispatcher, parts: &Arc<FiringParts>) -> Result<Vec<Ended>, StoreError> {
     let Dispatcher { group, term, .. } = *dispatcher;
     let (mut failed, mut leaving) = (Vec::new(), Vec::new());
     // A node that stops must also wait for attempts that have begun and have no task yet.
@@ -183,7 +186,7 @@ fn work(dispatcher: &mut Dispatcher, parts: &Arc<FiringParts>) -> Result<Vec<Set
                     parts.deliveries.spawn(deliver(group, term, std::mem::take(&mut leaving), parts.clone()));
                 }
             }
-            Done::Fails(settle) => failed.push(settle),
+            Done::Fails(settle) => failed.push((settle, None)),
             Done::MovesByPlan(id, way, mut standing) => {
                 if matches!(way, Move::Detach { .. }) {
                     standing.go_on(parts.clock.now_ms());
@@ -211,6 +214,18 @@ fn work(dispatcher: &mut Dispatcher, parts: &Arc<FiringParts>) -> Result<Vec<Set
 async fn plan(standing: &Standing, parts: &FiringParts) -> Option<Box<Rider>> {
     let plan = Box::pin(standing.plan(parts.proposer.calendar(), parts.clock.now_ms())).await?;
     Some(Box::new(Rider::Plan(plan)))
+}
+
+/// The plan for the occurrence after one that was dispatched at this instant, if the task has a timetable.
+async fn plan_next(
+    dispatched_ms: InstantMs,
+    standing: Option<Box<Standing>>,
+    parts: &FiringParts,
+) -> Option<Box<Rider>> {
+    let mut standing = standing?;
+    standing.timing.fire(dispatched_ms);
+    standing.go_on(parts.clock.now_ms());
+    plan(&standing, parts).await
 }
 
 /// Moves a task on in the state instead of delivering it, and gives it back if it has moved by itself.
@@ -266,25 +281,15 @@ async fn deliver(
     }
     let mut out = out.ready_chunks(DELIVERED_TOGETHER);
     while let Some(together) = out.next().await {
-        let mut plain = Vec::with_capacity(together.len());
-        for (ended, standing) in together {
-            if standing.is_none() {
-                plain.push(ended);
-                continue;
-            }
-            // By itself, because its plan may take a while.
-            let shared = parts.clone();
-            let settled = async move {
-                let _alarm = shared.groups.alarm("who settles a delivery");
-                settle(&shared, group, term, ended, standing, None).await;
-            };
-            parts.deliveries.spawn_on(settled, &parts.work);
-        }
-        spawn_settling(&parts, group, term, plain);
+        let (quick, others): (Vec<_>, Vec<_>) =
+            together.into_iter().partition(|(_, standing)| standing.as_deref().is_none_or(Standing::is_simple));
+        spawn_settling(&parts, group, term, quick);
+        // Each by itself, because its plan may take a while.
+        others.into_iter().for_each(|ended| spawn_settling(&parts, group, term, vec![ended]));
     }
 }
 
-fn spawn_settling(parts: &Arc<FiringParts>, group: GroupId, term: u64, settles: Vec<Settle>) {
+fn spawn_settling(parts: &Arc<FiringParts>, group: GroupId, term: u64, settles: Vec<Ended>) {
     if settles.is_empty() {
         return;
     }
@@ -297,17 +302,22 @@ fn spawn_settling(parts: &Arc<FiringParts>, group: GroupId, term: u64, settles: 
 }
 
 /// Proposes these as one message. Each that is refused goes on by itself, in [`settle`].
-async fn settle_all(parts: &FiringParts, group: GroupId, term: u64, settles: Vec<Settle>) {
-    let (answers, refusals) = answers::gather(settles.len());
+async fn settle_all(parts: &FiringParts, group: GroupId, term: u64, settles: Vec<Ended>) {
+    let mut planned = Vec::with_capacity(settles.len());
+    for (ended, standing) in settles {
+        let rider = plan_next(ended.dispatched_ms, standing, parts).await;
+        planned.push((ended, rider));
+    }
+    let (answers, refusals) = answers::gather(planned.len());
     let mut admission = parts.proposer.admission();
-    for (ended, answer) in settles.iter().zip(answers) {
-        admission.put(group, Ask::Settle(ended.clone()), answer).await;
+    for ((ended, rider), answer) in planned.iter().zip(answers) {
+        admission.put(group, Ask::Settle(ended.clone()).with(rider.as_deref().cloned()), answer).await;
     }
     admission.send();
     let mut again = Vec::new();
-    for (refused, ended) in refusals.await.into_iter().zip(settles) {
+    for (refused, (ended, rider)) in refusals.await.into_iter().zip(planned) {
         if refused.is_some() {
-            again.push(settle(parts, group, term, ended, None, refused));
+            again.push(settle(parts, group, term, ended, rider, refused));
         }
     }
     join_all(again).await;
@@ -326,7 +336,8 @@ fn follow_job(group: GroupId, term: u64, mut departure: Box<Departure>, parts: A
         let _alarm = parts.groups.alarm("who waits for a job");
         let ended = Box::pin(attempt(departure, &parts.callbacks, &parts.metrics, &*parts.clock));
         if let Some(ended) = abandoned.run_until_cancelled(ended).await {
-            settle(&parts, group, term, ended, standing, None).await;
+            let rider = plan_next(ended.dispatched_ms, standing, &parts).await;
+            settle(&parts, group, term, ended, rider, None).await;
         }
     };
     deliveries.spawn_on(followed, &work);
@@ -362,16 +373,10 @@ async fn settle(
     group: GroupId,
     term: u64,
     settle: Settle,
-    standing: Option<Box<Standing>>,
+    rider: Option<Box<Rider>>,
     refused: Option<Refused>,
 ) {
     let Settle { id, occurrence, attempt, .. } = settle;
-    let mut rider = None;
-    if let Some(mut standing) = standing {
-        standing.timing.fire(settle.dispatched_ms);
-        standing.go_on(parts.clock.now_ms());
-        rider = plan(&standing, parts).await;
-    }
     let ask = || Ask::Settle(settle.clone()).with(rider.as_deref().cloned());
     let stored = propose_until_stored(parts, group, term, id, ask, refused).await;
     if stored.is_none()

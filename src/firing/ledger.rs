@@ -44,6 +44,9 @@ const GIVEN_UP_AT_ONCE: usize = 1_024;
 /// Handed over by all shards, and not looked at by their dispatchers: about so many at most, the same for each. Whoever is due next
 /// is behind no more than these, whatever else is due.
 const HANDED_MAX: usize = 256;
+/// The same while one client has a burst and no other has had anything due of late. The rows of many tasks are read in one walk,
+/// at a fraction of the cost; the first task of another client waits some milliseconds for that, and ends it.
+const HANDED_OF_LONE_BURST_MAX: usize = 2_048;
 /// Of one shard, however many there are: to look at them one by one would take longer.
 const HANDED_EACH_MIN: usize = 8;
 /// Taken out of the wheel at a time, when more is due than there is room for.
@@ -380,10 +383,11 @@ impl Ledger {
     }
 
     /// How many of a shard may be handed over now.
-    fn room(&self, leading: &Leading) -> usize {
+    fn room(&self, leading: &Leading, pace: &Pace) -> usize {
         let in_flight = self.settings.in_flight_max.saturating_sub(self.in_flight.load(Ordering::SeqCst));
-        let each_max = HANDED_MAX / self.led.load(Ordering::Relaxed).max(1);
-        in_flight.min(each_max.max(HANDED_EACH_MIN).saturating_sub(leading.handed))
+        let all_max = if leading.lines.is_lone_burst(pace) { HANDED_OF_LONE_BURST_MAX } else { HANDED_MAX };
+        let each_max = all_max / self.led.load(Ordering::Relaxed).max(1);
+        in_flight.min(each_max.clamp(HANDED_EACH_MIN, HANDED_MAX).saturating_sub(leading.handed))
     }
 
     /// `many` attempts have come back, or take no room any more. If there was none for more, now there is.
@@ -682,7 +686,7 @@ impl Ledger {
             if leading.resting.is_some() || leading.suspended.is_some() {
                 continue;
             }
-            let room = self.room(leading);
+            let room = self.room(leading, &pace);
             let mut due = leading.next_due(now_ms, room, &mut pace);
             leading.is_paced = due.len() < room && !leading.lines.is_empty();
             if !due.is_empty() {
@@ -701,7 +705,7 @@ impl Ledger {
                 let _ = leading.due.send(Handed::Due(due));
                 leading.news.room.notify_one();
             }
-            if leading.is_paced || (!leading.lines.is_empty() && self.room(leading) > 0) {
+            if leading.is_paced || (!leading.lines.is_empty() && self.room(leading, &pace) > 0) {
                 sleep_until_ms = sleep_until_ms.min(now_ms + u64::from(leading.is_paced));
             }
             let Some(wake_ms) = leading.wheel.next_wake_ms() else { continue };

@@ -86,14 +86,18 @@ impl Pace {
         self.steady[0] = Some((line, self.now_ms));
     }
 
+    /// Whether a burst in this line has to give way to another client.
+    fn paces(&self, number: u32) -> bool {
+        self.steady.iter().flatten().any(|(other, at_ms)| *other != number && self.now_ms < at_ms + PACED_FOR_MS)
+    }
+
     /// Whether the first task of a line may leave now; if so, it is counted.
     fn lets_go(&mut self, number: u32, line: &mut Line) -> bool {
-        let is_other = |(other, at_ms): &(u32, InstantMs)| *other != number && self.now_ms < at_ms + PACED_FOR_MS;
         if !line.is_burst {
             self.note_steady(number);
         } else if line.unpaced > 0 {
             line.unpaced -= 1;
-        } else if self.steady.iter().flatten().any(is_other) {
+        } else if self.paces(number) {
             let Some(left) = self.allowance.checked_sub(1) else { return false };
             self.allowance = left;
         }
@@ -130,6 +134,11 @@ impl Lines {
 
     pub fn is_empty(&self) -> bool {
         self.len == 0
+    }
+
+    /// Whether all that is in line is the burst of one client, which has to give way to nobody.
+    pub fn is_lone_burst(&self, pace: &Pace) -> bool {
+        self.turns.len() == 1 && self.of[&self.turns[0]].is_burst && !pace.paces(self.turns[0])
     }
 
     /// Lines up what has come due, and returns what is to leave now: `room` tasks, or fewer if that is all or the pace allows no more.

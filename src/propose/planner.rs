@@ -51,12 +51,16 @@ impl Standing {
         Some((compiled.with_wall_done(self.timing.wall_done), revision))
     }
 
+    /// Whether [`Standing::plan`] is certain to be quick, and to wait for nothing.
+    pub fn is_simple(&self) -> bool {
+        is_simple(&self.timed.own.timetable)
+    }
+
     /// `None` while this node lacks what the timetable needs.
     pub async fn plan(&self, calendar: &Calendar, now_ms: InstantMs) -> Option<Plan> {
         let (compiled, revision) = self.compile(calendar)?;
         let has_passed = |due_ms: Option<InstantMs>| due_ms.is_some_and(|due_ms| due_ms <= now_ms);
-        let is_costly = !is_simple(&self.timed.own.timetable)
-            && compiled.next_after(self.timing.before_ms()).ok().is_none_or(has_passed);
+        let is_costly = !self.is_simple() && compiled.next_after(self.timing.before_ms()).ok().is_none_or(has_passed);
         let (left, done_ms) = (self.timed.left_from(self.occurrence), self.timing.done_ms);
         let mut walk = Walk { of: self, compiled, left, done_ms, left_out: Vec::new() };
         let next = match calendar.in_turn(is_costly, || walk.run(now_ms)).await {

@@ -100,8 +100,8 @@ const TASK_ROW_BYTES: usize = 64;
 const TIMELINE_ROW_BYTES: usize = 8;
 /// Rows that a plain registration writes: the task and its places in two timelines.
 const ROWS_PER_REQUEST: usize = 3;
-/// Requests whose rows are read at once. Those of older formats hold payloads of any size.
-const READ_TOGETHER: usize = 64;
+/// Requests whose rows are read at once; every second one may be a rider. Rows of older formats hold payloads of any size.
+const READ_TOGETHER: usize = 128;
 
 /// What is done after the writes are stored: by the leader, if nothing else is said.
 #[derive(Debug, Clone, PartialEq, Eq)]
