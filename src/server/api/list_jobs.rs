@@ -80,7 +80,7 @@ impl InParts for ListJobsRequest {
                 && matches(self, id, &job)
             {
                 let (_, of) = &partitions[&job.partition];
-                let work = if self.with_work { work_of(service, group, id)? } else { None };
+                let work = if self.with_work { work_of(service, group, [id])?.remove(0) } else { None };
                 let job = Job { work, ..shown(id, job, &of.queue, of.number) };
                 bytes += ITEM_BYTES + job.encoded_len();
                 if bytes > room.bytes && !part.items.is_empty() {

@@ -15,10 +15,11 @@ use crate::server::api::tasks::since;
 use crate::server::problem::Problem;
 use crate::server::routing::pages::page_bytes;
 use crate::shard::work::{Lease, WorkRefusal, WorkReply, WorkRequest};
-use crate::store::StoreError;
 use crate::store::format::Format;
+use crate::store::keys::Key;
 use crate::store::work_keys::WorkKey;
 use crate::store::work_rows::{JobRow, OutputRow, PartitionRow, RunRow, RunState, WorkRow};
+use crate::store::{StoreError, codec};
 use crate::task::{GroupId, Headers, Invalid, JobState, QueueName, Right, TaskId};
 use crate::wire::convert::headers_to;
 use crate::wire::proto::{self, GetJobRequest, job, run};
@@ -113,16 +114,18 @@ pub(in crate::server) fn shown(id: TaskId, job: JobRow, queue: &QueueName, parti
     }
 }
 
-/// `None` if the job is gone by now.
+/// What these jobs do, read together; `None` for one that is gone by now.
 pub(in crate::server) fn work_of(
     service: &Service,
     group: GroupId,
-    id: TaskId,
-) -> Result<Option<proto::Work>, StoreError> {
-    let decode = |WorkRow(work)| {
+    ids: impl IntoIterator<Item = TaskId>,
+) -> Result<Vec<Option<proto::Work>>, StoreError> {
+    let decode = |row: Vec<u8>| {
+        let WorkRow(work) = codec::decode(&row)?;
         proto::Work::decode(work).map_err(|error| StoreError::damaged("the work of a job", error.to_string()))
     };
-    read(&service.store, group, &WorkKey::Work(id))?.map(decode).transpose()
+    let keys: Vec<_> = ids.into_iter().map(|id| Key::work(group, &WorkKey::Work(id))).collect();
+    service.store.get_state_many(&keys)?.into_iter().map(|row| row.map(decode).transpose()).collect()
 }
 
 fn read_whole(
@@ -142,7 +145,7 @@ fn read_whole(
     for number in earlier {
         job.runs.extend(read(store, group, &WorkKey::Run(id, number))?.map(shown_run));
     }
-    job.work = work_of(service, group, id)?;
+    job.work = work_of(service, group, [id])?.remove(0);
     let mut room = page_bytes(service).saturating_sub(job.encoded_len());
     for run in job.runs.iter_mut().filter(|run| run.ended_ms > 0) {
         let output: OutputRow = read(store, group, &WorkKey::Output(id, run.number))?.unwrap_or_default();

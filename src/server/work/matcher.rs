@@ -189,7 +189,14 @@ impl Matcher {
         self.ready.begin(self.home.service.clock.now_ms(), self.home.queue.settings.concurrency_per_key);
         let chosen =
             if self.ready.lanes() > MANY_LANES { blocking::in_place(|| self.choose())? } else { self.choose()? };
+        if chosen.is_empty() {
+            return Ok(());
+        }
+        // The work of a job stays the same until the job has ended.
+        let ids = chosen.iter().flat_map(|(_, jobs)| jobs).copied();
+        let mut works = jobs::work_of(&self.home.service, self.home.group, ids)?.into_iter();
         let claims = chosen.into_iter().map(|(poll, jobs)| {
+            let jobs = jobs.into_iter().zip(&mut works).filter_map(|(id, work)| Some((id, work?))).collect();
             let reserved = self.ready.is_reserved(&poll.taker.worker);
             self.home.claim(poll, jobs, reserved)
         });
@@ -298,7 +305,7 @@ impl Home {
     }
 
     /// Claims jobs, and answers the poll. After an error nobody knows which of them still wait.
-    async fn claim(&self, poll: Poll, jobs: Vec<TaskId>, reserved: bool) -> Result<(), Problem> {
+    async fn claim(&self, poll: Poll, jobs: Vec<(TaskId, proto::Work)>, reserved: bool) -> Result<(), Problem> {
         let leases = self.leases(&poll, jobs).await;
         let stored = leases.as_ref().map(drop).map_err(Problem::clone);
         let answer = leases.map(|leases| PartitionResponse { leases, reserved, ..Default::default() });
@@ -308,18 +315,19 @@ impl Home {
         stored
     }
 
-    async fn leases(&self, poll: &Poll, jobs: Vec<TaskId>) -> Result<Vec<proto::Lease>, Problem> {
+    async fn leases(&self, poll: &Poll, works: Vec<(TaskId, proto::Work)>) -> Result<Vec<proto::Lease>, Problem> {
         let Self { service, group, partition, queue, number } = self;
         // The entry is stamped after this moment, in whole milliseconds.
         let waited_ms = millis(poll.came.elapsed());
         let (worker, concurrency_per_key) = (poll.taker.worker.clone(), queue.settings.concurrency_per_key);
+        let jobs = works.iter().map(|(id, _)| *id).collect();
         let claim = ClaimJobs { partition: *partition, holder: poll.holder, worker, concurrency_per_key, jobs };
         let WorkReply::Claimed(claimed) = change(service, *group, WorkRequest::Claim(claim)).await? else {
             unreachable!("a claim is answered with what it has got")
         };
-        let mut leases = Vec::with_capacity(claimed.len());
+        let (mut leases, mut works) = (Vec::with_capacity(claimed.len()), works.into_iter());
         for (id, job) in claimed {
-            let Some(work) = jobs::work_of(service, *group, id)? else { continue };
+            let (_, work) = works.find(|(asked, _)| *asked == id).expect("jobs are claimed in the order asked for");
             jobs::tell(service, id, &job);
             let job = proto::Job { work: Some(work), ..jobs::shown(id, job, &queue.name, *number) };
             leases.push(proto::Lease {
