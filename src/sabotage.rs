@@ -96,10 +96,12 @@ pub enum Fault {
     WrongOutput,
     /// A waiting step that is cancelled is delivered anyway (`shard::runs::tests`).
     CancelledRunGoesOn,
+    /// A job is stored after the time that the pointer to it has granted (`shard::work::pointers`).
+    StoreLate,
 }
 
 impl Fault {
-    pub const ALL: [Fault; 37] = [
+    pub const ALL: [Fault; 38] = [
         Fault::SkipFsync,
         Fault::IgnoreWatermark,
         Fault::SkipLease,
@@ -137,6 +139,7 @@ impl Fault {
         Fault::LoseContinuation,
         Fault::WrongOutput,
         Fault::CancelledRunGoesOn,
+        Fault::StoreLate,
     ];
 
     pub fn name(self) -> &'static str {
@@ -178,6 +181,7 @@ impl Fault {
             Fault::LoseContinuation => "lose-continuation",
             Fault::WrongOutput => "wrong-output",
             Fault::CancelledRunGoesOn => "cancelled-run-goes-on",
+            Fault::StoreLate => "store-late",
         }
     }
 

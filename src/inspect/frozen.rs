@@ -19,6 +19,7 @@ use super::timetable_samples;
 use crate::raft::types::{LogEntry, VoteRow, decode_entry, encode_entry};
 use crate::shard::Batch;
 use crate::shard::runs::tests::sample_log;
+use crate::shard::work::pointers;
 use crate::shard::work::tests::{World, replayed};
 use crate::store::calendar_keys::CalendarKey;
 use crate::store::codec::{Stored, decode, encode};
@@ -157,6 +158,13 @@ fn every_format_is_read_and_written_as_it_was() {
 fn a_log_of_jobs_gives_the_rows_that_it_gave() {
     let log_of = |seed| World::after(300, &mut StdRng::seed_from_u64(seed)).unwrap().log;
     check_log("format-15-work.txt", |kinds| kinds.len() == 16, log_of);
+}
+
+/// The same for pointers to jobs.
+#[test]
+fn a_log_of_pointers_gives_the_rows_that_it_gave() {
+    let log_of = |seed| pointers::tests::play(150, &mut StdRng::seed_from_u64(seed)).unwrap();
+    check_log("format-17-pointers.txt", |kinds| kinds.contains("job-pointer") && kinds.contains("job"), log_of);
 }
 
 /// The same for workflows and their runs.

@@ -8,7 +8,8 @@ use crate::store::StoreError;
 use crate::store::codec::{Stored, decode};
 use crate::store::work_keys::WorkKey;
 use crate::store::work_rows::{
-    CensusRow, EndedRow, HolderRow, JobRow, LaneRow, OutputRow, PartitionRow, QueueRow, RunRow, WorkRow, WorkerRow,
+    CensusRow, EndedRow, HolderRow, JobRow, LaneRow, OutputRow, PartitionRow, PointerCheckRow, PointerRow, QueueRow,
+    RunRow, WorkRow, WorkerRow,
 };
 use crate::task::Partition;
 
@@ -30,6 +31,8 @@ pub(super) fn kind(key: &WorkKey) -> &'static str {
         WorkKey::Waiting(..) => "job-waiting",
         WorkKey::ByState(..) => "job-by-state",
         WorkKey::Deadline(..) => "job-deadline",
+        WorkKey::Pointer(..) => "job-pointer",
+        WorkKey::PointerCheck(..) => "job-pointer-check",
     }
 }
 
@@ -40,7 +43,7 @@ pub(super) fn name(key: &WorkKey) -> String {
         WorkKey::Job(id) | WorkKey::Work(id) => id.to_string(),
         WorkKey::Run(id, number) | WorkKey::Output(id, number) => format!("{id} run={number}"),
         WorkKey::Partition(of) => partition(of),
-        WorkKey::Lane(of, hash) | WorkKey::Count(of, hash) | WorkKey::Holder(of, hash) => {
+        WorkKey::Lane(of, hash) | WorkKey::Count(of, hash) | WorkKey::Holder(of, hash) | WorkKey::Pointer(of, hash) => {
             format!("{} {}", partition(of), HEXLOWER.encode(hash))
         }
         WorkKey::Ended(of, number) => format!("{} {number}", partition(of)),
@@ -50,6 +53,7 @@ pub(super) fn name(key: &WorkKey) -> String {
         WorkKey::Waiting(_, lane, place) => format!("{} due={} lane={}", place.id, place.due_ms, HEXLOWER.encode(lane)),
         WorkKey::ByState(_, state, id) => format!("{id} {state:?}"),
         WorkKey::Deadline(at_ms, id) => format!("{id} at={at_ms}"),
+        WorkKey::PointerCheck(at_ms, of, hash) => format!("{} {} at={at_ms}", partition(of), HEXLOWER.encode(hash)),
     }
 }
 
@@ -67,6 +71,8 @@ pub(super) fn shown(key: &WorkKey, value: &[u8]) -> Result<String, StoreError> {
         WorkKey::Count(..) | WorkKey::Waiting(..) => whole::<u64>(value),
         WorkKey::Ended(..) => whole::<EndedRow>(value),
         WorkKey::Holder(..) => whole::<HolderRow>(value),
+        WorkKey::Pointer(..) => whole::<PointerRow>(value),
+        WorkKey::PointerCheck(..) => whole::<PointerCheckRow>(value),
         WorkKey::Queue(..) => whole::<QueueRow>(value),
         WorkKey::Worker(..) => whole::<WorkerRow>(value),
         WorkKey::Census(_) => whole::<CensusRow>(value),

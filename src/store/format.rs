@@ -53,8 +53,10 @@ impl Format {
     pub const WORKFLOWS: Self = Self(16);
     /// With it, there is what the panel needs: counts, an index of schedules, `Request::LogOut` and `Request::ReplayWith`.
     pub const PANEL: Self = Self(16);
+    /// With it, the home of a deduplication key has a pointer to a job that lies in another partition.
+    pub const POINTERS: Self = Self(17);
     /// The newest that this release knows.
-    pub const NEWEST: Self = Self::WORKFLOWS;
+    pub const NEWEST: Self = Self::POINTERS;
 
     /// That of a value; `None` when it is empty.
     pub fn of(value: &[u8]) -> Option<Self> {

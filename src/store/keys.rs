@@ -33,6 +33,7 @@
 //!      28 to 42        queues, jobs and workers: see work_keys.rs
 //!      43 to 48        zones and date lists: see calendar_keys.rs
 //!      50 to 66        workflows and runs: see run_keys.rs
+//!      71, 72          pointers to jobs: see work_keys.rs
 //! ```
 //!
 //! What is indexed by client begins with its owner, which is the client's number and that of the namespace, so that a page of
@@ -115,7 +116,7 @@ pub fn is_read_alone(key: &[u8]) -> bool {
     static BY_KIND: LazyLock<Vec<bool>> = LazyLock::new(|| (0..=u8::MAX).map(|tag| is_listed(&tag)).collect());
     fn is_listed(tag: &u8) -> bool {
         READ_ALONE.contains(tag)
-            || work_keys::READ_ALONE.contains(tag)
+            || work_keys::is_read_alone(*tag)
             || calendar_keys::READ_ALONE.contains(tag)
             || run_keys::is_read_alone(*tag)
     }
@@ -872,7 +873,7 @@ mod tests {
                 "read-alone-2",
                 &[
                     1, 3, 4, 5, 6, 8, 9, 10, 14, 16, 17, 19, 20, 21, 22, 23, 24, 26, 27, 28, 29, 30, 31, 32, 33, 34,
-                    35, 36, 37, 38, 39, 43, 44, 45, 46, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 64, 65, 66
+                    35, 36, 37, 38, 39, 43, 44, 45, 46, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 64, 65, 66, 71
                 ][..]
             ),
             "another choice of rows that are there has another name"

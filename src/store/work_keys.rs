@@ -11,9 +11,9 @@
 //!       40 waiting    partition, lane, due:u64 number:u64 id
 //!       41 by state   partition, state:u8, id with its bits inverted, so that the newest comes first
 //!       42 deadline   at:u64 id
+//!       71 pointer    partition, hash
+//!       72 its check  at:u64 partition, hash
 //! ```
-
-use std::ops::RangeInclusive;
 
 use crate::task::{InstantMs, JobState, NamespaceId, Partition, QueueName, Slot, TaskId, WorkerId};
 
@@ -32,9 +32,14 @@ const CENSUS: u8 = 39;
 const WAITING: u8 = 40;
 const BY_STATE: u8 = 41;
 const DEADLINE: u8 = 42;
+const POINTER: u8 = 71;
+const POINTER_CHECK: u8 = 72;
 
-/// Tags of the rows that are read by their whole key.
-pub(super) const READ_ALONE: RangeInclusive<u8> = JOB..=CENSUS;
+/// Whether rows with this tag are read by their whole key.
+pub(super) fn is_read_alone(tag: u8) -> bool {
+    matches!(tag, JOB..=CENSUS | POINTER)
+}
+
 pub(super) const SELDOM_WRITTEN: [u8; 3] = [QUEUE, WORKER, CENSUS];
 
 /// Stands for a lane or for a job's key.
@@ -72,6 +77,9 @@ pub enum WorkKey {
     ByState(Partition, JobState, TaskId),
     /// The end of a lease; of an ended job that a task has handed over, the instant of its removal.
     Deadline(InstantMs, TaskId),
+    /// At the home of a deduplication key, as the next one.
+    Pointer(Partition, Hash),
+    PointerCheck(InstantMs, Partition, Hash),
 }
 
 /// The beginning that some keys have in common.
@@ -86,6 +94,7 @@ pub enum WorkPrefix {
     Waiting(Partition, Hash),
     ByState(Partition, JobState),
     Deadlines(InstantMs),
+    PointerChecks(InstantMs),
 }
 
 fn join(tag: u8, fields: &[&[u8]]) -> Vec<u8> {
@@ -114,6 +123,7 @@ impl WorkPrefix {
             Self::Waiting(partition, lane) => join(WAITING, &[&partition.to_bytes(), &lane]),
             Self::ByState(partition, state) => join(BY_STATE, &[&partition.to_bytes(), &[state as u8]]),
             Self::Deadlines(at_ms) => join(DEADLINE, &[&at_ms.to_be_bytes()]),
+            Self::PointerChecks(at_ms) => join(POINTER_CHECK, &[&at_ms.to_be_bytes()]),
         }
     }
 }
@@ -141,6 +151,10 @@ impl WorkKey {
                 join(BY_STATE, &[&partition.to_bytes(), &[*state as u8], &inverted(id.as_bytes())])
             }
             Self::Deadline(at_ms, id) => join(DEADLINE, &[&at_ms.to_be_bytes(), id.as_bytes()]),
+            Self::Pointer(home, hash) => join(POINTER, &[&home.to_bytes(), hash]),
+            Self::PointerCheck(at_ms, home, hash) => {
+                join(POINTER_CHECK, &[&at_ms.to_be_bytes(), &home.to_bytes(), hash])
+            }
         }
     }
 
@@ -171,6 +185,8 @@ impl WorkKey {
                 )
             }
             DEADLINE => Self::Deadline(f.u64()?, f.id()?),
+            POINTER => Self::Pointer(f.partition()?, f.bytes()?),
+            POINTER_CHECK => Self::PointerCheck(f.u64()?, f.partition()?, f.bytes()?),
             _ => return None,
         };
         f.0.is_empty().then_some(key)
@@ -193,16 +209,28 @@ impl WorkKey {
     /// The slot with which the row moves to another shard.
     pub fn slot(&self) -> Option<Slot> {
         match self {
-            Self::Partition(of) | Self::Lane(of, _) | Self::Count(of, _) | Self::Ended(of, _) | Self::Holder(of, _) => {
-                Some(of.slot)
-            }
+            Self::Partition(of)
+            | Self::Lane(of, _)
+            | Self::Count(of, _)
+            | Self::Ended(of, _)
+            | Self::Holder(of, _)
+            | Self::Pointer(of, _)
+            | Self::PointerCheck(_, of, _) => Some(of.slot),
             _ => self.job().map(TaskId::slot),
         }
     }
 
     /// Whether the row is written with `Overlay::put_once`.
     pub fn is_written_once(&self) -> bool {
-        matches!(self, Self::Work(_) | Self::Ended(..) | Self::Waiting(..) | Self::ByState(..) | Self::Deadline(..))
+        matches!(
+            self,
+            Self::Work(_)
+                | Self::Ended(..)
+                | Self::Waiting(..)
+                | Self::ByState(..)
+                | Self::Deadline(..)
+                | Self::PointerCheck(..)
+        )
     }
 }
 

@@ -225,6 +225,24 @@ pub struct EndedRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderRow(pub TaskId);
 
+/// Where the job with a deduplication key is, if not at the key's home. Since [`Format::POINTERS`](super::format::Format::POINTERS).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PointerRow {
+    pub partition: u8,
+    /// The job may be stored there before this instant, by that partition's time.
+    pub open_until_ms: InstantMs,
+    /// When that partition is asked whether it has the job.
+    pub check_ms: InstantMs,
+}
+
+/// What it takes to check a pointer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PointerCheckRow {
+    pub queue: QueueName,
+    pub home: u8,
+    pub partition: u8,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueRow {
     pub settings: QueueSettings,
@@ -289,6 +307,8 @@ stored! {
     LaneRow: "a lane",
     EndedRow: "an ended job",
     HolderRow: "the holder of a key",
+    PointerRow: "a pointer to a job",
+    PointerCheckRow: "the check of a pointer",
     QueueRow: "a queue",
     CensusRow: "the counters of a namespace",
     WorkerRow: "a worker",

@@ -185,7 +185,7 @@ fn of_partition(request: &proto::PartitionRequest) -> Effect {
         Some(Ask::Submit(submit)) => all_keyed(&submit.jobs),
         Some(Ask::Claim(claim)) if claim.slots > 0 => Effect::Change,
         Some(Ask::Purge(_)) => Effect::Change,
-        Some(Ask::Put(_)) => Effect::SameAgain,
+        Some(Ask::Put(_) | Ask::Keys(_)) => Effect::SameAgain,
         Some(Ask::Claim(_) | Ask::Count(_) | Ask::LookUp(_)) | None => Effect::Nothing,
     }
 }

@@ -76,6 +76,8 @@ impl Ask {
 #[serde(rename_all = "snake_case")]
 pub enum Key {
     Dedup(String),
+    /// The second is a unique key that no other token has: it only decides the partition.
+    DedupAndUnique(String, String),
     Unique(String),
     Concurrency(String),
 }

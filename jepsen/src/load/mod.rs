@@ -59,7 +59,7 @@ const TIMETABLES: &str = "timetables";
 const WORKFLOWS: &str = "workflows";
 /// The loads that are not of timers, each with the format that it needs.
 const NEWER: [(&str, Format); 3] =
-    [(WORKERS, Format::QUEUES), (TIMETABLES, Format::TIMETABLES), (WORKFLOWS, Format::WORKFLOWS)];
+    [(WORKERS, Format::POINTERS), (TIMETABLES, Format::TIMETABLES), (WORKFLOWS, Format::WORKFLOWS)];
 
 pub fn is_of_timers(load: &str) -> bool {
     NEWER.iter().all(|(name, _)| *name != load)

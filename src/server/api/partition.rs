@@ -12,7 +12,7 @@ use crate::server::access::sessions::Session;
 use crate::server::problem::Problem;
 use crate::server::work::queues::{self, Queue};
 use crate::server::work::state::{behind, change, read, scan};
-use crate::server::work::{matcher, submit};
+use crate::server::work::{matcher, pointers, submit};
 use crate::shard::work::{WorkReply, WorkRequest};
 use crate::store::keys::{Key, Parsed, parse_state};
 use crate::store::work_keys::{WorkKey, WorkPrefix};
@@ -58,7 +58,11 @@ async fn answer(
         Ask::LookUp(_) => answer.version = queues::version(service, namespace)?,
         Ask::Submit(jobs) => {
             let (queue, group, number) = find().await?;
-            answer.submitted = submit::store(service, session, queue, (group, number), jobs).await?;
+            answer = submit::store(service, session, queue, (group, number), jobs).await?;
+        }
+        Ask::Keys(keys) => {
+            let (queue, group, number) = find().await?;
+            answer.keys = pointers::answer(service, queue, (group, number), keys).await?;
         }
         Ask::Claim(claim) => {
             let (queue, group, number) = find().await?;

@@ -11,12 +11,13 @@
 //! All that is kept here is a cache of the replicated state (see [`crate::shard::work`]), and ends with the leader's term.
 //!
 //! - [`queues`]: settings, and the way to a partition; [`workers`]: registered workers; [`jobs`]: reading and showing jobs
-//! - [`submit`], [`poll`]: the two requests that span partitions
+//! - [`submit`], [`poll`]: the two requests that span partitions; [`pointers`]: what partitions ask each other about keys
 //! - [`matcher`]: brings the polls and the jobs of one partition together; [`ready`]: whose turn it is, without I/O
 //! - [`upkeep`]: ends of leases, silent workers, jobs that have been kept long enough; [`state`]: reading and proposing
 
 pub(super) mod jobs;
 pub(super) mod matcher;
+pub(super) mod pointers;
 pub(super) mod poll;
 pub(super) mod queues;
 mod ready;

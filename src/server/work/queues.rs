@@ -24,7 +24,7 @@ use crate::wire::proto::partition_request::Ask;
 use crate::wire::proto::{self, PartitionRequest, PartitionResponse};
 
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(3);
-const BEHIND_RETRY: Duration = Duration::from_millis(250);
+pub(super) const BEHIND_RETRY: Duration = Duration::from_millis(250);
 
 /// A queue as this node knows it.
 #[derive(Debug, Clone)]

@@ -28,6 +28,7 @@ use crate::wire::problems::Code;
 use crate::wire::routing::Access;
 
 const BUSY_RETRY: Duration = Duration::from_millis(250);
+const MISPLACED_RETRY: Duration = Duration::from_secs(1);
 
 pub(in crate::server) fn read<T: Stored>(
     store: &Store,
@@ -83,6 +84,10 @@ pub(super) fn problem(refusal: WorkRefusal, group: GroupId) -> Problem {
         WorkRefusal::OfTask => Problem::new(
             Code::Conflict,
             "the job is an attempt of a task: trigger that task, or replay its dead letter",
+        ),
+        WorkRefusal::Misplaced => Problem::overloaded(
+            "dedup_key: a submission with this key and another concurrency or unique key may still be under way",
+            MISPLACED_RETRY,
         ),
         WorkRefusal::NoRoom => Problem::new(Code::LimitReached, "the quota is used up"),
         WorkRefusal::Limit(most, of) => {

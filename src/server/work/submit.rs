@@ -1,31 +1,36 @@
 //! New jobs: what makes one valid, which partition it goes to, and how that partition's leader stores it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures::FutureExt;
 use futures::future::join_all;
 use prost::Message;
 
-use super::at_most;
 use super::jobs::tell;
 use super::queues::{self, Queue};
 use super::state::{change, problem};
 use super::workers::resources_from;
+use super::{at_most, pointers};
 use crate::server::Service;
 use crate::server::access::sessions::Session;
-use crate::server::api::tasks::due;
+use crate::server::api::tasks::{due, since};
 use crate::server::problem::Problem;
 use crate::server::quotas::Room;
-use crate::shard::work::{NewJob, Submit, Submitted, WorkRefusal, WorkReply, WorkRequest};
+use crate::shard::work::{KeyAt, NewJob, Submit, Submitted, WorkRefusal, WorkReply, WorkRequest};
+use crate::store::format::Format;
+use crate::store::work_keys::Hash;
 use crate::store::work_rows::{JobSpec, KeyKind};
-use crate::task::{GroupId, Invalid, QueueName, QueueSettings, Tags, TaskId};
+use crate::task::{GroupId, InstantMs, Invalid, QueueName, QueueSettings, Tags, TaskId};
 use crate::wire::answers::Answer;
 use crate::wire::convert::{headers_from, retry_from};
 use crate::wire::proto::partition_request::{self, Ask};
-use crate::wire::proto::{self, SubmittedJob};
+use crate::wire::proto::{self, PartitionResponse, SubmittedJob};
 use crate::wire::routing::BATCH_TASKS_MAX;
 
+/// One to meet a pointer, one to follow it, and one for a race with another submission.
+const ROUNDS: usize = 3;
 const KEY_BYTES_MAX: usize = 256;
 const TIMEOUT_MS_MAX: u64 = 366 * 24 * 3_600_000;
 /// What the work of a job may take besides the largest payload.
@@ -109,12 +114,125 @@ fn check_all(
         .collect()
 }
 
-/// The partition of the job's first key, or that of this turn. It must never change for a key, or locks would be lost.
-fn partition_of(job: &proto::NewJob, turn: usize, partitions: u8) -> u8 {
-    let key =
-        [&job.concurrency_key, &job.unique_key, &job.dedup_key].into_iter().find_map(|key| KeyKind::Dedup.of(key));
-    let number = key.map_or(turn, |[high, low, ..]| u16::from_be_bytes([high, low]).into());
-    u8::try_from(number % usize::from(partitions)).expect("less than the partitions")
+/// The partition that a key leads to. It must never change, or locks would be lost.
+fn home_of([high, low, ..]: Hash, partitions: u8) -> u8 {
+    u8::try_from(u16::from_be_bytes([high, low]) % u16::from(partitions)).expect("less than the partitions")
+}
+
+/// A job that has no final answer yet.
+struct Sought {
+    /// Its position in the request.
+    at: usize,
+    job: proto::NewJob,
+    /// The partition of its first key, or that of its turn.
+    belongs: u8,
+    /// Its deduplication key with that key's home, if there can be a pointer for it.
+    home: Option<(Hash, u8)>,
+    /// Where it is sent next.
+    to: KeyAt,
+}
+
+impl Sought {
+    fn new(at: usize, job: proto::NewJob, turn: u8, partitions: u8, has_pointers: bool) -> Self {
+        let home = |key: &String| KeyKind::Dedup.of(key).map(|key| (key, home_of(key, partitions)));
+        let dedup = home(&job.dedup_key);
+        let belongs = home(&job.concurrency_key).or_else(|| home(&job.unique_key)).or(dedup).map_or(turn, |(_, of)| of);
+        let to = KeyAt { partition: belongs, until_ms: InstantMs::MAX };
+        Self { at, job, belongs, home: dedup.filter(|_| has_pointers && partitions > 1), to }
+    }
+}
+
+/// The jobs of one request on their way to their partitions.
+struct Submission<'a> {
+    service: &'a Arc<Service>,
+    session: &'a Arc<Session>,
+    queue: Queue,
+    task_id: String,
+    answers: Vec<SubmittedJob>,
+    /// Why a partition could not be asked, the last time that one could not.
+    failure: Option<Problem>,
+}
+
+fn grouped<K: Ord, T>(items: impl IntoIterator<Item = (K, T)>) -> BTreeMap<K, Vec<T>> {
+    let mut groups = BTreeMap::<K, Vec<T>>::new();
+    items.into_iter().for_each(|(key, item)| groups.entry(key).or_default().push(item));
+    groups
+}
+
+impl Submission<'_> {
+    async fn ask(
+        &self,
+        partition: u8,
+        jobs: Vec<proto::NewJob>,
+        until_ms: Vec<InstantMs>,
+    ) -> Result<PartitionResponse, Problem> {
+        let submit = partition_request::Submit { jobs, task_id: self.task_id.clone(), until_ms };
+        self.queue.ask(self.service, self.session, partition, Ask::Submit(submit)).await
+    }
+
+    /// Asks the homes of their deduplication keys where these go: for `all`, or only for those that belong elsewhere. Returns those
+    /// that can be sent.
+    async fn point(&mut self, mut jobs: Vec<Sought>, all: bool) -> Vec<Sought> {
+        let homes = grouped(jobs.iter().enumerate().filter_map(|(index, job)| {
+            let (key, home) = job.home.filter(|(_, home)| all || *home != job.belongs)?;
+            Some((home, (index, key, job.belongs)))
+        }));
+        let asked = homes.iter().map(|(home, keys)| {
+            let keys = keys.iter().map(|(_, key, belongs)| (*key, *belongs)).collect();
+            pointers::point(self.service, self.session, (&self.queue, *home), keys)
+        });
+        let (answers, mut failed) = (join_all(asked).await, BTreeSet::new());
+        for (keys, answer) in homes.into_values().zip(answers) {
+            for (number, (index, ..)) in keys.into_iter().enumerate() {
+                let job = &mut jobs[index];
+                match &answer {
+                    Ok(places) => job.to = places[number],
+                    Err(problem) => {
+                        self.answers[job.at] = SubmittedJob::refusing(problem.clone());
+                        failed.insert(job.at);
+                    }
+                }
+            }
+            self.failure = answer.err().or(self.failure.take());
+        }
+        jobs.retain(|job| !failed.contains(&job.at));
+        jobs
+    }
+
+    /// Notes every answer, and returns those that were misplaced.
+    async fn send(&mut self, jobs: Vec<Sought>) -> Vec<Sought> {
+        let parts = grouped(jobs.into_iter().map(|job| (job.to.partition, job)));
+        let asked = parts.iter().map(|(partition, jobs)| {
+            let is_limited = jobs.iter().any(|job| job.to.until_ms < InstantMs::MAX);
+            let until_ms = jobs.iter().filter(|_| is_limited).map(|job| job.to.until_ms).collect();
+            self.ask(*partition, jobs.iter().map(|job| job.job.clone()).collect(), until_ms)
+        });
+        let (answers, mut misplaced) = (join_all(asked).await, Vec::new());
+        for (jobs, answer) in parts.into_values().zip(answers) {
+            let (answer, otherwise) = match answer {
+                Ok(answer) => (answer, Problem::maybe_done("no answer came for it")),
+                Err(problem) => (PartitionResponse::default(), self.failure.insert(problem).clone()),
+            };
+            let mut submitted = answer.submitted.into_iter();
+            for (number, job) in (0..).zip(jobs) {
+                self.answers[job.at] = submitted.next().unwrap_or_else(|| SubmittedJob::refusing(otherwise.clone()));
+                misplaced.extend(answer.misplaced.binary_search(&number).is_ok().then_some(job));
+            }
+        }
+        misplaced
+    }
+
+    /// Has the pointers removed that have led these to no job. If that fails, they are misplaced once more.
+    async fn recheck(&self, jobs: &[Sought]) {
+        let ways = grouped(jobs.iter().filter_map(|job| {
+            let (key, home) = job.home.filter(|(_, home)| *home != job.to.partition)?;
+            Some(((home, job.to.partition), key))
+        }));
+        join_all(
+            ways.into_iter().map(|(way, keys)| pointers::recheck(self.service, self.session, &self.queue, way, keys)),
+        )
+        .await;
+    }
 }
 
 /// Submits jobs from any node, and makes the queue if it is new. `task`: the one that hands them over.
@@ -128,39 +246,54 @@ pub(in crate::server) async fn submit(
     if !(1..=BATCH_TASKS_MAX).contains(&jobs.len()) {
         return Err(Problem::invalid(format!("jobs: {} of them, there must be 1 to {BATCH_TASKS_MAX}", jobs.len())));
     }
-    let check_for = |settings| check_all(service, session, &settings, jobs.clone());
     let queue = match Queue::known(service, session.caller.owner.namespace, name)? {
         Some(queue) => queue,
         None => {
             queues::check_room(service, session.caller.owner.namespace)?;
             // No queue is made for jobs that none would take.
-            check_for(QueueSettings { priorities: 100, ..QueueSettings::default() })?;
+            check_all(service, session, &QueueSettings { priorities: 100, ..QueueSettings::default() }, jobs.clone())?;
             Queue::put(service, session, name, proto::QueueSettings::default()).await?
         }
     };
+    let (settings, has_pointers) = (queue.settings, since(service, Format::POINTERS).is_ok());
+    let turn = service.work.turn.fetch_add(1, Ordering::Relaxed) % usize::from(settings.partitions);
+    let turn = u8::try_from(turn).expect("less than the partitions");
+    let sought = jobs.into_iter().enumerate();
+    let mut jobs: Vec<_> =
+        sought.map(|(at, job)| Sought::new(at, job, turn, settings.partitions, has_pointers)).collect();
     let task_id = task.map(|task| task.to_string()).unwrap_or_default();
-    let ask = |number, jobs| {
-        queue.ask(service, session, number, Ask::Submit(partition_request::Submit { jobs, task_id: task_id.clone() }))
-    };
-    let turn = service.work.turn.fetch_add(1, Ordering::Relaxed);
-    let numbers: Vec<u8> = jobs.iter().map(|job| partition_of(job, turn, queue.settings.partitions)).collect();
-    if numbers.iter().all(|number| *number == numbers[0]) {
-        return Ok(ask(numbers[0], jobs).await?.submitted);
+    let mut submission = Submission { service, session, queue, task_id, answers: Vec::new(), failure: None };
+    let first = jobs[0].belongs;
+    if jobs.iter().all(|job| job.belongs == first && job.home.is_none()) {
+        return Ok(submission.ask(first, jobs.into_iter().map(|job| job.job).collect(), Vec::new()).await?.submitted);
     }
-    check_for(queue.settings)?;
-    let mut parts: BTreeMap<u8, Vec<_>> = BTreeMap::new();
-    numbers.iter().zip(jobs).for_each(|(number, job)| parts.entry(*number).or_default().push(job));
-    let (asked, answers): (Vec<_>, Vec<_>) =
-        parts.into_iter().map(|(number, jobs)| (number, ask(number, jobs))).unzip();
-    let answers = join_all(answers).await.into_iter().map(|answer| answer.map(|answer| answer.submitted.into_iter()));
-    let mut answers: BTreeMap<_, _> = asked.into_iter().zip(answers).collect();
-    let answer = |number| match answers.get_mut(&number).expect("each was asked") {
-        Ok(answers) => {
-            answers.next().unwrap_or_else(|| SubmittedJob::refusing(Problem::maybe_done("no answer came for it")))
+    // Here, so that no partition stores its part of a request that another one refuses.
+    check_all(service, session, &checked_by(settings, task), jobs.iter().map(|job| job.job.clone()).collect())?;
+    submission.answers.resize(jobs.len(), SubmittedJob::default());
+    for round in 0..ROUNDS {
+        jobs = submission.point(jobs, round > 0).boxed().await;
+        // Those that may be elsewhere come first, so that they keep their places if they are not.
+        let elsewhere: Vec<_> = jobs.extract_if(.., |job| job.to.until_ms == 0).collect();
+        if !elsewhere.is_empty() {
+            let missing = submission.send(elsewhere).boxed().await;
+            submission.recheck(&missing).boxed().await;
+            jobs.extend(submission.point(missing, true).boxed().await);
         }
-        Err(problem) => SubmittedJob::refusing(problem.clone()),
-    };
-    Ok(numbers.into_iter().map(answer).collect())
+        jobs.sort_unstable_by_key(|job| job.at);
+        jobs = submission.send(jobs).boxed().await;
+        if jobs.is_empty() {
+            break;
+        }
+    }
+    // What goes for all of them is said of the request, which clients then repeat by themselves.
+    let Submission { answers, failure, .. } = submission;
+    let is_of_all = |problem: &Problem| answers.iter().all(|answer| *answer == SubmittedJob::refusing(problem.clone()));
+    failure.filter(is_of_all).map_or(Ok(answers), Err)
+}
+
+/// A task that comes again must meet its job, even if the queue has fewer priorities by now.
+fn checked_by(settings: QueueSettings, task: Option<TaskId>) -> QueueSettings {
+    QueueSettings { priorities: if task.is_some() { 100 } else { settings.priorities }, ..settings }
 }
 
 /// Stores jobs in a partition that this node leads.
@@ -170,11 +303,9 @@ pub(in crate::server) async fn store(
     queue: Queue,
     (group, partition): (GroupId, u8),
     asked: partition_request::Submit,
-) -> Result<Vec<SubmittedJob>, Problem> {
-    let (owner, settings) = (session.caller.owner, queue.settings);
+) -> Result<PartitionResponse, Problem> {
     let task = Some(&asked.task_id).filter(|id| !id.is_empty()).map(|id| id.parse()).transpose()?;
-    // A task that comes again must meet its job, even if the queue has fewer priorities by now.
-    let settings = QueueSettings { priorities: if task.is_some() { 100 } else { settings.priorities }, ..settings };
+    let (owner, settings) = (session.caller.owner, checked_by(queue.settings, task));
     let mut jobs = check_all(service, session, &settings, asked.jobs)?;
     let bytes = jobs.iter().map(|job| job.work.len()).sum();
     let mut room =
@@ -186,10 +317,16 @@ pub(in crate::server) async fn store(
         places.push(place);
     }
     let (client, length_max) = (session.caller.client.clone(), settings.share(settings.length_max));
-    let request = WorkRequest::Submit(Submit { owner, client, queue: queue.name, partition, length_max, jobs });
+    let submit = Submit { owner, client, queue: queue.name, partition, length_max, jobs };
+    let request = match asked.until_ms.is_empty() {
+        true => WorkRequest::Submit(submit),
+        false => pointers::check_format(service).map(|()| WorkRequest::SubmitUntil(submit, asked.until_ms))?,
+    };
     let WorkReply::Submitted(replies) = change(service, group, request).await? else {
         unreachable!("jobs are answered one by one")
     };
+    let misplaced =
+        (0..).zip(&replies).filter(|(_, reply)| **reply == Err(WorkRefusal::Misplaced)).map(|(at, _)| at).collect();
     let answers = replies.into_iter().zip(places).map(|reply| match reply {
         (Ok(Submitted { id, job, duplicate }), _) => {
             if !duplicate {
@@ -200,5 +337,5 @@ pub(in crate::server) async fn store(
         (Err(WorkRefusal::NoRoom), Err(lack)) => SubmittedJob::refusing(Problem::from(lack)),
         (Err(refusal), _) => SubmittedJob::refusing(problem(refusal, group)),
     });
-    Ok(answers.collect())
+    Ok(PartitionResponse { submitted: answers.collect(), misplaced, ..Default::default() })
 }

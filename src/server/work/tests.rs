@@ -12,7 +12,9 @@ use crate::server::access::sessions::Session;
 use crate::server::api::rig::Rig;
 use crate::server::problem::Problem;
 use crate::store::format::Format;
-use crate::task::Role;
+use crate::store::keys::{Key, Parsed, parse_state};
+use crate::store::work_keys::WorkKey;
+use crate::task::{GroupId, Role};
 use crate::wire::problems::Code;
 use crate::wire::proto::finish_job_request::Outcome;
 use crate::wire::proto::*;
@@ -203,6 +205,79 @@ async fn keys_are_free_again_when_a_worker_dies() {
     shop.finish(&leases[1], Outcome::Complete).await.unwrap();
     assert_eq!(job(&shop.take().await).name, "b");
     assert!(!shop.submit([keyed("a")]).await[0].duplicate);
+}
+
+/// With a deduplication key, and one of eight concurrency keys or none.
+fn repeated(key: usize, other: usize) -> NewJob {
+    let concurrency_key = if other == 0 { String::new() } else { other.to_string() };
+    NewJob { dedup_key: key.to_string(), concurrency_key, ..named("") }
+}
+
+fn pointers(shop: &Shop) -> usize {
+    let (from, until) = (Key::first(), Key::group_range(GroupId(9)).1);
+    let rows = shop.rig.service.store.scan_state(&from, &until, usize::MAX).unwrap();
+    rows.iter().filter(|(key, _)| matches!(parse_state(key), Some((_, Parsed::Work(WorkKey::Pointer(..)))))).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deduplication_key_has_one_job_whatever_other_keys_come_with_it() {
+    let shop = Shop::open(QueueSettings { partitions: Some(4), ..Default::default() }).await;
+    let all = |shift: usize| (0..36).map(move |key| repeated(key, (key + shift) % 9));
+    let purge = async || {
+        shop.rig.ask(&shop.rig.admin(), PurgeQueueRequest { name: "q".into(), everything: true }).await.unwrap().purged
+    };
+    for first in [0, 4] {
+        let stored = shop.submit(all(first)).await;
+        assert!(stored.iter().all(|job| job.status() == Status::Ok && !job.duplicate), "{stored:?}");
+        let same: Vec<_> = stored.into_iter().map(|job| SubmittedJob { duplicate: true, ..job }).collect();
+        for shift in 0..9 {
+            assert_eq!(shop.submit(all(shift)).await, same);
+            // Past some checks of the pointers.
+            sleep(100 * SECOND).await;
+        }
+        let foreign = shop.submit_as(&shop.rig.stranger(), "q", all(1)).await;
+        assert!(foreign.iter().all(|job| job.status() == Status::Conflict), "{foreign:?}");
+        sleep(11 * SECOND).await;
+        assert_eq!(purge().await, 36);
+        assert!(pointers(&shop) > 0, "they stay for now, and hinder nobody");
+    }
+    let racing = futures::future::join_all((0..9).map(|shift| shop.submit(all(shift)))).await;
+    let made = racing.iter().flatten().filter(|job| job.status() == Status::Ok && !job.duplicate);
+    assert_eq!((made.count(), purge().await), (36, 36));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_keeps_its_order_though_some_of_its_keys_have_pointers_to_jobs_that_are_gone() {
+    for other in [0, 2] {
+        let shop = Shop::open(QueueSettings { partitions: Some(4), ..Default::default() }).await;
+        shop.submit((0..40).step_by(2).map(|key| repeated(key, key % 9))).await;
+        sleep(16 * SECOND).await;
+        shop.rig.ask(&shop.rig.admin(), PurgeQueueRequest { name: "q".into(), everything: true }).await.unwrap();
+        assert!(pointers(&shop) > 5);
+        shop.submit((0..40).map(|key| repeated(key, other))).await;
+        let mut count = 0;
+        while count < 40 {
+            let leases = shop.poll(polling(40, 0)).await;
+            let keys: Vec<usize> = leases.iter().map(|lease| job(lease).dedup_key.parse().unwrap()).collect();
+            assert!(!keys.is_empty() && keys.is_sorted(), "{keys:?} after {count}");
+            count += keys.len();
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pointer_that_no_job_follows_holds_its_key_for_seconds_and_none_is_left_behind() {
+    let shop = Shop::open(QueueSettings { partitions: Some(4), max_length: Some(4), ..Default::default() }).await;
+    let is_stored = |job: &&SubmittedJob| job.status() == Status::Ok;
+    assert_eq!(shop.submit((0..20).map(|key| repeated(key, 1))).await.iter().filter(is_stored).count(), 1);
+    let again = shop.submit((1..20).map(|key| repeated(key, 0))).await;
+    let waiting = again.iter().filter(|job| job.error_message.starts_with("dedup_key: a submission with this key"));
+    assert!(waiting.count() > 9, "{again:?}");
+    sleep(16 * SECOND).await;
+    assert!(pointers(&shop) <= 1, "only the one job may have one");
+    shop.rig.ask(&shop.rig.admin(), PurgeQueueRequest { name: "q".into(), everything: true }).await.unwrap();
+    sleep(606 * SECOND).await;
+    assert_eq!(pointers(&shop), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,5 @@
-//! What leaders do by themselves: they end leases that have run out, take silent workers for dead, and remove ended jobs.
+//! What leaders do by themselves: they end leases that have run out, take silent workers for dead, and remove ended jobs and
+//! the pointers to them.
 //!
 //! They only propose it. `apply` looks again, so it does no harm if a heartbeat comes in between.
 
@@ -12,7 +13,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::state::{behind, change, read, scan};
-use super::{jobs, queues};
+use super::{jobs, pointers, queues};
 use crate::blocking;
 use crate::events::What;
 use crate::server::Service;
@@ -38,7 +39,8 @@ const DEAD_KEPT_MS: u64 = 3_600_000;
 pub async fn run(service: Arc<Service>) {
     let deadlines = in_each_shard(&service, DEADLINES_EVERY, |group| meet_deadlines(&service, group));
     let trimming = in_each_shard(&service, TRIM_EVERY, |group| trim(&service, group));
-    tokio::join!(deadlines, trimming, watch_workers(&service));
+    let checks = in_each_shard(&service, TRIM_EVERY, |group| Box::pin(pointers::check_due(&service, group)));
+    tokio::join!(deadlines, trimming, checks, watch_workers(&service));
 }
 
 /// Does a chore again and again in each shard that this node leads. A shard that is stuck holds up no other.

@@ -1,5 +1,7 @@
 //! Where each request about jobs goes, and how jobs come and go: submit, cancel, retry, purge, and the removal of those that have been kept long enough.
 
+use std::iter::repeat;
+
 use bytes::Bytes;
 
 use super::indexes::needs_counter;
@@ -9,7 +11,7 @@ use crate::shard::Shard;
 use crate::store::StoreError;
 use crate::store::work_keys::{Hash, WorkKey};
 use crate::store::work_rows::{EndedRow, Flow, HolderRow, JobRow, JobSpec, KeyKind, LaneRow, PartitionRow, WorkRow};
-use crate::task::{JobState, Partition, Reach, TaskId};
+use crate::task::{InstantMs, JobState, Partition, Reach, TaskId};
 
 /// Lanes of one partition. Its leader keeps the head of each in memory, about a kilobyte.
 const LANES_MAX: u32 = 100_000;
@@ -20,7 +22,11 @@ const TRIMMED_AT_ONCE: usize = 256;
 impl Shard<'_, '_> {
     pub(in crate::shard) fn work(&mut self, request: WorkRequest) -> Result<WorkReply, StoreError> {
         match request {
-            WorkRequest::Submit(submit) => self.submit(submit),
+            WorkRequest::Submit(submit) => self.submit(submit, &[]),
+            WorkRequest::SubmitUntil(submit, until_ms) => self.submit(submit, &until_ms),
+            WorkRequest::Point(namespace, queue, home, keys) => self.point(namespace, queue, home, keys),
+            WorkRequest::FindKeys(partition, keys) => self.find_keys(partition, keys),
+            WorkRequest::Recheck(home, partition, found) => self.recheck(home, partition, found),
             WorkRequest::Claim(claim) => self.claim(claim),
             WorkRequest::Heartbeat(lease, progress) => self.heartbeat(lease, progress),
             WorkRequest::Finish(lease, finish) => self.finish(lease, finish),
@@ -41,12 +47,12 @@ impl Shard<'_, '_> {
         self.read(&WorkKey::Job(id))
     }
 
-    fn holder(&self, of: Partition, key: Option<Hash>) -> Result<Option<TaskId>, StoreError> {
+    pub(super) fn holder(&self, of: Partition, key: Option<Hash>) -> Result<Option<TaskId>, StoreError> {
         let Some(key) = key else { return Ok(None) };
         Ok(self.read(&WorkKey::Holder(of, key))?.map(|HolderRow(id)| id))
     }
 
-    fn submit(&mut self, mut submit: Submit) -> Result<WorkReply, StoreError> {
+    fn submit(&mut self, mut submit: Submit, until_ms: &[InstantMs]) -> Result<WorkReply, StoreError> {
         let of = Partition::new(submit.owner.namespace, &submit.queue, submit.partition);
         if !self.partitions.contains_key(&of) {
             let (queue, number) = (submit.queue.clone(), submit.partition);
@@ -55,8 +61,16 @@ impl Shard<'_, '_> {
             let row = self.read(&WorkKey::Partition(of))?.unwrap_or(new);
             self.partitions.insert(of, row);
         }
-        let jobs = std::mem::take(&mut submit.jobs).into_iter();
-        Ok(WorkReply::Submitted(jobs.map(|job| self.submit_one(of, &submit, job)).collect::<Result<_, _>>()?))
+        let jobs = std::mem::take(&mut submit.jobs).into_iter().zip(until_ms.iter().chain(repeat(&InstantMs::MAX)));
+        let (mut replies, mut is_held_up) = (Vec::new(), false);
+        for (job, until_ms) in jobs {
+            let reply =
+                if is_held_up { Err(WorkRefusal::Misplaced) } else { self.submit_one(of, &submit, job, *until_ms)? };
+            // It may be stored here at the next try, and those behind it must not overtake it.
+            is_held_up |= *until_ms > 0 && matches!(reply, Err(WorkRefusal::Misplaced));
+            replies.push(reply);
+        }
+        Ok(WorkReply::Submitted(replies))
     }
 
     fn submit_one(
@@ -64,10 +78,17 @@ impl Shard<'_, '_> {
         of: Partition,
         submit: &Submit,
         new: NewJob,
+        until_ms: InstantMs,
     ) -> Result<Result<Submitted, WorkRefusal>, StoreError> {
         let NewJob { spec, work, due_ms, delay_ms, without_room } = new;
         let dedup = KeyKind::Dedup.of(&spec.dedup_key).filter(|_| !Fault::ForgetDedup.is_on());
-        if let Some(id) = self.holder(of, dedup)?.or(self.holder(of, KeyKind::Unique.of(&spec.unique_key))?) {
+        let same = self.holder(of, dedup)?;
+        if same.is_none()
+            && let Some(refusal) = self.misplaced(of, dedup, until_ms)?
+        {
+            return Ok(Err(refusal));
+        }
+        if let Some(id) = same.or(self.holder(of, KeyKind::Unique.of(&spec.unique_key))?) {
             let job: JobRow = self.must_read(&WorkKey::Job(id))?;
             // An attempt is known by its own job. It comes again until the other one has ended.
             if spec.task.is_some() && job.spec.dedup_key != spec.dedup_key {

@@ -15,10 +15,12 @@
 //!
 //! - [`jobs`]: submit, cancel, retry, remove; [`leases`]: claim, heartbeat, finish, expire
 //! - [`indexes`]: the rows that follow from a job's state; [`registry`]: queues and workers, in group 0
+//! - [`pointers`]: how the home of a deduplication key knows of a job in another partition
 
 mod indexes;
 mod jobs;
 mod leases;
+pub(crate) mod pointers;
 mod registry;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -57,6 +59,31 @@ pub enum WorkRequest {
     Worker(Owner, WorkerId, WorkerStep),
     /// The shard's time was set back, and the job may have instants from before that.
     SetBack(TaskId),
+    /// Asks the home of deduplication keys, by its number, where their jobs are or may go; each key comes with the partition that its
+    /// job belongs in. Since [`Format::POINTERS`](crate::store::format::Format::POINTERS), as all that follow.
+    Point(NamespaceId, QueueName, u8, Vec<(Hash, u8)>),
+    /// With [`KeyAt::until_ms`] for each job.
+    SubmitUntil(Submit, Vec<InstantMs>),
+    /// Asks which deduplication keys have a job here.
+    FindKeys(Partition, Vec<Hash>),
+    /// Tells their home what the partition with this number has answered to that.
+    Recheck(Partition, u8, Vec<KeyFound>),
+}
+
+/// Where the job with a deduplication key is, or is to go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeyAt {
+    pub partition: u8,
+    /// The job is stored only while the partition's time is before this; with 0 it is only looked for.
+    pub until_ms: InstantMs,
+}
+
+/// Whether a job of a partition had a deduplication key at an instant of that partition's time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyFound {
+    pub key: Hash,
+    pub is_held: bool,
+    pub at_ms: InstantMs,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,7 +170,11 @@ pub enum WorkerStep {
 impl WorkRequest {
     pub fn slot(&self) -> Option<Slot> {
         match self {
-            Self::Submit(submit) => Some(Partition::new(submit.owner.namespace, &submit.queue, submit.partition).slot),
+            Self::Submit(submit) | Self::SubmitUntil(submit, _) => {
+                Some(Partition::new(submit.owner.namespace, &submit.queue, submit.partition).slot)
+            }
+            Self::Point(namespace, queue, home, _) => Some(Partition::new(*namespace, queue, *home).slot),
+            Self::FindKeys(partition, _) | Self::Recheck(partition, ..) => Some(partition.slot),
             Self::Claim(ClaimJobs { partition, .. }) | Self::Trim(partition, _) | Self::Purge(partition, ..) => {
                 Some(partition.slot)
             }
@@ -161,14 +192,26 @@ impl WorkRequest {
             | Self::Retry(id, _)
             | Self::SetBack(id)
             | Self::Deadline(id) => std::slice::from_ref(id),
-            Self::Submit(_) | Self::Trim(..) | Self::PutQueue(..) | Self::Worker(..) => &[],
+            Self::Submit(_)
+            | Self::Trim(..)
+            | Self::PutQueue(..)
+            | Self::Worker(..)
+            | Self::Point(..)
+            | Self::SubmitUntil(..)
+            | Self::FindKeys(..)
+            | Self::Recheck(..) => &[],
         }
     }
 
     /// What it counts for in a log entry.
     pub fn bytes(&self) -> usize {
         match self {
-            Self::Submit(submit) => submit.jobs.iter().map(|job| job.spec.bytes() + job.work.len()).sum(),
+            Self::Point(.., keys) => keys.len() * NAMED_JOB_BYTES,
+            Self::FindKeys(_, keys) => keys.len() * NAMED_JOB_BYTES,
+            Self::Recheck(.., found) => found.len() * NAMED_JOB_BYTES,
+            Self::Submit(submit) | Self::SubmitUntil(submit, _) => {
+                submit.jobs.iter().map(|job| job.spec.bytes() + job.work.len()).sum()
+            }
             Self::Heartbeat(_, progress) => progress.as_ref().map_or(0, Bytes::len),
             Self::Finish(_, finish) => finish.output.bytes() + finish.error.len(),
             _ => self.jobs().len().max(1) * NAMED_JOB_BYTES,
@@ -177,7 +220,7 @@ impl WorkRequest {
 
     /// Whether it brings work that a busy node, or one whose disk is nearly full, may refuse.
     pub fn is_new(&self) -> bool {
-        matches!(self, Self::Submit(_) | Self::Retry(..))
+        matches!(self, Self::Submit(_) | Self::Retry(..) | Self::Point(..) | Self::SubmitUntil(..))
     }
 }
 
@@ -205,6 +248,9 @@ pub enum WorkReply {
         drain: Option<Drain>,
         is_back: bool,
     },
+    /// One for each key, in their order; as the next one.
+    Pointed(Vec<KeyAt>),
+    Found(Vec<KeyFound>),
     Refused(WorkRefusal),
 }
 
@@ -228,6 +274,8 @@ pub enum WorkRefusal {
     /// A task has handed the job over, and decides itself what follows.
     OfTask,
     NoRoom,
+    /// No job here has its deduplication key, and the key's home does not let it be stored here now; or it is behind such a job.
+    Misplaced,
     /// There are so many of these, and may be no more.
     Limit(u64, &'static str),
 }

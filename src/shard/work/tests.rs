@@ -19,7 +19,7 @@ use crate::store::work_keys::WorkKey;
 use crate::store::work_rows::{KeyKind, LaneRow, PartitionRow};
 use crate::task::{ClientNumber, GroupId, Headers, Resources, Retry, Tags};
 
-const OWNER: Owner = Owner { client: ClientNumber(2), namespace: NamespaceId(3) };
+pub(super) const OWNER: Owner = Owner { client: ClientNumber(2), namespace: NamespaceId(3) };
 const PER_KEY: u32 = 2;
 
 fn partition() -> Partition {
@@ -62,14 +62,14 @@ impl World {
         Ok(world)
     }
 
-    fn rows(&self) -> impl Iterator<Item = (WorkKey, &[u8])> {
+    pub(super) fn rows(&self) -> impl Iterator<Item = (WorkKey, &[u8])> {
         self.rows.0.iter().filter_map(|(key, value)| match parse_state(key.as_ref()).expect("a key of ours").1 {
             Parsed::Work(key) => Some((key, &value[..])),
             _ => None,
         })
     }
 
-    fn jobs(&self) -> BTreeMap<TaskId, JobRow> {
+    pub(super) fn jobs(&self) -> BTreeMap<TaskId, JobRow> {
         self.rows()
             .filter_map(
                 |(key, value)| if let WorkKey::Job(id) = key { Some((id, decode(value).unwrap())) } else { None },
@@ -122,14 +122,18 @@ impl World {
         }
     }
 
-    fn step(&mut self, later_ms: u64, request: WorkRequest) -> Result<(), String> {
+    pub(super) fn writing(format: Format) -> Self {
+        Self { meta: ShardMetaRow { format, ..ShardMetaRow::default() }, ..Self::default() }
+    }
+
+    pub(super) fn reply(&mut self, later_ms: u64, request: WorkRequest) -> WorkReply {
         let (now_ms, entry) =
             (self.meta.now_ms + later_ms, Applied { term: 1 + self.elections, index: self.log.len() as u64 });
         let batch = Batch {
-            format: Format::QUEUES,
+            format: self.meta.format.max(Format::QUEUES),
             entry,
             now_ms,
-            requests: vec![Request::Work(Box::new(request.clone()))],
+            requests: vec![Request::Work(Box::new(request))],
             ..Batch::default()
         };
         self.log.push(batch.encode(0));
@@ -137,6 +141,12 @@ impl World {
         let reply = shard::apply(GroupId(1), &mut overlay, &mut self.meta, batch).unwrap().replies.remove(0);
         self.rows.store(overlay.into_writes());
         let Reply::Work(reply) = reply else { panic!("{reply:?}") };
+        reply
+    }
+
+    fn step(&mut self, later_ms: u64, request: WorkRequest) -> Result<(), String> {
+        let reply = self.reply(later_ms, request.clone());
+        let now_ms = self.meta.now_ms;
         match (request, reply) {
             (_, WorkReply::Claimed(claimed)) => {
                 for (id, job) in claimed {

@@ -4174,7 +4174,7 @@ pub struct NewJob {
     #[prost(uint64, tag = "10")]
     pub timeout_ms: u64,
     /// Each key has at most 256 bytes. While a job with this key is kept in the queue, ended or not, submitting it again answers with that job.
-    /// In a queue with several partitions, only if its other two keys are the same as well.
+    /// Its other keys may differ then, in a queue with several partitions since the cluster writes format 17.
     #[prost(string, tag = "11")]
     pub dedup_key: ::prost::alloc::string::String,
     /// The same, but only until that job has ended.
@@ -5127,7 +5127,7 @@ pub struct PartitionRequest {
     /// The version of the queue's settings that the node must know before it answers.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    #[prost(oneof = "partition_request::Ask", tags = "4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "partition_request::Ask", tags = "4, 5, 6, 7, 8, 9, 10")]
     pub ask: ::core::option::Option<partition_request::Ask>,
 }
 /// Nested message and enum types in `PartitionRequest`.
@@ -5140,6 +5140,66 @@ pub mod partition_request {
         /// The task that hands them over, if there is one.
         #[prost(string, tag = "2")]
         pub task_id: ::prost::alloc::string::String,
+        /// Empty, or one for each job: it is stored only while the partition's time is before this, and else only looked for.
+        #[prost(uint64, repeated, tag = "3")]
+        pub until_ms: ::prost::alloc::vec::Vec<u64>,
+    }
+    /// About deduplication keys whose jobs may lie in another partition than their home. Since the cluster writes format 17.
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Keys {
+        #[prost(enumeration = "keys::Step", tag = "1")]
+        pub step: i32,
+        #[prost(message, repeated, tag = "2")]
+        pub keys: ::prost::alloc::vec::Vec<super::JobKey>,
+        #[prost(uint32, tag = "3")]
+        pub partition: u32,
+    }
+    /// Nested message and enum types in `Keys`.
+    pub mod keys {
+        #[allow(clippy::all)]
+        #[derive(
+            Clone,
+            Copy,
+            Debug,
+            PartialEq,
+            Eq,
+            Hash,
+            PartialOrd,
+            Ord,
+            ::prost::Enumeration
+        )]
+        #[repr(i32)]
+        pub enum Step {
+            /// Which of them have a job here?
+            Find = 0,
+            /// To their home: where is each job, or until when may it be stored in the partition that comes with its key?
+            Point = 1,
+            /// To their home: this is what `partition` has found.
+            Recheck = 2,
+        }
+        impl Step {
+            /// String value of the enum field names used in the ProtoBuf definition.
+            ///
+            /// The values are not transformed in any way and thus are considered stable
+            /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+            pub fn as_str_name(&self) -> &'static str {
+                match self {
+                    Self::Find => "FIND",
+                    Self::Point => "POINT",
+                    Self::Recheck => "RECHECK",
+                }
+            }
+            /// Creates an enum from field names used in the ProtoBuf definition.
+            pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+                match value {
+                    "FIND" => Some(Self::Find),
+                    "POINT" => Some(Self::Point),
+                    "RECHECK" => Some(Self::Recheck),
+                    _ => None,
+                }
+            }
+        }
     }
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5172,7 +5232,25 @@ pub mod partition_request {
         Put(super::QueueSettings),
         #[prost(bool, tag = "9")]
         LookUp(bool),
+        #[prost(message, tag = "10")]
+        Keys(Keys),
     }
+}
+/// A deduplication key, in what partitions say to each other.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobKey {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub hash: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// Until when its job may be stored, or when it was looked for; Unix milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub at_ms: u64,
+    /// A job has it.
+    #[prost(bool, tag = "4")]
+    pub held: bool,
 }
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5202,6 +5280,11 @@ pub struct PartitionResponse {
     /// As in Queue.
     #[prost(uint64, optional, tag = "10")]
     pub oldest_ms: ::core::option::Option<u64>,
+    #[prost(message, repeated, tag = "11")]
+    pub keys: ::prost::alloc::vec::Vec<JobKey>,
+    /// Positions of the jobs that were refused because the home of their deduplication key has to be asked.
+    #[prost(uint32, repeated, tag = "12")]
+    pub misplaced: ::prost::alloc::vec::Vec<u32>,
 }
 /// One version of a definition.
 #[allow(clippy::all)]

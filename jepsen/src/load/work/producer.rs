@@ -53,7 +53,11 @@ fn turn(producer: &mut Worker) -> Vec<Ask> {
         4 => several(2, Due::In(0), Some(Key::Unique(key))),
         5 => {
             let token = shared.token();
-            vec![submit(token, Due::In(0), Some(Key::Dedup(token.to_string()))); 2]
+            let mut any_key = || match rng.random_range(0..4) {
+                0 => Key::Dedup(token.to_string()),
+                other => Key::DedupAndUnique(token.to_string(), format!("{token}-{other}")),
+            };
+            (0..2).map(|_| submit(token, Due::In(0), Some(any_key()))).collect()
         }
         6 => vec![Ask::HandOver { token: shared.token(), queue: queue.to_owned(), occurrences: 1 }],
         _ => {

@@ -161,6 +161,7 @@ fn new_job(token: Token, due: Due, priority: u32, key: Option<Key>) -> proto::Ne
     }
     match key {
         Some(Key::Dedup(key)) => job.dedup_key = key,
+        Some(Key::DedupAndUnique(dedup, unique)) => (job.dedup_key, job.unique_key) = (dedup, unique),
         Some(Key::Unique(key)) => job.unique_key = key,
         Some(Key::Concurrency(key)) => job.concurrency_key = key,
         None => {}
