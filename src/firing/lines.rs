@@ -245,6 +245,21 @@ mod tests {
     }
 
     #[test]
+    fn a_burst_is_alone_until_another_client_has_something_due() {
+        let (mut lines, mut pace) = (Lines::default(), Pace::new(10_000));
+        let mut is_alone_after = |now_ms, client, due, room| {
+            pace.advance(now_ms);
+            lines.pass((0..due).map(|n| (now_ms, Timer::new(id(n), ClientNumber(client)))).collect(), room, &mut pace);
+            lines.is_lone_burst(&pace)
+        };
+        assert!(!is_alone_after(100, 1, 10, 1), "a few are no burst");
+        assert!(is_alone_after(100, 1, 9_000, 1));
+        assert!(!is_alone_after(100, 2, 1, 0), "the other client is in line");
+        assert!(!is_alone_after(100, 2, 0, 2), "it has just had its turn");
+        assert!(is_alone_after(100 + PACED_FOR_MS, 1, 0, 1));
+    }
+
+    #[test]
     fn a_timer_is_known_by_its_id() {
         assert_eq!(Timer::new(id(1), ClientNumber(7)), Timer::from(id(1)));
         assert_ne!(Timer::from(id(1)), Timer::from(id(2)));
