@@ -35,6 +35,23 @@ async function frameTime(element) {
   return frames.sort((a, b) => a - b)[113];
 }
 
+/** The bytes of what is alive in a page, by V8's kinds of objects. */
+async function heapByKind(tools) {
+  const chunks = [];
+  const add = ({ chunk }) => chunks.push(chunk);
+  tools.on("HeapProfiler.addHeapSnapshotChunk", add);
+  await tools.send("HeapProfiler.takeHeapSnapshot");
+  tools.off("HeapProfiler.addHeapSnapshotChunk", add);
+  const { snapshot, nodes } = JSON.parse(chunks.join(""));
+  const { node_fields: fields, node_types: types } = snapshot.meta;
+  const bytes = {};
+  for (let at = 0; at < nodes.length; at += fields.length) {
+    const kind = types[0][nodes[at + fields.indexOf("type")]];
+    bytes[kind] = (bytes[kind] ?? 0) + nodes[at + fields.indexOf("self_size")];
+  }
+  return bytes;
+}
+
 export function speed() {
   story("the first page is small and soon complete", async ({ page, open }, test) => {
     const tools = await page.context().newCDPSession(page);
@@ -115,10 +132,13 @@ export function speed() {
     }
     await open("");
     const tools = await page.context().newCDPSession(page);
+    let kinds;
+    // Two kinds are shown and not counted. Compiled code grows for a quarter of an hour, as functions get hot. And "native", which
+    // is outside the heap of JavaScript, has the debugger's own record of every request: 300 bytes each.
     async function usedBytes() {
       await setTimeout(500);
-      await tools.send("HeapProfiler.collectGarbage");
-      return (await tools.send("Runtime.getHeapUsage")).usedSize;
+      kinds = await heapByKind(tools);
+      return Object.values(kinds).reduce((sum, bytes) => sum + bytes) - kinds.code - (kinds.native ?? 0);
     }
     const [began, heap, rates] = [performance.now(), [], []];
     const elapsed = () => (performance.now() - began) / 1000;
@@ -127,7 +147,10 @@ export function speed() {
       await setTimeout(1000 * Math.max(0, due - elapsed()));
       heap.push(await medianOfThree(usedBytes));
       rates.push(Math.round(2 * (await api("GET activity")).per_second.fired));
-      test.diagnostic(`after ${Math.round(elapsed())} s: heap ${heap.at(-1) >> 10} KB, ${rates.at(-1)} events a second`);
+      // Not a diagnostic, which would be shown only when the hour is over.
+      const shown = Object.entries(kinds).map(([kind, bytes]) => `${kind} ${bytes >> 10}`);
+      console.error(`after ${Math.round(elapsed())} s: heap ${heap.at(-1) >> 10} KB, ${rates.at(-1)} events a second`);
+      console.error(`  KB: ${shown.join(", ")}`);
     }
     test.diagnostic(`events a second: ${median(rates)} reached (median), ${EVENTS_A_SECOND} asked for`);
     // The last sample against the first, so that all of a steady leak counts.
