@@ -209,6 +209,18 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_pointer_from_a_time_that_was_set_back_holds_its_key_no_longer_than_another() {
+        let (mut world, key) = (World::writing(Format::POINTERS), KeyKind::Dedup.of("a").unwrap());
+        world.reply(9_000_000, WorkRequest::Point(OWNER.namespace, "q".parse().unwrap(), HOME, vec![(key, 1)]));
+        world.meta.now_ms = 0;
+        for (later_ms, removed) in [(1, 0), (OPEN_MS - 1, 0), (1, 1)] {
+            let found = vec![KeyFound { key, is_held: false, at_ms: world.meta.now_ms + later_ms }];
+            let reply = world.reply(later_ms, WorkRequest::Recheck(partition(HOME), 1, found));
+            assert_eq!(reply, WorkReply::Changed(removed), "at {} ms", world.meta.now_ms);
+        }
+    }
+
+    #[test]
     fn a_job_that_is_stored_after_its_time_is_found() {
         sabotage::on_this_thread(&[Fault::StoreLate]);
         let is_found = rounds(30).any(|seed| play(1_000, &mut seed.rng()).is_err());

@@ -41,7 +41,7 @@ pub(crate) fn replayed(log: &[Bytes]) -> MemoryRows {
 #[derive(Default)]
 pub(crate) struct World {
     rows: MemoryRows,
-    meta: ShardMetaRow,
+    pub(super) meta: ShardMetaRow,
     elections: u64,
     pub log: Vec<Bytes>,
     /// Every lease that was given.
