@@ -34,8 +34,14 @@ pub(crate) struct Shared {
     pub hand_back: CancellationToken,
 }
 
-/// Sees a job through that was claimed by a poll sent at `polled`.
-pub(crate) async fn run(shared: &Shared, runner: Arc<impl Runner>, claim: proto::Lease, polled: Duration) {
+/// Sees a job through that was claimed by a poll sent at `polled`. `worked` is called between the end of the work and the report.
+pub(crate) async fn run(
+    shared: &Shared,
+    runner: Arc<impl Runner>,
+    claim: proto::Lease,
+    polled: Duration,
+    worked: impl FnOnce(),
+) {
     let details = claim.job.unwrap_or_default();
     let proto::Headers { correlation_id, traceparent, .. } = details.headers.clone().unwrap_or_default();
     let proto::Job { job_id, queue, attempt, .. } = &details;
@@ -49,7 +55,7 @@ pub(crate) async fn run(shared: &Shared, runner: Arc<impl Runner>, claim: proto:
     let (log, chunks) = Log::new();
     let lease = watch::Sender::new(lease);
     let job = Job(Arc::new(Claimed { details, token: claim.token, lease, progress: Default::default(), log }));
-    Run { shared, job }.see_through(runner, chunks).instrument(span).await;
+    Run { shared, job }.see_through(runner, chunks, worked).instrument(span).await;
 }
 
 struct Run<'a> {
@@ -58,7 +64,12 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    async fn see_through(&self, runner: Arc<impl Runner>, chunks: mpsc::Receiver<proto::LogChunk>) {
+    async fn see_through(
+        &self,
+        runner: Arc<impl Runner>,
+        chunks: mpsc::Receiver<proto::LogChunk>,
+        worked: impl FnOnce(),
+    ) {
         // A poll that was held up on its way proves little of the lease.
         if self.left() < self.lease().length / 2 {
             self.beat().await;
@@ -69,6 +80,7 @@ impl Run<'_> {
             never = self.keep_beating() => match never {},
             outcome = self.work(runner, chunks) => outcome,
         };
+        worked();
         let Some(report) = self.report(outcome) else {
             return tracing::error!("the work may still be going on; its lease is left to run out");
         };

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use boomerang_client::{ClientError, Options};
 use boomerang_task::Invalid;
-use boomerang_task::locks::Mutex;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -29,12 +29,29 @@ const SHORT_WAIT: Duration = Duration::from_millis(500);
 const LAST_ANSWER_WITHIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
+/// The jobs that a worker holds, by id and token. Those that take a slot have their needs; of the others only the report is open.
+type Held = watch::Sender<BTreeMap<(String, String), Option<proto::Resources>>>;
+
+/// A job's entry among the held ones, which goes when this is dropped.
+struct Holding(Held, (String, String));
+
+impl Holding {
+    fn set(&self, needs: Option<proto::Resources>) {
+        self.0.send_modify(|held| drop(held.insert(self.1.clone(), needs)));
+    }
+}
+
+impl Drop for Holding {
+    fn drop(&mut self) {
+        self.0.send_modify(|held| drop(held.remove(&self.1)));
+    }
+}
+
 /// A worker, which runs once.
 pub struct Worker {
     shared: Arc<Shared>,
     polls: Link,
-    /// The needs of the running jobs, by id and token.
-    running: Arc<Mutex<BTreeMap<(String, String), proto::Resources>>>,
+    held: Held,
     stopping: CancellationToken,
     /// Cuts the wait for running jobs short.
     hurry: CancellationToken,
@@ -47,7 +64,7 @@ impl Worker {
         let link = || Link::new(&options);
         let shared = Arc::new(Shared { settings, control: link(), logs: link(), hand_back: CancellationToken::new() });
         let hurry = CancellationToken::new();
-        Ok(Self { stopping: hurry.child_token(), hurry, shared, polls: link(), running: Arc::default() })
+        Ok(Self { stopping: hurry.child_token(), hurry, shared, polls: link(), held: Held::default() })
     }
 
     /// Takes no more jobs; those that run have [`Settings::shutdown_timeout`] to end.
@@ -119,11 +136,11 @@ impl Worker {
     }
 
     fn load(&self) -> proto::WorkerLoad {
-        let running = self.running.lock();
+        let held = self.held.borrow();
         proto::WorkerLoad {
-            cpu_millis: running.values().map(|needs| needs.cpu_millis).fold(0, u32::saturating_add),
-            memory_bytes: running.values().map(|needs| needs.memory_bytes).fold(0, u64::saturating_add),
-            job_ids: running.keys().take(JOBS_MAX).map(|(job_id, _)| job_id.clone()).collect(),
+            cpu_millis: held.values().flatten().map(|needs| needs.cpu_millis).fold(0, u32::saturating_add),
+            memory_bytes: held.values().flatten().map(|needs| needs.memory_bytes).fold(0, u64::saturating_add),
+            job_ids: held.keys().take(JOBS_MAX).map(|(job_id, _)| job_id.clone()).collect(),
         }
     }
 
@@ -136,30 +153,43 @@ impl Worker {
         }
     }
 
+    /// A slot is free while its job's report is on its way, but reports must not pile up.
+    fn free_slots(&self) -> usize {
+        let (held, concurrency) = (self.held.borrow(), self.shared.settings.concurrency as usize);
+        concurrency.saturating_sub(held.values().flatten().count()).min((2 * concurrency).saturating_sub(held.len()))
+    }
+
     async fn work(&self, runner: Arc<impl Runner>) {
-        let mut runs = JoinSet::new();
+        let (mut runs, mut changes) = (JoinSet::new(), self.held.subscribe());
         while !self.stopping.is_cancelled() {
             while runs.try_join_next().is_some() {}
-            let slots = (self.shared.settings.concurrency as usize).saturating_sub(runs.len());
+            changes.mark_unchanged();
+            let slots = self.free_slots();
             if slots == 0 {
-                self.stopping.run_until_cancelled(runs.join_next()).await;
+                self.stopping.run_until_cancelled(changes.changed()).await;
                 continue;
             }
             let Some((polled, claims)) = self.claim(slots).await else { break };
             for claim in claims {
                 let Some(job) = &claim.job else { continue };
-                let key = (job.job_id.clone(), claim.token.clone());
-                self.running.lock().insert(key.clone(), job.needs.clone().unwrap_or_default());
-                let (shared, runner, running) = (self.shared.clone(), runner.clone(), self.running.clone());
+                let holding = Holding(self.held.clone(), (job.job_id.clone(), claim.token.clone()));
+                holding.set(Some(job.needs.clone().unwrap_or_default()));
+                // The report frees the key. A poll ahead of it would pass over the key's next job for a less urgent one.
+                let frees_slot = job.concurrency_key.is_empty();
+                let (shared, runner) = (self.shared.clone(), runner.clone());
                 runs.spawn(async move {
-                    Box::pin(run::run(&shared, runner, claim, polled)).await;
-                    running.lock().remove(&key);
+                    let worked = || {
+                        if frees_slot {
+                            holding.set(None);
+                        }
+                    };
+                    Box::pin(run::run(&shared, runner, claim, polled, worked)).await;
                 });
             }
         }
         // First, or the last poll would claim what is handed back.
         self.polls.disconnect().await;
-        info!(running = self.running.lock().len(), "stopping");
+        info!(running = self.held.borrow().len(), "stopping");
         let all_ended = async { while runs.join_next().await.is_some() {} };
         let _ = timeout(self.shared.settings.shutdown_timeout, self.hurry.run_until_cancelled(all_ended)).await;
         self.shared.hand_back.cancel();

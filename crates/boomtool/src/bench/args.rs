@@ -35,7 +35,8 @@ Examples:
     /// How fast workers get through jobs, or how soon they have those that come due
     #[command(
         long_about = "How fast workers get through jobs, or how soon they have those that come due.\n\n\
-            Each worker has a connection of its own, claims up to --slots jobs, completes them, and polls again. Without \
+            Each worker has a connection of its own, claims up to --slots jobs, reports them complete, and polls again \
+            while these reports are on their way, as boomerang-worker does. Without \
             --rate the queue is filled first, and 'per_second' is counted from the first poll to the answer to the last \
             completion. With --rate the jobs are submitted ahead and come due evenly, and 'lateness_us' is the time from \
             the due instant until a worker has the answer to its poll; both clocks must agree. 'fired' counts the jobs \

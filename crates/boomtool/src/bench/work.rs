@@ -205,14 +205,15 @@ struct Tally {
 }
 
 impl Crew {
-    /// One worker: it polls, completes all that it got, and polls again, until it is dropped.
+    /// One worker, until it is dropped. Like `boomerang-worker`, it polls again while its reports are on their way.
     async fn work(self: Arc<Self>, client: Client, poll: proto::PollRequest) {
+        let (mut leases, mut arrived_us) = (Vec::new(), 0);
         loop {
-            match client.call(poll.clone()).await {
-                Ok(answer) => {
-                    let arrived_us = now_us();
-                    join_all(answer.leases.into_iter().map(|lease| self.complete(&client, lease, arrived_us))).await;
-                }
+            let reports = join_all(leases.drain(..).map(|lease| self.complete(&client, lease, arrived_us)));
+            let (_, (answer, answered_us)) =
+                tokio::join!(reports, async { (client.call(poll.clone()).await, now_us()) });
+            match answer {
+                Ok(answer) => (leases, arrived_us) = (answer.leases, answered_us),
                 Err(error) => {
                     self.failed(&error);
                     tokio::time::sleep(LOOK_EVERY).await;

@@ -45,3 +45,33 @@ async fn handlers_succeed_fail_panic_and_are_dropped() {
     };
     tokio::join!(worker.run(handlers), story).0.unwrap();
 }
+
+#[tokio::test]
+async fn a_worker_with_one_slot_takes_one_more_job_while_a_report_is_open_unless_that_frees_a_key() {
+    for (concurrency_key, taken) in [("", &["a", "b"][..]), ("key", &["a"])] {
+        let stage = Stage::new().await;
+        stage.played.send_modify(|played| played.deaf = true);
+        let (poll_interval, heartbeat_interval) = (Duration::from_millis(10), Duration::from_millis(100));
+        let settings = Settings { concurrency: 1, poll_interval, heartbeat_interval, ..Default::default() };
+        let worker = Worker::new(stage.options.clone(), settings).unwrap();
+        let call = |job_id: &str| proto::Job {
+            job_id: job_id.into(),
+            concurrency_key: concurrency_key.into(),
+            ..job(proto::Work { handler: "echo".into(), ..Default::default() })
+        };
+        let story = async {
+            for job_id in taken {
+                assert_eq!(stage.run(call(job_id)).await.job_id, *job_id);
+            }
+            stage.submit(call("left"));
+            stage.until("three beats of the worker", |played| played.loads.len() >= 3).await;
+            let played = stage.played.borrow();
+            assert_eq!(played.poll.slots, 0, "it must not poll while the reports of {taken:?} are open");
+            assert_eq!(played.loads[2].job_ids, taken, "its beats name them");
+        };
+        tokio::select! {
+            ended = worker.run(Handlers::default().on("echo", async |job: Job| Ok(job.payload()))) => panic!("{ended:?}"),
+            () = story => {}
+        }
+    }
+}

@@ -20,10 +20,14 @@ pub struct Played {
     pub stale: bool,
     /// Heartbeats get no answer.
     pub silent: bool,
+    /// Reports get no answer.
+    pub deaf: bool,
     /// So many registrations fail.
     pub unready: u32,
     pub promised: Option<Instant>,
     pub poll: proto::PollRequest,
+    /// Of the worker's own beats.
+    pub loads: Vec<proto::WorkerLoad>,
     pub beats: Vec<proto::HeartbeatRequest>,
     pub stdout: String,
     pub stderr: String,
@@ -43,7 +47,10 @@ impl Played {
                 self.unready -= 1;
                 fake::refused(Status::Error, "not yet")
             }
-            Payload::WorkerBeatRequest(_) => Payload::WorkerBeatResponse(Default::default()),
+            Payload::WorkerBeatRequest(beat) => {
+                self.loads.extend(beat.load);
+                Payload::WorkerBeatResponse(Default::default())
+            }
             Payload::PollRequest(poll) => {
                 self.poll = poll;
                 let lease = self.waiting.take().map(|job| {
@@ -75,6 +82,9 @@ impl Played {
             }
             Payload::FinishJobRequest(finish) => {
                 self.finished = Some(finish);
+                if self.deaf {
+                    return None;
+                }
                 Payload::FinishJobResponse(Default::default())
             }
             _ => fake::refused(Status::InvalidRequest, "not played"),
@@ -125,7 +135,7 @@ impl Stage {
     /// Forgets the job before.
     pub fn submit(&self, job: proto::Job) {
         self.played.send_modify(|played| {
-            *played = Played { waiting: Some(job), unready: played.unready, ..Default::default() }
+            *played = Played { waiting: Some(job), unready: played.unready, deaf: played.deaf, ..Default::default() }
         });
     }
 
