@@ -12,7 +12,7 @@ use boomerang_receiver::Receiver;
 use boomerang_task::{Callback, Protocol, Retry};
 use boomerang_testkit::allow_many_files;
 use futures::future::join_all;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpSocket, TcpStream};
 
 const FILES: u32 = 600;
 
@@ -57,7 +57,10 @@ async fn more_connections_than_there_are_files_for_do_no_harm() {
         }
     }
     // One that never reads, by many addresses, each of which is a destination.
-    let silent = TcpListener::bind("0.0.0.0:0").await.unwrap();
+    let silent = TcpSocket::new_v4().unwrap();
+    silent.bind((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
+    // With room for all, or most would hold their turn for the three seconds that connecting may take.
+    let silent = silent.listen(2 * HANGING).unwrap();
     let port = silent.local_addr().unwrap().port();
     let address = |n| SocketAddr::from((Ipv4Addr::from_bits(Ipv4Addr::new(127, 2, 0, 1).to_bits() + n), port));
     register_all(&client, (0..HANGING).map(|n| task(address(n), 0)).collect()).await;
@@ -71,8 +74,15 @@ async fn more_connections_than_there_are_files_for_do_no_harm() {
     for (_, deliveries) in &mut receivers {
         let mut came = HashSet::new();
         while came.len() < 10 {
-            let received = tokio::time::timeout(PATIENCE, deliveries.recv()).await.expect("all of them come").unwrap();
-            came.insert(received.task_id);
+            let Ok(received) = tokio::time::timeout(PATIENCE, deliveries.recv()).await else {
+                let [failed, waiting] =
+                    ["boomerang_failed_attempts_total", "boomerang_waiting"].map(|name| node.metric(name));
+                panic!(
+                    "{} of a receiver's 10 came; {failed} attempts failed, {HANGING} may; {waiting} wait",
+                    came.len()
+                );
+            };
+            came.insert(received.unwrap().task_id);
         }
         most_open = most_open.max(node.open_files());
     }
