@@ -81,6 +81,7 @@ fn a_leader_that_was_paused_does_not_go_on_as_before() {
     let mut cluster = Cluster::with_peers(3, &[]);
     let load = cluster.load(&STEADY);
     cluster.wait_for_count(FIRED, 800);
+    let was_all_registered = cluster.count(REGISTERED) >= 4_000;
     let victim = busiest(&cluster);
     cluster.stop_process(victim);
     // A node that is stopped says nothing, not even how much it has counted.
@@ -91,6 +92,9 @@ fn a_leader_that_was_paused_does_not_go_on_as_before() {
     cluster.continue_process(victim);
     let account = load.finish();
     account.assert_promises();
+    if was_all_registered {
+        account.assert_all_acknowledged();
+    }
     // On a busy machine the load is still registering at the pause, and what it has sent to that node times out.
     for why in account.report["failures"].as_object().unwrap().keys() {
         assert!(why.starts_with("no answer within"), "a pause may only cost answers, but: {why}");
