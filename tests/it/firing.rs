@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use crate::common::PATIENCE;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::tasks::register_all;
+use crate::common::{PATIENCE, now_ms};
 use boomerang_client::{Cancelled, Client, ClientSettings, Credentials, Due, Options, Registration};
 use boomerang_receiver::Receiver;
 use boomerang_task::{Callback, Protocol};
@@ -65,7 +65,12 @@ async fn wheels_that_are_full_leave_nobody_out() {
     let registered = register_all(&client, tasks).await;
     // But for those that are due within the next five seconds, a quarter of the window.
     let timers = tokio::task::block_in_place(|| node.metric("boomerang_wheel_timers"));
-    assert!(timers <= 2_000.0, "{timers} timers, of which there may be 1,000");
+    let soon_until_ms = now_ms() + 5_000;
+    let soon = registered.iter().filter(|registered| registered.due_ms <= soon_until_ms).count();
+    assert!(
+        timers <= (2_000 + soon) as f64,
+        "{timers} timers, of which there may be 1,000 and {soon} that are due soon"
+    );
     let mut expected: HashSet<_> = registered.into_iter().map(|registered| registered.task_id).collect();
     let mut worst = Duration::ZERO;
     while !expected.is_empty() {

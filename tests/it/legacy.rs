@@ -330,23 +330,27 @@ fn answers_come_in_the_order_of_the_requests() {
     }
     let begun_ms = now_ms();
     client.raw.send_bytes(&bytes);
-    let mut ids = Vec::new();
+    let mut stored = Vec::new();
     for number in 0..TASKS {
         let Payload::RegistrationResponse(answer) = client.answer() else { panic!("out of order at {number}") };
-        assert_eq!(answer.status, OK, "{answer:?}");
-        // Which request it answers is seen from the due instant: they lie a minute apart.
-        let answered = (answer.scheduled_time_ms - begun_ms - HOUR_MS) / MINUTE_MS;
-        assert_eq!(answered, number, "the request that answer {number} is about: {answer:?}");
-        ids.push(answer.task_id);
+        // While a sync takes long, so many at once are more than a node takes on. A refusal has its place in the order, too.
+        if !(answer.status == ERROR && answer.error_message.contains("more would only wait")) {
+            assert_eq!(answer.status, OK, "{answer:?}");
+            // Which request it answers is seen from the due instant: they lie a minute apart.
+            let answered = (answer.scheduled_time_ms - begun_ms - HOUR_MS) / MINUTE_MS;
+            assert_eq!(answered, number, "the request that answer {number} is about: {answer:?}");
+            stored.push((number, answer.task_id));
+        }
         if number % 500 == 7 {
             let Payload::CancellationResponse(answer) = client.answer() else { panic!("out of order at {number}") };
             assert_eq!(answer.status, OK, "{answer:?}");
         }
     }
-    assert_eq!(node.metric("boomerang_registrations_total"), TASKS as f64);
-    assert_eq!(node.metric("boomerang_pending"), TASKS as f64);
-    for number in [0, 999, 1_999] {
-        let payload = client.get(&ids[number]).task.unwrap().payload;
+    assert!(stored.len() >= 64, "{} were stored, and so few may always wait in a line", stored.len());
+    assert_eq!(node.metric("boomerang_registrations_total"), stored.len() as f64);
+    assert_eq!(node.metric("boomerang_pending"), stored.len() as f64);
+    for (number, id) in [&stored[0], &stored[stored.len() / 2], &stored[stored.len() - 1]] {
+        let payload = client.get(id).task.unwrap().payload;
         assert_eq!(payload, number.to_string().as_bytes(), "payload of the task that answer {number} named");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use reqwest::{Client, Method, Response, StatusCode};
 use serde_json::{Value, json};
@@ -21,8 +22,20 @@ pub fn client() -> Client {
     Client::new()
 }
 
-/// With the password of the administrator, if there is one.
+/// With the password of the administrator, if there is one. A node that is behind with its work is asked again when it says.
 pub async fn ask(client: &Client, node: SocketAddr, method: Method, path: &str, body: &Value) -> (StatusCode, Value) {
+    let deadline = tokio::time::Instant::now() + PATIENCE;
+    loop {
+        let (status, answer) = ask_once(client, node, method.clone(), path, body).await;
+        let pause = answer["retry_after_ms"].as_u64().filter(|_| answer["code"] == "overloaded");
+        match pause.map(|ms| tokio::time::Instant::now() + Duration::from_millis(ms)) {
+            Some(again) if again < deadline => tokio::time::sleep_until(again).await,
+            _ => return (status, answer),
+        }
+    }
+}
+
+async fn ask_once(client: &Client, node: SocketAddr, method: Method, path: &str, body: &Value) -> (StatusCode, Value) {
     let request = client.request(method, format!("http://{node}{path}")).basic_auth("admin", Some(ADMIN_PASSWORD));
     let request = match body {
         Value::Null => request,

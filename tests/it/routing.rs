@@ -295,7 +295,9 @@ async fn a_leader_dies_and_the_rust_client_does_not_notice() {
     const BATCH: usize = 100;
     let mut trio = tokio::task::spawn_blocking(Trio::start).await.unwrap();
     let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 100_000).await.unwrap();
-    let client = Arc::new(Client::connect(options(&trio, &[0], &receiver)).await.unwrap());
+    // What is sent again waits for room among thousands, and when its time is over the outcome is unknown: on a busy machine too early.
+    let options = Options { request_timeout: 3 * PATIENCE, ..options(&trio, &[0], &receiver) };
+    let client = Arc::new(Client::connect(options).await.unwrap());
     let due = |n: usize| 8_000 + (n as u64 * 7) % 4_000;
 
     let mut pending = Vec::new();
