@@ -60,6 +60,8 @@ pub(super) const AWAITED_MS: u64 = 10_000;
 const EARLY_MS: u64 = 250;
 /// The watermark is asked for this long before something is due.
 const ARM_BEFORE_MS: u64 = 500;
+/// A wheel that has had something to move down for longer than this gets a turn, though nothing is due.
+const BEHIND_MS_MAX: u64 = 60_000;
 
 /// Ids that are due now; those of one client in due order.
 pub type DueIds = Vec<(InstantMs, TaskId)>;
@@ -1221,6 +1223,13 @@ impl Observer for Ledger {
                 | Effect::StillOut(_)
                 | Effect::Trouble(_) => {}
             }
+        }
+        // The clock of a wheel moves only in a turn. While it is far behind, a timer takes twice the memory, and the turn at the first
+        // due instant has to move all of them down, row by row.
+        if let Some(behind_ms) =
+            leading.wheel.next_wake_ms().filter(|at_ms| *at_ms < meta.now_ms.saturating_sub(BEHIND_MS_MAX))
+        {
+            wake_ms = wake_ms.min(behind_ms);
         }
         self.move_in(leading, meta.now_ms);
         leading.tell_come_back();

@@ -513,6 +513,30 @@ fn a_time_that_was_set_back_leaves_no_doubt_of_what_is_new() {
     assert_eq!(bench.ledger.hold(GROUP, TERM, id(1)), Claim::NotDispatched, "it would be marked otherwise");
 }
 
+/// The wheel of a shard that was never armed begins in 1970.
+#[test]
+fn a_wheel_catches_up_with_the_time_before_anything_is_due() {
+    const NOW_MS: InstantMs = 1_800_000_000_000;
+    const TIMERS: u64 = 50_000;
+    let mut bench = Bench::new(FiringSettings::default(), 0);
+    bench.ledger.widen(GROUP, TERM, (NOW_MS + 1_800_000, None)).unwrap();
+    assert_eq!(bench.at(NOW_MS), NOTHING);
+    bench.meta.now_ms = NOW_MS;
+    bench.arm(NOW_MS + 1_000);
+    let ledger = bench.ledger.clone();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let _timers = runtime.enter();
+    for n in 0..TIMERS {
+        bench.schedule(n, NOW_MS + 1_500_000);
+        if n < 10 && tokio_test_poll(ledger.slept())() {
+            assert_eq!(bench.at(NOW_MS), NOTHING);
+        }
+    }
+    let bytes = ledger.counts().wheel_bytes as u64 / TIMERS;
+    assert!(bytes <= 48, "{bytes} bytes for a timer");
+    assert!(!tokio_test_poll(ledger.slept())(), "the driver sleeps again");
+}
+
 /// What came due while nobody led is armed before it leaves: the leader after this one knows by the watermark alone what
 /// may be out.
 #[test]
