@@ -79,9 +79,7 @@ use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use bytes::Bytes;
 use utoipa::OpenApi;
-use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -272,8 +270,13 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(session::from_provider))
 }
 
-/// The description, as it is committed and shown.
+/// The description as it is shown. A test keeps it equal to what follows from the code, which takes megabytes to make.
+const DESCRIPTION: &str = include_str!("../../../docs/openapi.json");
+
+#[cfg(test)]
 fn description() -> String {
+    use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
+
     let mut description = described().into_openapi();
     let scheme = |scheme| SecurityScheme::Http(HttpBuilder::new().scheme(scheme).build());
     let components = description.components.get_or_insert_default();
@@ -304,11 +307,7 @@ pub(super) async fn nothing(uri: Uri) -> Response {
 pub(super) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
     let RestSettings { open, original_web, compat_jobs_timeout_ms, origins, panel } = settings;
     let (routes, _) = described().split_for_parts();
-    let description = Bytes::from(description());
-    let shown = move || {
-        let text = description.clone();
-        async move { ([(header::CONTENT_TYPE, "application/json")], text).into_response() }
-    };
+    let shown = || async { ([(header::CONTENT_TYPE, "application/json")], DESCRIPTION) };
     let routes = layers::compressed(layers::for_browsers(routes));
     // What strangers may see is not compressed for each of them.
     let routes = routes.route("/v1/openapi.json", get(shown)).route("/docs/errors/{code}", get(error_page));
