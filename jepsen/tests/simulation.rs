@@ -44,18 +44,25 @@ const BROKEN_FLOWS: [(Fault, &str); 7] = [
 
 #[test]
 fn a_seed_gives_the_same_history_again_and_another_gives_another() {
-    let hash = |seed| run(seed, &Plan::of(seed)).hash();
     // With replicas that move, and without; with clocks that are wrong, and without.
-    let hashes = [1, 6].map(hash);
     assert!(Plan::of(1).moves && !Plan::of(6).moves);
-    let again = [1, 6].map(hash);
-    if cfg!(tokio_unstable) {
-        assert_eq!(hashes, again);
-    } else {
+    let first = [1, 6].map(|seed| run(seed, &Plan::of(seed)));
+    assert_ne!(first[0].hash(), first[1].hash());
+    if !cfg!(tokio_unstable) {
         // It wakes in an order of its own, see `jepsen::sim`.
-        eprintln!("SKIPPED: tokio is built without its seed: {hashes:?}, then {again:?}");
+        return eprintln!("SKIPPED: tokio is built without its seed");
     }
-    assert_ne!(hashes[0], hashes[1]);
+    first.iter().for_each(assert_repeats);
+}
+
+/// Runs its schedule again, and names the first event that differs.
+fn assert_repeats(first: &Outcome) {
+    let seed = first.seed;
+    let shown = |outcome: &Outcome| outcome.history.events.iter().map(|event| format!("{event:?}")).collect::<Vec<_>>();
+    let (first, again) = (shown(first), shown(&run(seed, &Plan::of(seed))));
+    for number in 0..first.len().max(again.len()) {
+        assert_eq!(first.get(number), again.get(number), "event {number} of seed {seed}, and the same in a second run");
+    }
 }
 
 #[test]

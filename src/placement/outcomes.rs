@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Cluster;
 use crate::firing::NextLeader;
 use crate::propose::{Ask, Proposer};
+use crate::random;
 use crate::shard::Settle;
 use crate::store::codec;
 use crate::task::{GroupId, Pauses};
@@ -65,7 +67,7 @@ impl NextLeader for Outcomes {
             let mut pauses = Pauses::new(PAUSE_MIN, PAUSE_MAX);
             while let Err(why) = self.tell_once(group, &settle).await {
                 tracing::debug!(%group, task = %settle.id, why, "the next leader has not stored how an attempt ended yet");
-                sleep(pauses.next(rand::random())).await;
+                sleep(pauses.next(random::source().random())).await;
             }
         };
         let until = Instant::now() + within;

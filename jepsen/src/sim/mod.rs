@@ -22,15 +22,16 @@
 //! # What repeats
 //!
 //! Everything that is drawn by chance comes from the seed, there is one thread, and time moves only when nobody has anything
-//! left to do. So the same program gives the same history for the same seed; a test compares hashes of runs. Another build
+//! left to do. So the same program gives the same history for the same seed; a test compares two runs. Another build
 //! may give another history for a seed, as may another version of a library. What does not come from the seed: how maps
-//! of the standard library are ordered, and dates in HTTP headers; neither was seen to make a difference. In which order
-//! tokio wakes several that wait for one watch channel did: it has the seed, too, if it is built with
-//! `--cfg tokio_unstable`, as `.cargo/config.toml` says.
+//! of the standard library are ordered, and dates in HTTP headers; neither was seen to make a difference. The machine's
+//! clock did, through HTTP/2: [`frames`] keeps that out. So did the order in which tokio wakes several that wait for one
+//! watch channel: it has the seed, too, if it is built with `--cfg tokio_unstable`, as `.cargo/config.toml` says.
 
 mod clients;
 mod door;
 mod faults;
+mod frames;
 mod many;
 mod net;
 mod node;

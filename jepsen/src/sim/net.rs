@@ -29,6 +29,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, Sleep};
 
+use super::frames::Frames;
+
 pub type NodeId = u64;
 /// One start of a node.
 pub type LifeId = u64;
@@ -250,8 +252,9 @@ impl Net {
         };
         let (there, back) = (pipe(from, to, seed), pipe(to, from, seed + 1));
         drop(inner);
-        let ours = Socket { net: self.clone(), read: back.clone(), write: there.clone(), sleep: None };
-        let theirs = Socket { net: self.clone(), read: there, write: back, sleep: None };
+        let socket = |read, write, frames| Socket { net: self.clone(), read, write, sleep: None, frames };
+        let ours = socket(back.clone(), there.clone(), Frames::of_client());
+        let theirs = socket(there, back, Frames::of_server());
         accept.send(Wire::new(theirs)).map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
         Ok(Wire::new(ours))
     }
@@ -288,6 +291,8 @@ struct Socket {
     write: Arc<Mutex<Pipe>>,
     /// Until the next bytes arrive.
     sleep: Option<Pin<Box<Sleep>>>,
+    /// Of what is written.
+    frames: Frames,
 }
 
 impl AsyncRead for Socket {
@@ -332,7 +337,12 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut pipe = lock(&self.write);
+        let socket = self.get_mut();
+        let kept = socket.frames.without_repeated_resets(bytes);
+        if kept.is_empty() {
+            return Poll::Ready(Ok(bytes.len()));
+        }
+        let mut pipe = lock(&socket.write);
         match pipe.end {
             Some(End::Broken | End::Closed) => return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into())),
             // Into the void.
@@ -340,10 +350,10 @@ impl AsyncWrite for Socket {
             None => {}
         }
         let link = pipe.link();
-        let latency = self.net.latency(link, &mut pipe.rng);
+        let latency = socket.net.latency(link, &mut pipe.rng);
         let at = pipe.last_at.max(Instant::now() + latency);
         pipe.last_at = at;
-        pipe.queue.push_back((at, Bytes::copy_from_slice(bytes)));
+        pipe.queue.push_back((at, kept.into()));
         pipe.wake();
         Poll::Ready(Ok(bytes.len()))
     }

@@ -158,7 +158,7 @@ impl Router {
         let here = self.cluster.node_id();
         let holders = table.get(&group)?.replicas.iter().map(|at| at.node_id);
         let others: Vec<u64> = holders.filter(|node_id| *node_id != here && Some(*node_id) != past).collect();
-        (!others.is_empty()).then(|| others[rand::random_range(0..others.len())])
+        (!others.is_empty()).then(|| others[random::source().random_range(0..others.len())])
     }
 
     /// Another node has said who leads `group`.
@@ -319,7 +319,7 @@ impl Patience {
     /// Waits for an event, or for a moment. False when it has been long enough.
     pub async fn wait_for(&mut self, event: impl Future) -> bool {
         let left = self.until.saturating_duration_since(Instant::now());
-        let pause = self.pauses.next(rand::random()).min(left);
+        let pause = self.pauses.next(random::source().random()).min(left);
         let _ = tokio::time::timeout(pause, event).await;
         !left.is_zero()
     }
@@ -330,7 +330,7 @@ impl Patience {
         if left.is_zero() {
             return false;
         }
-        router.changed(group, self.pauses.next(rand::random()).min(left)).await;
+        router.changed(group, self.pauses.next(random::source().random()).min(left)).await;
         true
     }
 }
