@@ -20,6 +20,7 @@ use boomerang_client::{
 use boomerang_task::locks::Mutex;
 use boomerang_task::{Callback, Protocol};
 use boomerang_wire::proto::cluster_group::State;
+use etcd_client::{AlarmAction, AlarmType};
 use tokio::time::MissedTickBehavior;
 
 const SHARDS: &str = "4";
@@ -425,6 +426,32 @@ fn a_cluster_grows_from_one_to_three_to_five_and_shrinks_to_one() {
     assert_eq!(code, Some(0), "{said}");
     world.wait_until_on(3, &[3, 5], 2);
     load.judge();
+}
+
+/// An etcd that has no space refuses writes and keeps leases alive, so that the controller keeps its key.
+#[test]
+fn the_controller_goes_on_after_a_write_that_failed() {
+    let etcd = Etcd::start();
+    let flags = |id| in_etcd(&etcd, id, &["--node-grace", "2s", "--bootstrap-expect", "4"]);
+    let mut world = World::start(&[1, 2, 3, 4].map(flags));
+    world.wait_until_on(1, &[1, 2, 3, 4], 3);
+    let no_space = |world: &World, action| {
+        world.runtime.block_on(async {
+            let mut client = etcd_client::Client::connect([etcd.url()], None).await.unwrap();
+            client.alarm(action, AlarmType::Nospace, None).await.unwrap();
+        });
+    };
+    no_space(&world, AlarmAction::Activate);
+    let has_been_controller = |node: &NodeProcess| node.log().contains("this node is the controller");
+    let lost = *world.nodes.iter().find(|(_, node)| !has_been_controller(node)).expect("there is one controller").0;
+    world.nodes.remove(&lost).unwrap().kill();
+    wait_for("a write fails", || {
+        let has_failed = |node: &NodeProcess| node.log().contains("database space exceeded");
+        world.nodes.values().any(has_failed).then_some(()).ok_or("none has")
+    });
+    no_space(&world, AlarmAction::Deactivate);
+    let rest: Vec<u64> = world.nodes.keys().copied().collect();
+    world.wait_until_on(rest[0], &rest, 3);
 }
 
 #[test]

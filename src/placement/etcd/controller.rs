@@ -83,20 +83,28 @@ impl Controller {
     }
 
     async fn term(&mut self, lease: i64) -> Result<(), EtcdError> {
-        let free = |view: &Arc<View>| view.config.is_some() && view.controller.is_none();
+        // After an error or a panic the key is still this node's, for as long as its lease: nobody else would go on.
+        let here = self.cluster.node_id();
+        let is_our_turn = |view: &Arc<View>| {
+            view.config.is_some() && view.controller.as_ref().is_none_or(|holder| holder.value.node_id == here)
+        };
         let mut registration = self.registration.clone();
-        tokio::select! {
-            free = self.views.wait_for(free) => drop(free.map_err(|_| EtcdError::Failed("nobody watches".into()))?),
+        let held_since = tokio::select! {
+            view = self.views.wait_for(is_our_turn) => {
+                let view = view.map_err(|_| EtcdError::Failed("nobody watches".into()))?;
+                view.controller.as_ref().map(|holder| holder.created)
+            }
             _ = registration.changed() => return Ok(()),
-        }
+        };
         let mut client = self.link.connect().await?;
-        let Some(revision) = self.campaign(&mut client, lease).await? else {
+        let revision = if held_since.is_some() { held_since } else { self.campaign(&mut client, lease).await? };
+        let Some(revision) = revision else {
             // Somebody else was quicker; the view will say so.
             let _ = timeout(LOOK_EVERY, self.views.changed()).await;
             return Ok(());
         };
         tracing::info!("this node is the controller");
-        let mut seen = false;
+        let mut seen = held_since.is_some();
         let mut said = None;
         loop {
             let view = self.views.borrow_and_update().clone();
@@ -186,7 +194,8 @@ impl Controller {
         };
         let rows: Vec<(GroupId, GroupRow)> = rows.into_iter().collect();
         for rows in rows.chunks(ROWS_AT_A_TIME) {
-            if !self.write(client, view, revision, rows).await? {
+            let written = self.write(client, view, revision, rows).await;
+            if !written.inspect_err(|error| tracing::warn!(%error, "etcd has not confirmed new rows; trying again"))? {
                 tracing::debug!("somebody has changed a row, or the controller is another");
                 break;
             }
