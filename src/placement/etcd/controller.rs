@@ -71,7 +71,10 @@ impl Controller {
     /// Until it is dropped: waits for its turn, and does the work while it has it.
     pub async fn run(mut self) {
         let mut pauses = backoff();
-        while let Some(lease) = lease_of(&mut self.registration).await {
+        // A node that stops ends its registration first, and each term would end at once.
+        while let Some(lease) = lease_of(&mut self.registration).await
+            && self.registration.has_changed().is_ok()
+        {
             match self.term(lease).await {
                 Ok(()) => pauses = backoff(),
                 Err(error) => {
