@@ -146,7 +146,7 @@ impl From<AuthError> for Problem {
             | AuthError::NoRoleIn(..) => Code::Unauthorized,
             AuthError::PasswordTooLong(_) | AuthError::PasswordEmpty | AuthError::Invalid(_) => Code::InvalidRequest,
             AuthError::Store(_) => Code::Failed,
-            AuthError::Busy | AuthError::TooManyFailures(_) => Code::Overloaded,
+            AuthError::Busy | AuthError::NobodyToAsk | AuthError::TooManyFailures(_) => Code::Overloaded,
         };
         Self::new(code, error.to_string())
     }

@@ -1,8 +1,8 @@
 //! Passwords, API keys and certificates.
 //!
-//! Clients and keys live in the cluster's own group, of which every node holds a replica, so nobody else is asked. A
-//! replica may be a little behind: before somebody is turned away, the leader is asked what it has stored, and this node checks
-//! by that. Passwords and keys themselves go to no other node.
+//! Clients and keys live in the cluster's own group, of which a node holds a replica, so nobody else is asked. A replica may
+//! be a little behind, and a node that is new or drained has none: before somebody is turned away, the leader is asked what it
+//! has stored, and this node checks by that. Passwords and keys themselves go to no other node.
 //! Few passwords are checked at a time (see [`super::passwords`]), and who has been wrong too often waits before it is heard
 //! again (see [`super::failures`]). A password that was right is remembered, so that it is checked once and not with each
 //! connection: after a failover all clients come at once. An API key is 256 random bits; one fast hash protects it.
@@ -71,6 +71,8 @@ pub enum AuthError {
     CertificateExpired,
     #[error("too many logins wait to be looked at; this one was not")]
     Busy,
+    #[error("this node is new or drained, and cannot ask the others now who is registered; try again, or use another")]
+    NobodyToAsk,
     #[error("too many logins have failed from this address, or as this client; nothing was looked at")]
     TooManyFailures(Duration),
     #[error("password: {0} bytes, the limit is {PASSWORD_BYTES_MAX}")]
@@ -150,11 +152,14 @@ pub struct Stored {
 
 stored! { Option<Stored>: "what is stored of a client" }
 
+/// What the leader of group 0 has stored about somebody, and how far it had applied the group by then.
+pub type LeaderSays = Result<(Option<Stored>, u64), AuthError>;
+
 impl AuthError {
     /// After which time it may be different.
     pub fn again_after(&self) -> Option<Duration> {
         match self {
-            AuthError::Busy => Some(PASSWORDS_AGAIN_AFTER),
+            AuthError::Busy | AuthError::NobodyToAsk => Some(PASSWORDS_AGAIN_AFTER),
             AuthError::TooManyFailures(wait) => Some(*wait),
             _ => None,
         }
@@ -215,6 +220,10 @@ impl Right {
             marks.clear();
         }
         marks.insert(mark, password_hash);
+    }
+
+    fn forget(&self, mark: &Mark) {
+        self.marks.lock().remove(mark);
     }
 }
 
@@ -313,9 +322,9 @@ impl Auth {
     }
 
     /// Whether somebody at this address is who it claims to be: by what this node knows, or else by what the leader of
-    /// group 0 does, which `ask` asks, with how far it had applied the group; `None` when there is nobody to ask.
+    /// group 0 does, which `ask` asks; `None` when this node is that leader.
     /// `certified`: it comes by certificate, which proves the name and not that anybody is registered under it.
-    pub async fn identify<A: Future<Output = Option<(Option<Stored>, u64)>>>(
+    pub async fn identify<A: Future<Output = LeaderSays>>(
         &self,
         handshake: &AuthHandshake,
         certified: Option<&Certified>,
@@ -353,7 +362,7 @@ impl Auth {
     }
 
     /// By a password, a ticket or a key.
-    async fn by_secret<A: Future<Output = Option<(Option<Stored>, u64)>>>(
+    async fn by_secret<A: Future<Output = LeaderSays>>(
         &self,
         handshake: &AuthHandshake,
         who: Who,
@@ -379,14 +388,38 @@ impl Auth {
             return Ok((identity, 0));
         }
         let turn = mark.map(|mark| Turn::of(&self.checking, mark));
-        let _waited = match &turn {
+        let waited = match &turn {
             Some(turn) => Some(turn.lock.lock().await),
             None => None,
         };
-        match known()? {
-            Some(identity) => Ok((identity, 0)),
-            None => self.try_to_identify(handshake, &who, here.clone(), from, now_ms, ask).await,
+        if let Some(identity) = known()? {
+            return Ok((identity, 0));
         }
+        let was_right = |mark: &Mark| {
+            let is_guessed_at = |client| self.failures.lock().is_guessed_at(from, client, now_ms);
+            here.is_none() && self.right.knows(mark) && !who.client().is_some_and(is_guessed_at)
+        };
+        match (mark.filter(was_right), ask(who.clone())) {
+            // Without a replica of group 0 sessions are short, and all clients come again and again: too often for hashing.
+            (Some(mark), Some(asked)) => {
+                drop(waited);
+                // No stranger comes this far, so it does not count among their questions.
+                let (there, applied_index) = asked.await?;
+                if let Some(identity) = self.known(&who, Some(mark), handshake, there.clone(), from, now_ms)? {
+                    return Ok((identity, applied_index));
+                }
+                self.right.forget(&mark);
+                let (identity, _) = self.try_to_identify(handshake, &who, there, from, now_ms, None::<A>).await?;
+                Ok((identity, applied_index))
+            }
+            (_, asked) => self.try_to_identify(handshake, &who, here.clone(), from, now_ms, asked).await,
+        }
+    }
+
+    /// Asks the leader of group 0, unless too many questions are under way.
+    async fn question(&self, asked: impl Future<Output = LeaderSays>) -> LeaderSays {
+        let _question = self.questions.try_acquire().map_err(|_| AuthError::Busy)?;
+        asked.await
     }
 
     /// A client that needs to prove nothing more, if there is one: here, or as the leader of group 0 knows.
@@ -396,14 +429,13 @@ impl Auth {
         here: Option<Stored>,
         from: IpAddr,
         now_ms: InstantMs,
-        asked: Option<impl Future<Output = Option<(Option<Stored>, u64)>>>,
+        asked: Option<impl Future<Output = LeaderSays>>,
     ) -> Result<(Identity, u64), AuthError> {
         let client = certified.client.clone();
         let (found, applied_index) = match (here, asked) {
             (None, Some(asked)) => {
                 self.count(whose(from), &Who::Client(client.clone()), now_ms)?;
-                let _question = self.questions.try_acquire().map_err(|_| AuthError::Busy)?;
-                let answer = asked.await.unwrap_or_default();
+                let answer = self.question(asked).await?;
                 if answer.0.is_some() {
                     self.failures.lock().take_back(whose(from), Some(&client));
                 }
@@ -420,14 +452,14 @@ impl Auth {
         }
     }
 
-    async fn try_to_identify<A: Future<Output = Option<(Option<Stored>, u64)>>>(
+    async fn try_to_identify(
         &self,
         handshake: &AuthHandshake,
         who: &Who,
         here: Option<Stored>,
         from: IpAddr,
         now_ms: InstantMs,
-        ask: impl FnOnce(Who) -> Option<A>,
+        asked: Option<impl Future<Output = LeaderSays>>,
     ) -> Result<(Identity, u64), AuthError> {
         self.count(from, who, now_ms)?;
         let wrong = match self.check(handshake, here.clone(), now_ms).await {
@@ -444,9 +476,8 @@ impl Auth {
                 return Err(error);
             }
         };
-        let Some(asked) = ask(who.clone()) else { return Err(wrong) };
-        let _question = self.questions.try_acquire().map_err(|_| AuthError::Busy)?;
-        let Some((there @ Some(_), applied_index)) = asked.await else { return Err(wrong) };
+        let Some(asked) = asked else { return Err(wrong) };
+        let (there @ Some(_), applied_index) = self.question(asked).await? else { return Err(wrong) };
         if there == here {
             return Err(wrong);
         }
@@ -640,8 +671,13 @@ pub fn random_bytes(bytes: usize) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use std::future::ready;
+
+    use futures::FutureExt;
+
     use super::*;
     use crate::store::codec::assert_fields_are;
+    use crate::store::memory::MemoryDisk;
 
     /// Some client, with a key.
     const FIELDS: &str = "010473686f700704686173681000000001fb0010000501036b6579010473686f700474696c6c\
@@ -668,6 +704,38 @@ mod tests {
         };
         assert_fields_are(&Some(Stored { client: "shop".parse().unwrap(), row, key: Some(key) }), FIELDS);
         assert_fields_are(&None::<Stored>, "00");
+    }
+
+    #[tokio::test]
+    async fn a_node_without_group_0_hashes_a_right_password_once_and_asks_the_leader_each_time() {
+        let auth = Auth::new(MemoryDisk::default().open(), Handle::current(), false);
+        let stored = async |password: &str| {
+            let row = ClientRow {
+                number: ClientNumber(7),
+                password_hash: auth.hash(password.into()).await.unwrap(),
+                grants: Grants::administrator(),
+                policy: None,
+                limits: ClientLimits::default(),
+                since_ms: 5,
+                api_keys: Vec::new(),
+            };
+            Some(Stored { client: "shop".parse().unwrap(), row, key: None })
+        };
+        let handshake = AuthHandshake { client_id: "shop".into(), password: "first".into(), ..Default::default() };
+        let login = |says: LeaderSays| {
+            let found = auth.identify(&handshake, None, [10, 0, 0, 1].into(), 9, |_| Some(ready(says)));
+            found.map(|found| found.map(|(_, applied_index)| applied_index).map_err(|error| error.to_string()))
+        };
+        let refused = |error: AuthError| Err(error.to_string());
+        let first = stored("first").await;
+        assert_eq!(login(Ok((first.clone(), 3))).await, Ok(3));
+        assert_eq!(login(Ok((first.clone(), 4))).now_or_never(), Some(Ok(4)), "nothing is hashed the second time");
+        assert_eq!(login(Err(AuthError::NobodyToAsk)).await, refused(AuthError::NobodyToAsk));
+        assert_eq!(login(Ok((stored("first").await, 5))).await, Ok(5), "the same password was set anew");
+        assert_eq!(login(Ok((stored("second").await, 6))).await, refused(AuthError::WrongPassword), "another one");
+        assert_eq!(login(Ok((first, 7))).await, Ok(7));
+        assert_eq!(login(Ok((None, 8))).await, refused(AuthError::WrongPassword), "the client is gone");
+        assert!(auth.right.marks.lock().is_empty(), "and its tries are counted again before the leader is asked");
     }
 
     #[test]

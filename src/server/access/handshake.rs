@@ -4,7 +4,7 @@
 use futures::future::BoxFuture;
 
 use super::Origin;
-use super::auth::{AuthError, Identity};
+use super::auth::{AuthError, Identity, LeaderSays, Who};
 use super::caller::Caller;
 use super::fingerprint::Fingerprint;
 use super::sessions::Opened;
@@ -62,7 +62,7 @@ pub(super) fn identify<'a>(
             _ => {
                 // This node may not have heard yet of somebody who is new, so the leader is asked before anybody is turned away.
                 let is_behind = !service.router.is_alone() && service.router.leads(GroupId::CLUSTER).is_none();
-                let ask = |who| is_behind.then_some(async move { forward::stored(service, &who).await });
+                let ask = |who| is_behind.then_some(ask_leader(service, who));
                 let identified = service.auth.identify(request, certified, address, now_ms, ask).await;
                 if let Err(AuthError::TooManyFailures(_)) = identified {
                     service.sightings.login_refused(address, &request.client_id, now_ms);
@@ -73,15 +73,25 @@ pub(super) fn identify<'a>(
     })
 }
 
+async fn ask_leader(service: &Service, who: Who) -> LeaderSays {
+    match forward::stored(service, &who).await {
+        Some(said) => Ok(said),
+        // What its own replica says stands.
+        None if service.router.holds(GroupId::CLUSTER) => Ok((None, 0)),
+        None => Err(AuthError::NobodyToAsk),
+    }
+}
+
 async fn let_in(
     service: &Service,
     request: proto::AuthHandshake,
     from: &Origin,
 ) -> Result<proto::AuthResponse, Problem> {
     let extended = request.protocol >= PROTOCOL;
-    let now_ms = service.clock.now_ms();
     let address = from.address.ip();
-    let (identity, known_up_to) = identify(service, &request, from, now_ms).await?;
+    let (identity, known_up_to) = identify(service, &request, from, service.clock.now_ms()).await?;
+    // Only now: a password may have waited to be checked for longer than a short session lasts.
+    let now_ms = service.clock.now_ms();
     let namespace = namespace(service, &identity, &request.namespace)?;
     let policy = service.policy_over(
         identity.policy.as_ref(),
@@ -105,7 +115,7 @@ async fn let_in(
         fingerprint: identity.fingerprint,
         ends_ms: if is_told { identity.ends_ms } else { identity.ends_ms.min(now_ms + ASKED_AGAIN_AFTER_MS) },
     };
-    let (session_id, expires_at_ms) = service.sessions.open(opened, service.clock.now_ms())?;
+    let (session_id, expires_at_ms) = service.sessions.open(opened, now_ms)?;
     // The client may have been changed or removed since it was looked up; whatever this node applies from now on ends
     // the session by itself. A node that has not come as far as whoever looked knows nothing better.
     if identity.fingerprint.is_some() && applied_index(service)? >= known_up_to {
