@@ -327,10 +327,7 @@ impl Shard<'_, '_> {
             Request::Trigger(trigger) => self.trigger(trigger),
             Request::TriggerOnce(trigger, dedup) => self.trigger_once(trigger, dedup),
             Request::Backfill(backfill) => self.backfill(backfill),
-            Request::StillOut(out) => {
-                self.effects.push(Effect::StillOut(out.into()));
-                Ok(Reply::Stored)
-            }
+            Request::StillOut(out) => self.still_out(out),
             Request::Rider(rider) => {
                 self.rider = Some(*rider);
                 Ok(Reply::Stored)

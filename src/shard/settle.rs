@@ -2,7 +2,7 @@
 //!
 //! Idempotent by (id, occurrence, attempt): only the attempt the task stands at can be settled, and settling moves it.
 
-use super::{Died, Effect, Reply, Settle, Shard, Trouble, shown_as};
+use super::{Died, Effect, Reply, Settle, Shard, StillOut, Trouble, shown_as};
 use crate::store::StoreError;
 use crate::store::format::Format;
 use crate::store::keys::Key;
@@ -55,6 +55,21 @@ impl Shard<'_, '_> {
         }
         self.go_on(id, &task, &at)?;
         Ok(Reply::Settled)
+    }
+
+    /// Stores nothing. An attempt may have been settled while the entry that names it was on its way: nobody will tell of
+    /// it again, so the next leader must not wait for it.
+    pub(super) fn still_out(&mut self, named: StillOut) -> Result<Reply, StoreError> {
+        let mut attempts = Vec::new();
+        for out in named.attempts {
+            let Some(task) = self.task(out.id)? else { continue };
+            let at = self.cursor(out.id, &task)?;
+            if (at.occurrence, at.attempt) == (out.occurrence, out.attempt) {
+                attempts.push(out);
+            }
+        }
+        self.effects.push(Effect::StillOut(StillOut { attempts, ..named }.into()));
+        Ok(Reply::Stored)
     }
 
     /// Stores a dead letter, and sends a copy of it on its way if its destination is a URL.

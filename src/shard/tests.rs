@@ -347,6 +347,7 @@ scripts! {
     an_occurrence_that_overlaps_goes_its_own_way
     a_cancellation_says_what_may_be_out
     what_was_not_armed_has_not_left
+    what_is_settled_is_not_still_out
     a_paused_task_waits_and_leaves_out_what_passes
     a_paused_task_remembers_that_an_attempt_may_be_out
     an_edit_changes_what_is_not_out

@@ -19,7 +19,7 @@
 //! settle a 0.1 ok|failed              catch-up a 3                        detach a 3 stand-in
 //! replay a@died stand-in [by=client]  purge a@died [by=client]            expire a@died
 //! forget - [key=k..expiry] [sender=s..seen]
-//! review a revision=2 PLAN
+//! review a revision=2 PLAN            still-out a 0.1
 //! ```
 //!
 //! A request may have a rider: `timetable=5` (due first at 5), or a PLAN, `plan=version.occurrence:from..to [skips=2] [revision=1]`.
@@ -176,6 +176,7 @@ pub fn batch(policy: Policy, now_ms: InstantMs, request: Request) -> Batch {
                 | Register { dedup: Some(Dedup { said: Some(_), .. }), .. }
         ) | Request::Trigger(_)
             | Request::Backfill(_)
+            | Request::StillOut(_)
     );
     let format = if needs_newest { Format::NEWEST } else { Format::OLDEST };
     let (policies, requests) = (vec![policy], vec![request]);
@@ -321,6 +322,12 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
                 other => return Err(format!("'{other}' is neither 'ok' nor 'failed'")),
             };
             Request::Settle(Settle { id, occurrence, attempt, outcome, dispatched_ms: 0 })
+        }
+        "still-out" => {
+            let id = task()?;
+            let (occurrence, attempt) = parse_attempt(words.next("an attempt")?)?;
+            let attempts = vec![OutAttempt { id, occurrence, attempt }];
+            Request::StillOut(StillOut { attempts, until_ms: InstantMs::MAX })
         }
         other => return Err(format!("'{other}' is no request")),
     })
