@@ -403,8 +403,10 @@ impl Auth {
             // Without a replica of group 0 sessions are short, and all clients come again and again: too often for hashing.
             (Some(mark), Some(asked)) => {
                 drop(waited);
-                // No stranger comes this far, so it does not count among their questions.
+                // No stranger comes this far, so it may wait for its turn.
+                let question = self.questions.acquire().await.expect("the semaphore is never closed");
                 let (there, applied_index) = asked.await?;
+                drop(question);
                 if let Some(identity) = self.known(&who, Some(mark), handshake, there.clone(), from, now_ms)? {
                     return Ok((identity, applied_index));
                 }
@@ -416,10 +418,15 @@ impl Auth {
         }
     }
 
-    /// Asks the leader of group 0, unless too many questions are under way.
-    async fn question(&self, asked: impl Future<Output = LeaderSays>) -> LeaderSays {
+    /// Asks the leader of group 0 about a try that was counted, unless too many questions are under way. Where nobody can be
+    /// asked, the try is no failure: all clients come again soon, as they are told to.
+    async fn question(&self, who: &Who, from: IpAddr, asked: impl Future<Output = LeaderSays>) -> LeaderSays {
         let _question = self.questions.try_acquire().map_err(|_| AuthError::Busy)?;
-        asked.await
+        let said = asked.await;
+        if matches!(said, Err(AuthError::NobodyToAsk)) && self.stored(who)?.is_none() {
+            self.failures.lock().take_back(from, who.client());
+        }
+        said
     }
 
     /// A client that needs to prove nothing more, if there is one: here, or as the leader of group 0 knows.
@@ -434,8 +441,9 @@ impl Auth {
         let client = certified.client.clone();
         let (found, applied_index) = match (here, asked) {
             (None, Some(asked)) => {
-                self.count(whose(from), &Who::Client(client.clone()), now_ms)?;
-                let answer = self.question(asked).await?;
+                let who = Who::Client(client.clone());
+                self.count(whose(from), &who, now_ms)?;
+                let answer = self.question(&who, whose(from), asked).await?;
                 if answer.0.is_some() {
                     self.failures.lock().take_back(whose(from), Some(&client));
                 }
@@ -477,7 +485,7 @@ impl Auth {
             }
         };
         let Some(asked) = asked else { return Err(wrong) };
-        let (there @ Some(_), applied_index) = self.question(asked).await? else { return Err(wrong) };
+        let (there @ Some(_), applied_index) = self.question(who, from, asked).await? else { return Err(wrong) };
         if there == here {
             return Err(wrong);
         }
@@ -736,6 +744,17 @@ mod tests {
         assert_eq!(login(Ok((first, 7))).await, Ok(7));
         assert_eq!(login(Ok((None, 8))).await, refused(AuthError::WrongPassword), "the client is gone");
         assert!(auth.right.marks.lock().is_empty(), "and its tries are counted again before the leader is asked");
+    }
+
+    #[tokio::test]
+    async fn a_login_that_nobody_could_look_at_is_no_failure() {
+        let auth = Auth::new(MemoryDisk::default().open(), Handle::current(), false);
+        let handshake = AuthHandshake { token: new_key().key, ..Default::default() };
+        for tries in 0..100 {
+            let nobody = |_| Some(ready(Err(AuthError::NobodyToAsk)));
+            let found = auth.identify(&handshake, None, [10, 0, 0, 1].into(), 9, nobody).await;
+            assert!(matches!(found, Err(AuthError::NobodyToAsk)), "after {tries} tries: {found:?}");
+        }
     }
 
     #[test]

@@ -62,7 +62,7 @@ pub(super) fn identify<'a>(
             _ => {
                 // This node may not have heard yet of somebody who is new, so the leader is asked before anybody is turned away.
                 let is_behind = !service.router.is_alone() && service.router.leads(GroupId::CLUSTER).is_none();
-                let ask = |who| is_behind.then_some(ask_leader(service, who));
+                let ask = |who| is_behind.then(|| Box::pin(ask_leader(service, who)));
                 let identified = service.auth.identify(request, certified, address, now_ms, ask).await;
                 if let Err(AuthError::TooManyFailures(_)) = identified {
                     service.sightings.login_refused(address, &request.client_id, now_ms);
