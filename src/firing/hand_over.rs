@@ -16,7 +16,6 @@ use openraft::rt::WatchReceiver as _;
 use tokio::time::{sleep, timeout};
 
 use super::Ledger;
-use super::ledger::AWAITED_MS;
 use crate::raft::types::Command;
 use crate::raft::{Group, LEASE, ReplicaId};
 use crate::shard::{Batch, Request, StillOut};
@@ -83,7 +82,7 @@ pub(super) async fn name_what_is_out<T, E: Display, F: Future<Output = Result<T,
         if attempts.is_empty() || format < Format::PAYLOADS_APART {
             return;
         }
-        let out = StillOut { attempts, until_ms: ledger.now_ms() + AWAITED_MS };
+        let out = StillOut { attempts, until_ms: ledger.now_ms() + ledger.settings().awaited_ms };
         ledger.will_tell(group, term, &out);
         // It has no time of its own, and so changes that of the shard as little as anything else.
         let batch = Batch { format, requests: vec![Request::StillOut(out)], ..Batch::default() };

@@ -54,8 +54,6 @@ const LINED_UP_MAX: usize = 8_192;
 /// Timers given up at a time, under the lock: a few milliseconds.
 const MOVED_IN_AT_ONCE: usize = 16_384;
 const SOON_MS_MAX: u64 = 10_000;
-/// So long the next leader waits to be told how an attempt ended. A node that stops waits no longer for its callbacks.
-pub(super) const AWAITED_MS: u64 = 10_000;
 /// See [`Fault::FireEarly`].
 const EARLY_MS: u64 = 250;
 /// The watermark is asked for this long before something is due.
@@ -463,7 +461,7 @@ impl Ledger {
         shard.held.begin_term(term);
         shard.awaited.retain(|id, (_, until_ms)| {
             // Whoever said so may have had another time.
-            *until_ms = (*until_ms).min(now_ms + AWAITED_MS);
+            *until_ms = (*until_ms).min(now_ms + self.settings.awaited_ms);
             *until_ms > now_ms && owned.slots.contains(id.slot())
         });
         let awaits = shard.awaited.clone();

@@ -96,6 +96,8 @@ pub struct FiringSettings {
     pub timers_max: usize,
     /// The most attempts that are out at a time.
     pub in_flight_max: usize,
+    /// After a hand-over, the next leader waits so long to be told how an attempt ended, and then delivers it again.
+    pub awaited_ms: u64,
     /// Tasks a second at which bursts leave while other clients have tasks coming due; see [`lines`].
     pub burst_rate: u64,
     /// How long it is kept what became of occurrences; 0 keeps nothing.
@@ -127,6 +129,8 @@ impl Default for FiringSettings {
             window_ms: 30 * 60 * 1000,
             timers_max: 4_000_000,
             in_flight_max: 16_384,
+            // A node that stops waits no longer for its callbacks.
+            awaited_ms: 10_000,
             burst_rate: BURST_RATE_PER_CORE,
             history_ms: HISTORY_MS,
             history_each: u64::MAX,

@@ -49,6 +49,8 @@ const CLUSTER: &str = "sim";
 /// Short, so that tasks come into the window by themselves and by being read.
 const WINDOW_MS: u64 = 3_000;
 pub const ANSWER_WITHIN: Duration = Duration::from_millis(1_500);
+/// Twice the time for an answer, and less than a run has to heal: whoever has handed over may die before it tells anything.
+const AWAITED_MS: u64 = 3_000;
 const COOL_DOWN_MIN: Duration = Duration::from_millis(200);
 const COOL_DOWN_MAX: Duration = Duration::from_secs(2);
 
@@ -266,7 +268,7 @@ async fn sync(rounds: Rounds, pace: Arc<DiskPace>) {
 }
 
 fn firing_settings() -> FiringSettings {
-    FiringSettings { window_ms: WINDOW_MS, ..FiringSettings::default() }
+    FiringSettings { window_ms: WINDOW_MS, awaited_ms: AWAITED_MS, ..FiringSettings::default() }
 }
 
 fn callback_settings() -> CallbackSettings {
