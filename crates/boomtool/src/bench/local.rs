@@ -415,6 +415,11 @@ impl LocalCluster {
         process.signal(Signal::CONT);
     }
 
+    /// Of the nodes that run.
+    pub fn pids(&self) -> Vec<u32> {
+        self.processes().map(Process::pid).collect()
+    }
+
     /// What each node takes; `None` for those that do not run.
     pub fn usage(&self) -> Vec<Option<Usage>> {
         let usage = |(number, node): (usize, &LocalNode)| {

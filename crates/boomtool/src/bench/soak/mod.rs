@@ -4,7 +4,7 @@
 //! ```text
 //!   load (open loop) --> nodes --> receiver --> books: owed, came, cancelled
 //!                          ^
-//!   one is restarted, one is held up, the disk is busy  --- in turn, until time is over
+//!   one is restarted, one is held up, the disk is busy, syncs are slow  --- in turn, until time is over
 //!   a look at what they take ------------------------------> samples --> page
 //! ```
 //!
@@ -12,6 +12,7 @@
 
 mod books;
 pub(super) mod samples;
+mod slow_syncs;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -21,6 +22,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use boomerang_task::locks::Mutex;
 use hdrhistogram::Histogram;
+use rand::seq::SliceRandom;
 use serde_json::{Map, json};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -41,7 +43,7 @@ use boomerang_client::{Cancelled, Client, Dedup, Due, Options, Registration};
 use boomerang_receiver::{Percentiles, Received, Receiver, Reply};
 use boomerang_task::{Protocol, TaskId};
 use boomerang_wire::proto::Status;
-use samples::Sample;
+use samples::{Part, Sample};
 
 /// Otherwise the load waits for its turn behind the nodes.
 const NODE_NICE: u8 = 10;
@@ -52,6 +54,8 @@ const HOLD_UP_EVERY: Duration = Duration::from_secs(11);
 /// Somebody else writes so much to the same disk, and syncs it.
 const NEIGHBOUR_BYTES: usize = 64 * 1024 * 1024;
 const NEIGHBOUR_EVERY: Duration = Duration::from_secs(37);
+/// So often a few syncs are slow: of one node, of several or of all.
+const SLOW_SYNCS_EVERY: Duration = Duration::from_secs(29);
 /// What has not come by then is named.
 const OVERDUE_MS: u64 = 20_000;
 /// No task is due sooner.
@@ -193,6 +197,7 @@ impl Load {
 /// Looks at what the nodes take, and writes it down.
 struct Looks {
     folder: PathBuf,
+    part: u32,
     load: Arc<Load>,
     since: Instant,
     accepted: u64,
@@ -210,6 +215,7 @@ impl Looks {
         let late = Percentiles::of(&late_us);
         let sample = Sample {
             at_ms: now_ms(),
+            part: self.part,
             nodes: cluster.usage(),
             accepted_per_second: rate(accepted - self.accepted, span_us),
             refused_per_second: rate(refused - self.refused, span_us),
@@ -311,8 +317,10 @@ pub(super) async fn run(args: SoakBench, global: &Global) -> Result<Report, Tool
     }
     let carried = load.calibrate(calibrate).await;
 
+    let part = samples::all(&folder).map_err(failed(&folder))?.last().map_or(1, |last| last.part + 1);
     let mut looks = Looks {
         folder: folder.clone(),
+        part,
         load: load.clone(),
         since: Instant::now(),
         accepted: load.accepted.load(Ordering::Relaxed),
@@ -331,7 +339,9 @@ pub(super) async fn run(args: SoakBench, global: &Global) -> Result<Report, Tool
     };
     let (mut sampling, mut restarting) = (every(SAMPLE_EVERY), every(restart_every));
     let (mut holding_up, mut disturbing) = (every(HOLD_UP_EVERY), every(NEIGHBOUR_EVERY));
+    let mut slowing = every(SLOW_SYNCS_EVERY.min(restart_every));
     let (mut restarts, mut wrong) = (0_usize, Vec::new());
+    let (mut slow_syncs, mut can_slow) = (0, true);
     while begun.elapsed() < time && wrong.is_empty() {
         tokio::select! {
             _ = sampling.tick() => drop(looks.look(&cluster)?),
@@ -340,6 +350,18 @@ pub(super) async fn run(args: SoakBench, global: &Global) -> Result<Report, Tool
                 let path = folder.clone();
                 let busy = tokio::task::spawn_blocking(move || keep_disk_busy(&path)).await;
                 busy.expect("writing does not panic").map_err(failed(&folder))?;
+            }
+            _ = slowing.tick(), if can_slow => {
+                let mut pids = cluster.pids();
+                pids.shuffle(&mut rand::rng());
+                pids.truncate(rand::random_range(1..=usize::from(nodes)));
+                match slow_syncs::inflict(pids).await {
+                    Ok(slowed) => slow_syncs += slowed,
+                    Err(why) => {
+                        note(&format!("syncs cannot be slowed down, and the soak goes on without that: {why}"));
+                        can_slow = false;
+                    }
+                }
             }
             _ = restarting.tick() => {
                 // The last one goes on, so that it can be seen what it takes as time goes on.
@@ -351,6 +373,7 @@ pub(super) async fn run(args: SoakBench, global: &Global) -> Result<Report, Tool
         }
         wrong.extend(cluster.ended().iter().map(|node| format!("node {node} ended by itself")));
     }
+    let loaded_ms = millis(begun.elapsed());
     stop.store(true, Ordering::Relaxed);
     offering.await.expect("the load does not panic");
     if wanted(offer.quiet) {
@@ -363,15 +386,21 @@ pub(super) async fn run(args: SoakBench, global: &Global) -> Result<Report, Tool
     let kept = looks.look(&cluster)?;
     wrong.extend(cluster.ended().iter().map(|node| format!("node {node} ended by itself at last")));
     let all = samples::all(&folder).map_err(failed(&folder))?;
-    samples::draw(&folder, &all).map_err(failed(&folder))?;
     wrong.extend(samples::grows(&all));
     if kept.came_though_cancelled > 0 {
         wrong.push(format!("{} came though they had been cancelled before any dispatch", kept.came_though_cancelled));
     }
+    let Kept { acknowledged, lost, early, again, .. } = kept;
+    let ended =
+        Part { part, loaded_ms, restarts, slow_syncs, carried, acknowledged, lost, early, again, wrong: wrong.clone() };
+    let parts = samples::add_part(&folder, &ended).map_err(failed(&folder))?;
+    samples::draw(&folder, &all, &parts).map_err(failed(&folder))?;
     let refused = load.refused.load(Ordering::Relaxed);
     let more = Map::from_iter([
         ("carried_per_second".to_owned(), json!(carried)),
         ("restarts".to_owned(), json!(restarts)),
+        ("slow_syncs".to_owned(), json!(slow_syncs)),
+        ("all_parts_ms".to_owned(), json!(parts.iter().map(|part| part.loaded_ms).sum::<u64>())),
         ("unanswered".to_owned(), json!(load.failed.load(Ordering::Relaxed))),
         ("held_back".to_owned(), json!(load.held_back.load(Ordering::Relaxed))),
         ("cancelled".to_owned(), json!(kept.cancelled)),

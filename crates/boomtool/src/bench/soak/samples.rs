@@ -5,9 +5,11 @@ use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::path::Path;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 const FILE: &str = "samples.jsonl";
+const PARTS: &str = "parts.jsonl";
 const PAGE: &str = "index.html";
 const MIB: f64 = 1024.0 * 1024.0;
 /// Fewer say nothing about what grows: half an hour of them.
@@ -29,6 +31,9 @@ pub(in crate::bench) struct Usage {
 pub(super) struct Sample {
     /// Milliseconds since 1970.
     pub at_ms: u64,
+    /// Of the soak, from 1. All nodes are started anew for each.
+    #[serde(default)]
+    pub part: u32,
     /// Of each node; `None` when it did not run.
     pub nodes: Vec<Option<Usage>>,
     /// Since the look before.
@@ -38,15 +43,49 @@ pub(super) struct Sample {
     pub late_us_max: u64,
 }
 
-pub(super) fn append(folder: &Path, sample: &Sample) -> io::Result<()> {
-    let mut file = std::fs::File::options().create(true).append(true).open(folder.join(FILE))?;
-    writeln!(file, "{}", serde_json::to_string(sample)?)
+/// What came of a part that was run to its end.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Part {
+    pub part: u32,
+    /// Time under load and faults, without the calibration before it.
+    pub loaded_ms: u64,
+    pub restarts: usize,
+    pub slow_syncs: usize,
+    /// Tasks a second.
+    pub carried: f64,
+    pub acknowledged: u64,
+    pub lost: u64,
+    pub early: u64,
+    pub again: u64,
+    pub wrong: Vec<String>,
 }
 
-/// Of all parts. A last line that was cut off is none.
+pub(super) fn append(folder: &Path, sample: &Sample) -> io::Result<()> {
+    append_line(&folder.join(FILE), sample)
+}
+
+/// Of all parts.
 pub(super) fn all(folder: &Path) -> io::Result<Vec<Sample>> {
-    let text = std::fs::read_to_string(folder.join(FILE))?;
-    Ok(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
+    lines(&folder.join(FILE))
+}
+
+/// Returns all parts, with this one.
+pub(super) fn add_part(folder: &Path, part: &Part) -> io::Result<Vec<Part>> {
+    append_line(&folder.join(PARTS), part)?;
+    lines(&folder.join(PARTS))
+}
+
+fn append_line(path: &Path, line: &impl Serialize) -> io::Result<()> {
+    let mut file = std::fs::File::options().create(true).append(true).open(path)?;
+    writeln!(file, "{}", serde_json::to_string(line)?)
+}
+
+/// A line that was cut off is none.
+fn lines<T: DeserializeOwned>(path: &Path) -> io::Result<Vec<T>> {
+    match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        text => Ok(text?.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()),
+    }
 }
 
 /// One thing that is measured of each node, and by how much it may differ without growing.
@@ -92,23 +131,24 @@ fn median(mut values: Vec<f64>) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or(0.0)
 }
 
-/// What a node takes more of in the last quarter of all looks than in the second: the first is the time in which caches fill. The last
-/// node is never restarted.
+/// What a node takes more of in the last quarter of the looks than in the second: the first is the time in which caches fill. What a
+/// process takes is judged of the last node, which is never restarted, and within the last part: over several, the two quarters could
+/// find processes of the same age, and no leak would show.
 pub(super) fn grows(samples: &[Sample]) -> Vec<String> {
-    if samples.len() < SAMPLES_MIN {
-        return Vec::new();
-    }
-    let quarter = samples.len() / 4;
+    let last_part = samples.chunk_by(|one, next| one.part == next.part).next_back().unwrap_or_default();
     let nodes = samples.iter().map(|sample| sample.nodes.len()).max().unwrap_or(0);
     let mut found = Vec::new();
     for node in 0..nodes {
-        for Measure { name, unit, of, factor, more, .. } in
-            MEASURES.iter().filter(|of| !of.of_process || node + 1 == nodes)
-        {
-            let part = |part: &[Sample]| {
-                median(part.iter().filter_map(|sample| sample.nodes.get(node)?.as_ref().map(of)).collect())
+        for Measure { of_process, name, unit, of, factor, more } in &MEASURES {
+            let samples = if *of_process { last_part } else { samples };
+            if samples.len() < SAMPLES_MIN || (*of_process && node + 1 < nodes) {
+                continue;
+            }
+            let middle = |some: &[Sample]| {
+                median(some.iter().filter_map(|sample| sample.nodes.get(node)?.as_ref().map(of)).collect())
             };
-            let (before, after) = (part(&samples[quarter..2 * quarter]), part(&samples[samples.len() - quarter..]));
+            let quarter = samples.len() / 4;
+            let (before, after) = (middle(&samples[quarter..2 * quarter]), middle(&samples[samples.len() - quarter..]));
             if after > before * factor + more {
                 found.push(format!(
                     "node {} takes more {name} as time goes on: {before:.0} {unit}, then {after:.0}",
@@ -121,15 +161,23 @@ pub(super) fn grows(samples: &[Sample]) -> Vec<String> {
 }
 
 /// Writes the page anew.
-pub(super) fn draw(folder: &Path, samples: &[Sample]) -> io::Result<()> {
+pub(super) fn draw(folder: &Path, samples: &[Sample], parts: &[Part]) -> io::Result<()> {
     let mut page = String::from(
         "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"/><title>Boomerang soak</title>\n<style>body{font:14px sans-serif;\
          margin:2em auto;max-width:1000px}svg{width:100%;background:#8881}text{font-size:11px;fill:currentColor}</style></head><body>\n\
-         <h1>Boomerang soak</h1>\n",
+         <h1>Boomerang soak</h1>\n<ul>\n",
     );
-    let (first, last) = (samples.first(), samples.last());
-    let minutes = last.zip(first).map_or(0, |(last, first)| last.at_ms.saturating_sub(first.at_ms) / 60_000);
-    let _ = writeln!(page, "<p>{} looks within {minutes} minutes, breaks between parts left out</p>", samples.len());
+    for Part { part, loaded_ms, restarts, slow_syncs, carried, acknowledged, lost, early, again, wrong } in parts {
+        let wrong: String =
+            wrong.iter().map(|text| format!("; {}", text.replace('&', "&amp;").replace('<', "&lt;"))).collect();
+        let _ = writeln!(
+            page,
+            "<li>Part {part}: {} minutes, {restarts} restarts, {slow_syncs} slow syncs, {carried:.0} tasks a second carried; \
+             {acknowledged} acknowledged, {lost} lost, {early} early, {again} delivered again{wrong}</li>",
+            loaded_ms / 60_000
+        );
+    }
+    let _ = writeln!(page, "</ul>\n<p>{} looks, the breaks between parts left out</p>", samples.len());
     let nodes = samples.iter().map(|sample| sample.nodes.len()).max().unwrap_or(0);
     for Measure { name, unit, of, .. } in &MEASURES {
         let of_node = |node: usize| {
@@ -203,13 +251,23 @@ mod tests {
     }
 
     #[test]
+    fn a_leak_is_found_though_each_part_begins_with_new_processes() {
+        let mut both = samples(400, |at| 100.0 + 2.0 * (at % 200) as f64);
+        both[200..].iter_mut().for_each(|sample| sample.part = 1);
+        assert_eq!(grows(&both), ["node 2 takes more memory as time goes on: 250 MiB, then 450"]);
+    }
+
+    #[test]
     fn parts_of_a_soak_go_on_in_one_file_and_one_page() {
         let folder = tempfile::tempdir().unwrap();
         let all_of_them = samples(5, |_| 10.0);
         all_of_them.iter().for_each(|sample| append(folder.path(), sample).unwrap());
         assert_eq!(all(folder.path()).unwrap(), all_of_them);
-        draw(folder.path(), &all_of_them).unwrap();
+        add_part(folder.path(), &Part { part: 1, lost: 7, ..Part::default() }).unwrap();
+        let parts = add_part(folder.path(), &Part { part: 2, wrong: vec!["a < b".into()], ..Part::default() }).unwrap();
+        draw(folder.path(), &all_of_them, &parts).unwrap();
         let page = std::fs::read_to_string(folder.path().join(PAGE)).unwrap();
         assert!(page.contains("<h2>memory</h2>") && page.contains("node 2") && !page.contains("NaN"), "{page}");
+        assert!(page.contains("7 lost") && page.contains("a &lt; b"), "what an earlier part found stays: {page}");
     }
 }
