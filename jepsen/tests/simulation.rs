@@ -94,6 +94,17 @@ fn whatever_is_broken_on_purpose_is_found() {
 }
 
 #[test]
+fn a_clock_that_jumps_fires_nothing_early_unless_it_is_trusted() {
+    let mut seeds = (0..FLOWS_SEED).filter(|seed| Plan::of(*seed).clock_jumps);
+    let is_early = |seed: &u64| {
+        let outcome = run(*seed, &Plan { sabotage: vec![Fault::TrustClock], ..Plan::of(*seed) });
+        outcome.verdicts.iter().any(|verdict| verdict.checker == "early" && !verdict.holds())
+    };
+    let seed = seeds.find(is_early).expect("without the guard, some jump makes something early");
+    kept(seed, &Plan::of(seed));
+}
+
+#[test]
 fn whatever_is_broken_in_timetables_and_workflows_is_found() {
     for (fault, checker) in BROKEN_FLOWS {
         println!("{}", found(fault, &[checker], FLOWS_SEED..FLOWS_SEED + 60));

@@ -26,6 +26,8 @@ const LASTS_MS: (u64, u64) = (100, 2_500);
 const STALL_MS: (u64, u64) = (350, 600);
 /// A disk that takes this long for a sync has a bad moment.
 const SLOW_SYNC_MS: (u64, u64) = (20, 400);
+/// By how much a wall clock jumps, in either direction.
+const JUMP_SECONDS: [i64; 5] = [1, 2, 30, 3_600, 48 * 3_600];
 
 /// How often a node comes back with the newer release, and not with the older one.
 const NEWER: f64 = 0.8;
@@ -57,6 +59,11 @@ pub async fn run(world: &Arc<World>, round: u64) {
     };
     let until = Instant::now() + world.plan.safety;
     world.receivers.set_broken(true);
+    if world.plan.clock_jumps {
+        // By then there is a leader to pick.
+        sleep(faults.some_ms(LASTS_MS)).await;
+        faults.jump_clock();
+    }
     while Instant::now() < until {
         sleep(faults.some_ms(PAUSE_MS)).await;
         faults.one();
@@ -206,6 +213,14 @@ impl Faults {
         });
     }
 
+    /// Of one machine, and until all is healed: nothing is promised when most clocks are wrong.
+    fn jump_clock(&mut self) {
+        let (victim, seconds) = (self.victim(), JUMP_SECONDS[self.rng.random_range(0..JUMP_SECONDS.len())]);
+        let seconds = if self.rng.random_bool(0.5) { seconds } else { -seconds };
+        self.world.note("clock-wild", Stage::Begin, format!("node {victim}, by {seconds:+} s"));
+        self.world.jump_clock(victim, seconds * 1_000_000);
+    }
+
     /// As a memtable does when it is full.
     fn flush(&mut self) {
         let node = self.some_node();
@@ -235,6 +250,12 @@ impl Faults {
         }
         let world = &self.world;
         world.net.mend_all();
+        // It would take days to follow the right time, so it is restarted, as an operator would.
+        if let Some(node) = world.undo_jump() {
+            world.crash(node, false);
+            world.start(node).await;
+            world.note("clock-wild", Stage::End, format!("node {node}"));
+        }
         // Whatever the newer release has written, the older one reads, as long as there is a way back.
         for node in world.nodes().filter(|node| !world.has_upgraded() && world.knows_newest(*node)) {
             world.crash(node, false);

@@ -128,6 +128,8 @@ pub struct Plan {
     pub clock_offset_us: u64,
     /// That of one node is ahead by an hour, each time that it is started.
     pub one_ahead: bool,
+    /// The wall clock of one machine jumps ahead or back among the other faults, by a second to two days.
+    pub clock_jumps: bool,
     /// What the nodes are broken by on purpose.
     pub sabotage: Vec<Fault>,
 }
@@ -138,6 +140,7 @@ impl Plan {
         let moves = matches!(seed % 8, 1 | 4);
         let flows = seed / FLOWS_SEED % 3 == 1;
         let five = seed % 8 == 7;
+        let clock_jumps = matches!(seed % 16, 10 | 11 | 15);
         Self {
             nodes: if five || moves { 5 } else { 3 },
             shards: 2,
@@ -147,9 +150,11 @@ impl Plan {
             slots: matches!(seed % 8, 0 | 3 | 4 | 7),
             flows: flows.then_some(FlowPlan::Mixed),
             clients: if flows { 1 } else { 4 },
-            safety: Duration::from_secs(6),
+            // A node that follows a jump takes five seconds to be wrong enough for the others to notice.
+            safety: Duration::from_secs(if clock_jumps { 10 } else { 6 }),
             clock_offset_us: if seed % 2 == 1 { 100_000 } else { 0 },
             one_ahead: seed % 8 == 5,
+            clock_jumps,
             sabotage: Vec::new(),
         }
     }

@@ -6,8 +6,8 @@
 //! nowhere, and nothing it delivers leaves it.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boomerang::callback::{CallbackSettings, Callbacks};
@@ -61,12 +61,27 @@ pub struct NodeClock {
     leapt_us: Arc<AtomicU64>,
     offset_us: AtomicI64,
     drift_ppm: i64,
+    /// When the machine's wall clock jumped, and by how many microseconds ahead.
+    jump: OnceLock<(Instant, i64)>,
     last_us: AtomicU64,
 }
 
 impl NodeClock {
     pub fn new(began: Instant, leapt_us: Arc<AtomicU64>, offset_us: i64, drift_ppm: i64) -> Self {
-        Self { began, leapt_us, offset_us: AtomicI64::new(offset_us), drift_ppm, last_us: AtomicU64::new(0) }
+        let (offset_us, jump) = (AtomicI64::new(offset_us), OnceLock::new());
+        Self { began, leapt_us, offset_us, drift_ppm, jump, last_us: AtomicU64::new(0) }
+    }
+
+    /// The machine's wall clock jumps. Like the server's own clock, this one then runs a tenth faster or slower until they agree.
+    pub fn follow_jump(&self, ahead_us: i64) {
+        self.jump.set((Instant::now(), ahead_us)).expect("a clock jumps once");
+    }
+
+    fn followed_us(&self) -> i64 {
+        self.jump.get().map_or(0, |(at, ahead_us)| {
+            let most_us = i64::try_from(at.elapsed().as_micros() / 10).expect("a run is short");
+            (*ahead_us).clamp(-most_us, most_us)
+        })
     }
 
     /// From now on it agrees with that of the run, but that it never goes back.
@@ -80,7 +95,7 @@ impl Clock for NodeClock {
     fn now_us(&self) -> u64 {
         let passed_us = i64::try_from(self.began.elapsed().as_micros()).expect("a run is short");
         let ahead_us = passed_us * self.drift_ppm / 1_000_000 + self.offset_us.load(Ordering::SeqCst);
-        let now_us = (BEGAN_MS * 1000 + passed_us.cast_unsigned()).saturating_add_signed(ahead_us);
+        let now_us = (BEGAN_MS * 1000 + passed_us.cast_unsigned()).saturating_add_signed(ahead_us + self.followed_us());
         let now_us = now_us + self.leapt_us.load(Ordering::SeqCst);
         self.last_us.fetch_max(now_us, Ordering::SeqCst).max(now_us)
     }

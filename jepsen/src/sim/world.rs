@@ -62,6 +62,8 @@ pub struct World {
     /// What must not happen to a node: its storage has failed, or it cannot start.
     stopped: Mutex<Vec<String>>,
     upgraded: AtomicBool,
+    /// The machine whose wall clock has jumped, and by how many microseconds ahead.
+    jumped: Mutex<Option<(NodeId, i64)>>,
     rng: Mutex<SmallRng>,
 }
 
@@ -112,6 +114,7 @@ impl World {
             next_life: AtomicU64::new(1),
             leaders: Mutex::default(),
             stopped: Mutex::default(),
+            jumped: Mutex::default(),
             rng: Mutex::new(chance(seed, 3)),
         })
     }
@@ -204,7 +207,21 @@ impl World {
         let offset_us = i64::try_from(self.plan.clock_offset_us).expect("less than a second");
         let offset_us = if offset_us == 0 { 0 } else { rng.random_range(-offset_us..=offset_us) };
         let drift_ppm = if offset_us == 0 { 0 } else { rng.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX) };
-        NodeClock::new(self.began, self.leapt_us.clone(), offset_us, drift_ppm)
+        let jumped_us = self.jumped.lock().filter(|(jumped, _)| *jumped == node).map_or(0, |(_, ahead_us)| ahead_us);
+        NodeClock::new(self.began, self.leapt_us.clone(), offset_us + jumped_us, drift_ppm)
+    }
+
+    /// Sets the wall clock of a machine wrong. A node that runs follows it slowly; one that is started takes it as it is.
+    pub fn jump_clock(&self, node: NodeId, ahead_us: i64) {
+        *self.jumped.lock() = Some((node, ahead_us));
+        if let Some(life) = self.life(node) {
+            life.clock.follow_jump(ahead_us);
+        }
+    }
+
+    /// Sets it right again, for the nodes that are started from now on. Returns whose it was.
+    pub fn undo_jump(&self) -> Option<NodeId> {
+        self.jumped.lock().take().map(|(node, _)| node)
     }
 
     /// The power of `node` is gone, or only its process; nothing else happens to the others. False when it was not there.
