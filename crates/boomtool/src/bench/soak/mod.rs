@@ -50,6 +50,7 @@ const NODE_NICE: u8 = 10;
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 /// A node is stopped for so long, as a busy neighbour or a debugger might.
 const HELD_UP: Duration = Duration::from_millis(300);
+/// On average.
 const HOLD_UP_EVERY: Duration = Duration::from_secs(11);
 /// Somebody else writes so much to the same disk, and syncs it.
 const NEIGHBOUR_BYTES: usize = 64 * 1024 * 1024;
@@ -345,7 +346,10 @@ pub(super) async fn run(args: SoakBench, global: &Global) -> Result<Report, Tool
     while begun.elapsed() < time && wrong.is_empty() {
         tokio::select! {
             _ = sampling.tick() => drop(looks.look(&cluster)?),
-            _ = holding_up.tick() => cluster.hold_up(rand::random_range(0..usize::from(nodes)), HELD_UP).await,
+            _ = holding_up.tick() => {
+                cluster.hold_up(rand::random_range(0..usize::from(nodes)), HELD_UP).await;
+                holding_up.reset_after(HOLD_UP_EVERY.mul_f64(rand::random_range(0.0..2.0)));
+            }
             _ = disturbing.tick() => {
                 let path = folder.clone();
                 let busy = tokio::task::spawn_blocking(move || keep_disk_busy(&path)).await;
