@@ -56,6 +56,7 @@ pub struct Metrics {
     pub missed: Gauge,
     pub dead_letters_expired: Gauge,
     pub dead_letters_fullest: Gauge,
+    pub dead_letters_oldest: Gauge,
     pub history_fullest: Gauge,
     pub destinations_down: Gauge,
     pub groups_led: Gauge,
@@ -136,6 +137,11 @@ impl Metrics {
                 r,
                 "dead_letters_fullest",
                 "Of the dead letters that a shard keeps of one client, how many the fullest has, percent; the oldest go beyond 100",
+            ),
+            dead_letters_oldest: gauge(
+                r,
+                "dead_letters_oldest",
+                "Of the age up to which dead letters are kept, how much the oldest has, percent; they go beyond 100",
             ),
             history_fullest: gauge(
                 r,

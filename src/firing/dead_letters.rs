@@ -2,8 +2,8 @@
 //! client that has more of them than a shard keeps. So nobody fills the disk for the others. Those that were stored before the
 //! cluster was upgraded to [`Format::PAYLOADS_APART`] are not counted.
 //!
-//! A client that comes near to what is kept is told of: by the metric `dead_letters_fullest` and in the log. What went is in
-//! the audit log.
+//! Before any go, that is told in the log, in the audit log, and by the metrics `dead_letters_fullest` and `dead_letters_oldest`.
+//! What went is in both logs as well.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -34,13 +34,28 @@ const REMOVED_MAX: usize = 1_000;
 const LOOKED_AT_MAX: usize = 10_000;
 /// Of payloads that lie in the rows themselves, as older releases wrote them: each row is read for it.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// From this part on of what a shard keeps of one client, in percent, somebody should look.
+/// From this part on of what a shard keeps of one client, or of the age up to which it does, in percent, somebody should look.
 pub(super) const NEARLY_FULL_PERCENT: u64 = 80;
 /// Of one client, the log and the audit log say at most once in this time that it has too many.
 const TOLD_EVERY: Duration = Duration::from_secs(3600);
 
 /// Entries for the audit log, on their way to whoever has them stored.
 pub type AuditNotes = mpsc::UnboundedSender<AuditRow>;
+
+/// An entry about what the node does by itself, to what one client has or anybody's.
+pub(super) fn audit_note(at_ms: InstantMs, action: &str, of: Option<Owner>, note: String, count: u64) -> AuditRow {
+    AuditRow {
+        at_ms,
+        client: String::new(),
+        client_number: ClientNumber::default(),
+        address: None,
+        namespace: of.map(|owner| owner.namespace),
+        action: action.into(),
+        subject: of.map(|owner| format!("#{}", owner.client.0)).unwrap_or_default(),
+        note,
+        count,
+    }
+}
 
 /// How long dead letters are kept, and how many.
 #[derive(Debug, Clone, Copy)]
@@ -96,6 +111,8 @@ pub(super) struct DeadLetterExpiry {
     old_after: Instant,
     /// Clients that the log has named because they come near to what is kept.
     warned: HashSet<Owner>,
+    /// When the logs were last told that some are nearly too old.
+    warned_of_age: Option<Instant>,
     /// What went: of a client that had too many, or of anybody for their age.
     gone: HashMap<Option<Owner>, Gone>,
     clock: Arc<dyn Clock>,
@@ -116,6 +133,7 @@ impl DeadLetterExpiry {
             from: Key::dead_letter_range(group, 0).0,
             old_after: Instant::now() + OLD_AFTER,
             warned: HashSet::new(),
+            warned_of_age: None,
             gone: HashMap::new(),
             clock: parts.clock.clone(),
             audit: parts.audit.clone(),
@@ -132,10 +150,34 @@ impl DeadLetterExpiry {
         // Older releases know nothing of it, and keep them.
         let format = parts.store.formats().written();
         let is_time = Instant::now() >= self.old_after;
+        if format >= Format::LETTERS_EXPIRE {
+            self.warn_of_age(parts)?;
+        }
         let more_old = format >= Format::LETTERS_EXPIRE && is_time && self.remove_old(parts).await?;
         let more_of_one = format >= Format::PAYLOADS_APART && self.remove_excess(parts).await?;
         self.tell(|told| told.is_none_or(|told| told.elapsed() >= TOLD_EVERY));
         Ok(more_old || more_of_one)
+    }
+
+    fn warn_of_age(&mut self, parts: &FiringParts) -> Result<(), StoreError> {
+        let (kept_ms, now_ms) = (parts.ledger.settings().letters.age_ms, parts.clock.now_ms());
+        if kept_ms == u64::MAX {
+            return Ok(());
+        }
+        let (group, (_, until)) = (self.group, Key::dead_letter_range(self.group, InstantMs::MAX));
+        let oldest = blocking::in_place(|| parts.store.scan_state(&self.from, &until, 1))?;
+        let percent = match oldest.first().and_then(|(key, _)| parse_state(key)) {
+            Some((_, Parsed::DeadLetter(letter))) => now_ms.saturating_sub(letter.died_ms) * 100 / kept_ms.max(1),
+            _ => 0,
+        };
+        parts.ledger.set_oldest_letter(group, percent);
+        if percent >= NEARLY_FULL_PERCENT && self.warned_of_age.is_none_or(|warned| warned.elapsed() >= TOLD_EVERY) {
+            self.warned_of_age = Some(Instant::now());
+            tracing::warn!(%group, percent, "dead letters are nearly as old as they are kept; then they go");
+            let why = format!("the oldest has {percent} % of the age up to which they are kept");
+            let _ = self.audit.send(audit_note(now_ms, "dead_letters.nearly_too_old", None, why, 1));
+        }
+        Ok(())
     }
 
     async fn remove_old(&mut self, parts: &FiringParts) -> Result<bool, StoreError> {
@@ -171,6 +213,9 @@ impl DeadLetterExpiry {
             if self.warned.insert(owner) {
                 let (group, client) = (self.group, owner.client.0);
                 tracing::warn!(%group, client, percent, "a client has nearly as many dead letters as are kept; then the oldest go");
+                let why = format!("it has {percent} % of what a shard keeps; beyond 100 the oldest go");
+                let _ =
+                    self.audit.send(audit_note(self.clock.now_ms(), "dead_letters.nearly_full", Some(owner), why, 1));
             }
         }
         let mut more = false;
@@ -200,25 +245,14 @@ impl DeadLetterExpiry {
                 continue;
             }
             let (group, count) = (self.group, gone.count);
-            let (subject, why) = match of {
-                Some(owner) => {
-                    (format!("#{}", owner.client.0), "the oldest, because the client had more than are kept")
-                }
-                None => (String::new(), "they were older than they are kept"),
+            let why = match of {
+                Some(_) => "the oldest, because the client had more than are kept",
+                None => "they were older than they are kept",
             };
-            tracing::warn!(%group, client = subject, count, why, "removed dead letters");
+            let note = audit_note(self.clock.now_ms(), "dead_letters.removed", *of, why.into(), count);
+            tracing::warn!(%group, client = note.subject, count, why, "removed dead letters");
             // Nobody hears it in a simulation.
-            let _ = self.audit.send(AuditRow {
-                at_ms: self.clock.now_ms(),
-                client: String::new(),
-                client_number: ClientNumber::default(),
-                address: None,
-                namespace: of.map(|owner| owner.namespace),
-                action: "dead_letters.removed".into(),
-                subject,
-                note: why.into(),
-                count,
-            });
+            let _ = self.audit.send(note);
             *gone = Gone { count: 0, told: Some(Instant::now()) };
         }
     }

@@ -48,7 +48,7 @@ pub struct FiringFlags {
     #[arg(long, value_name = "N", env = "BOOMERANG_HISTORY_EACH")]
     pub history_each: Option<u64>,
     /// How long dead letters are kept; the same on all nodes. Then they are removed, and counted in the metric
-    /// dead_letters_expired [default: for ever]
+    /// dead_letters_expired; the metric dead_letters_oldest and the audit log say when that is near [default: for ever]
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_DEAD_LETTERS")]
     pub dead_letters: Option<String>,
     /// How many dead letters of one client a shard keeps. Of more, the oldest go, which the audit log tells; the metric

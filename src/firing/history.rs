@@ -1,18 +1,18 @@
 //! Tells of clients of which nearly as many occurrences end within an hour as are recorded, and of those of which more do: by the
-//! metric `history_fullest` and in the log; once some are left out, in the audit log as well.
+//! metric `history_fullest`, in the log and in the audit log. That history goes with its age is routine, hour after hour, and is not told.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::FiringParts;
-use super::dead_letters::NEARLY_FULL_PERCENT;
+use super::dead_letters::{NEARLY_FULL_PERCENT, audit_note};
 use crate::blocking;
 use crate::propose::part_of_shard;
 use crate::store::keys::{Key, Parsed, history_hour, parse_state};
-use crate::store::rows::{AuditRow, HistoryUseRow};
+use crate::store::rows::HistoryUseRow;
 use crate::store::{Store, StoreError, codec};
-use crate::task::{ClientNumber, GroupId, InstantMs, Owner};
+use crate::task::{GroupId, InstantMs, Owner};
 
 /// What was told of one shard for as long as this node leads it.
 pub(super) struct FullHistories {
@@ -51,24 +51,17 @@ impl FullHistories {
 
     fn tell(&self, parts: &FiringParts, owner: Owner, ended: u64, recorded: u64) {
         let (group, client) = (self.group, owner.client.0);
-        if ended <= recorded {
-            tracing::warn!(%group, client, ended, recorded, "nearly as many tasks of a client have ended in this hour as are recorded");
-            return;
-        }
-        let why = "more of its tasks end within an hour than are recorded";
-        tracing::warn!(%group, client, ended, recorded, why, "the history of a client has gaps");
+        let (action, why, count) = if ended <= recorded {
+            let why = "nearly as many of its tasks have ended in this hour as are recorded";
+            tracing::warn!(%group, client, ended, recorded, why, "the history of a client is nearly full");
+            ("history.nearly_full", why, 1)
+        } else {
+            let why = "more of its tasks end within an hour than are recorded";
+            tracing::warn!(%group, client, ended, recorded, why, "the history of a client has gaps");
+            ("history.left_out", why, ended - recorded)
+        };
         // Nobody hears it in a simulation.
-        let _ = parts.audit.send(AuditRow {
-            at_ms: parts.clock.now_ms(),
-            client: String::new(),
-            client_number: ClientNumber::default(),
-            address: None,
-            namespace: Some(owner.namespace),
-            action: "history.left_out".into(),
-            subject: format!("#{client}"),
-            note: why.into(),
-            count: ended - recorded,
-        });
+        let _ = parts.audit.send(audit_note(parts.clock.now_ms(), action, Some(owner), why.into(), count));
     }
 }
 
@@ -100,6 +93,7 @@ mod tests {
     use crate::store::format::Format;
     use crate::store::memory::MemoryDisk;
     use crate::store::overlay::Write;
+    use crate::task::ClientNumber;
 
     const HOUR: InstantMs = 3_600_000;
 

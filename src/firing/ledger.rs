@@ -160,6 +160,8 @@ struct Leading {
     suspended: Option<watch::Sender<()>>,
     /// See [`Counts::letters_fullest`].
     letters_fullest: u64,
+    /// See [`Counts::letter_oldest`].
+    letter_oldest: u64,
     /// See [`Counts::history_fullest`].
     history_fullest: u64,
 }
@@ -495,6 +497,7 @@ impl Ledger {
             come_back: watch::Sender::new(()),
             suspended: None,
             letters_fullest: 0,
+            letter_oldest: 0,
             history_fullest: 0,
         }));
         self.led.fetch_add(1, Ordering::Relaxed);
@@ -1074,6 +1077,13 @@ impl Ledger {
         }
     }
 
+    /// How old the oldest dead letter is, in percent of the age up to which they are kept.
+    pub(super) fn set_oldest_letter(&self, group: GroupId, percent: u64) {
+        if let Some(leading) = &mut self.shard(group).leading {
+            leading.letter_oldest = percent;
+        }
+    }
+
     /// How many tasks of a client have ended in this hour, of those that are recorded, in percent, at most.
     pub(super) fn set_fullest_history(&self, group: GroupId, percent: u64) {
         if let Some(leading) = &mut self.shard(group).leading {
@@ -1103,6 +1113,7 @@ impl Ledger {
                 None => counts.led += 1,
             }
             counts.letters_fullest = counts.letters_fullest.max(leading.letters_fullest);
+            counts.letter_oldest = counts.letter_oldest.max(leading.letter_oldest);
             counts.history_fullest = counts.history_fullest.max(leading.history_fullest);
             counts.wheel_bytes += leading.wheel.allocated_bytes();
             counts.in_flight += leading.in_flight.len() + leading.aside.len();
@@ -1129,6 +1140,8 @@ pub struct Counts {
     pub dead_letters: u64,
     /// Of what a shard keeps of one client's dead letters, in percent: the most that any client has.
     pub letters_fullest: u64,
+    /// Of the age up to which dead letters are kept, in percent: that of the oldest.
+    pub letter_oldest: u64,
     /// Of the occurrences of one client that a shard records within an hour, in percent: the most that have ended of any.
     pub history_fullest: u64,
 }

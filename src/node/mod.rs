@@ -797,6 +797,7 @@ impl http::Watched for Watched {
         metrics.missed.set(shown(counts.missed));
         metrics.dead_letters_expired.set(shown(counts.expired));
         metrics.dead_letters_fullest.set(shown(counts.letters_fullest));
+        metrics.dead_letters_oldest.set(shown(counts.letter_oldest));
         metrics.history_fullest.set(shown(counts.history_fullest));
         let destinations = self.callbacks.counts();
         metrics.destinations_down.set(shown(destinations.breakers_open));

@@ -108,11 +108,22 @@ mod tests {
         for _ in 0..4 {
             buried.push(rig.bury().await);
         }
+        assert_eq!(rig.removals.recv().await.unwrap().action, "dead_letters.nearly_full");
         let told = rig.removals.recv().await.unwrap();
         assert_eq!((told.action.as_str(), told.count), ("dead_letters.removed", 2), "{told:?}");
         let page = rig.ask(&rig.client(), ListDeadLettersRequest::default()).await.unwrap();
         let left: Vec<String> = page.dead_letters.into_iter().map(|letter| letter.dead_letter_id).collect();
         assert_eq!(left, buried[2..]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dead_letters_that_are_nearly_too_old_are_told_of_before_they_go() {
+        let letters = DeadLettersKept { age_ms: 1_000, ..DeadLettersKept::default() };
+        let mut rig = Rig::start_with(Format::NEWEST, FiringSettings { letters, ..FiringSettings::default() }).await;
+        rig.bury().await;
+        assert_eq!(rig.removals.recv().await.unwrap().action, "dead_letters.nearly_too_old");
+        let page = rig.ask(&rig.client(), ListDeadLettersRequest::default()).await.unwrap();
+        assert_eq!(page.dead_letters.len(), 1, "it is still there");
     }
 
     #[tokio::test(start_paused = true)]
