@@ -629,6 +629,17 @@ mod tests {
     }
 
     #[test]
+    fn no_replica_moves_onto_a_disk_that_is_nearly_full() {
+        let mut world = World::new(nodes(3), 3);
+        world.nodes.insert(4, NodeState { disk_low: true, ..node("") });
+        world.settle();
+        assert_eq!(world.load(4), 0);
+        world.nodes.insert(4, node(""));
+        world.settle();
+        assert!(world.load(4) > 0, "once it has room, it gets its share");
+    }
+
+    #[test]
     fn a_group_that_has_not_followed_is_left_alone() {
         let mut world = World::new(nodes(3), 3);
         let all: Unsettled = world.table.keys().map(|group| (*group, BTreeSet::new())).collect();
