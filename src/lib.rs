@@ -21,6 +21,7 @@
 //! | [`node`] | the rooms put together |
 //! | [`sealing`] | secrets as they are stored |
 //! | [`threads`] | threads of their own for what must not wait behind work |
+//! | [`vital`] | threads and tasks whose panic aborts the process |
 //! | [`sabotage`] | what is broken on purpose, to see that it is found |
 
 #![forbid(unsafe_code)]
@@ -49,6 +50,7 @@ pub mod settings;
 pub mod shard;
 pub mod store;
 pub mod threads;
+pub mod vital;
 
 pub use boomerang_task as task;
 pub use boomerang_wheel as wheel;

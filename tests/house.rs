@@ -93,6 +93,7 @@ mod imports {
     const ROOMS: &[&str] = &[
         "flags",
         "sabotage",
+        "vital",
         "random",
         "dialing",
         "sealing",

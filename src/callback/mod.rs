@@ -63,6 +63,7 @@ use crate::task::{
     Callback, ClientNumber, Delivery, Endpoint, Failure, FailureClass, GroupId, InstantMs, NamespaceId, Outcome, Owner,
     Protocol, Tags, TaskId,
 };
+use crate::vital;
 use crate::wire::proto::{CallbackResponse, Status};
 
 /// Who says so.
@@ -280,7 +281,7 @@ impl Callbacks {
         });
         let inner = Arc::new(CallbacksInner { settings, destinations, transports, job_places, queues: SetOnce::new() });
         let weak = Arc::downgrade(&inner);
-        tokio::spawn(async move {
+        vital::spawn("who closes idle connections", async move {
             let mut rounds = tokio::time::interval(settings.idle_timeout / 2);
             loop {
                 let (idle_for, rest) = tokio::select! {

@@ -30,6 +30,7 @@ use super::lease::{Promise, Proof};
 use super::log_kept::{LogKept, Pieces};
 use super::log_store::LogStore;
 use super::network::PeerNetwork;
+use super::rebuilds::Rebuilds;
 use super::room::Disks;
 use super::state_machine::{Observer, StateLease, StateMachine};
 use super::types::{LogId, Member, Raft, ReplicaId};
@@ -653,7 +654,9 @@ impl Groups {
 
     /// For a task or thread that must not panic.
     pub fn alarm(&self, who: &'static str) -> Alarm {
-        Alarm { groups: Arc::downgrade(&self.inner), who }
+        let alarm = Alarm { groups: Arc::downgrade(&self.inner), who };
+        sabotage::panic_if_named(who);
+        alarm
     }
 
     /// The same for `work` that goes on for as long as the node runs: if it panicked unnoticed, nobody would do it from then on.
@@ -662,7 +665,7 @@ impl Groups {
         who: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) -> BoxFuture<'static, ()> {
-        let alarm = self.alarm(who);
+        let alarm = Alarm { groups: Arc::downgrade(&self.inner), who };
         let watched = async move {
             let _alarm = alarm;
             sabotage::panic_if_named(who);
@@ -673,7 +676,7 @@ impl Groups {
 
     async fn look_at(&self, group: &Group, progress: &mut Progress) -> Result<(), GroupError> {
         if self.has_panicked(group) {
-            return self.rebuild(group).await;
+            return self.rebuild(group, &mut progress.rebuilds).await;
         }
         let (running, applied, marked) = {
             let receiver = group.raft.metrics();
@@ -684,7 +687,7 @@ impl Groups {
         match running {
             Ok(()) => {}
             // Stopped: an earlier attempt to build it again did not succeed.
-            Err(Fatal::Panicked | Fatal::Stopped) => return self.rebuild(group).await,
+            Err(Fatal::Panicked | Fatal::Stopped) => return self.rebuild(group, &mut progress.rebuilds).await,
             Err(Fatal::StorageError(error)) => {
                 return Err(GroupError::Raft { group: group.id, verb: "go on", why: error.to_string() });
             }
@@ -719,16 +722,18 @@ impl Groups {
             || state_locks.get(&group.id).is_some_and(|lock| lock.panicked.load(Ordering::Acquire))
     }
 
-    async fn rebuild(&self, broken: &Group) -> Result<(), GroupError> {
-        tracing::error!(group = %broken.id, "the group has panicked; building it again from the store");
+    async fn rebuild(&self, broken: &Group, rebuilds: &mut Rebuilds) -> Result<(), GroupError> {
+        // At once in any case, so that another replica leads.
         let _ = broken.raft.shutdown().await;
+        let Some(next_after) = rebuilds.may_begin(broken.id, Instant::now()) else { return Ok(()) };
+        tracing::error!(group = %broken.id, ?next_after, "the group has panicked; building it again from the store");
         let _turn = self.inner.coming.lock().await;
         if self.get(broken.id).is_none_or(|now| now.life != broken.life) {
             return Ok(());
         }
         let group = match self.start_group(broken.id, broken.replica, None).await {
             Ok(group) => group,
-            // It may panic again while it starts; the other groups go on, and the next round tries again.
+            // It may panic again while it starts; the other groups go on, and a later round tries again.
             Err(error @ GroupError::Raft { .. }) => {
                 tracing::error!(%error, "the group could not be built again yet");
                 return Ok(());
@@ -812,6 +817,7 @@ struct Progress {
     /// Since when something has been applied that is not durable.
     behind_since: Option<Instant>,
     behind: bool,
+    rebuilds: Rebuilds,
 }
 
 impl Progress {

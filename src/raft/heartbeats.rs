@@ -16,6 +16,7 @@ use tonic::{Code, Status};
 
 use super::HEARTBEAT;
 use super::network::client;
+use crate::vital;
 use crate::wire::peer;
 use crate::wire::peer::beat_answer::Result as Answer;
 
@@ -38,7 +39,7 @@ impl Heartbeats {
     /// Must be called within the runtime.
     pub fn start(channel: Channel, messages: Arc<AtomicU64>) -> Self {
         let (waiting, gathered) = mpsc::unbounded_channel();
-        tokio::spawn(gather(channel, gathered, messages));
+        vital::spawn("who gathers heartbeats", gather(channel, gathered, messages));
         Self { waiting }
     }
 

@@ -39,6 +39,7 @@ mod peer_messages;
 pub mod peer_secret;
 pub mod peer_service;
 mod peer_tls;
+mod rebuilds;
 mod room;
 pub mod state_machine;
 pub mod types;

@@ -37,6 +37,7 @@ use crate::flags::WrongFlag;
 use crate::metrics::Metrics;
 use crate::sabotage::Fault;
 use crate::task::locks::Mutex;
+use crate::vital;
 
 /// Two ways there and back, and a signature, on a busy machine.
 const SHOWN_WITHIN: Duration = Duration::from_secs(5);
@@ -186,7 +187,7 @@ fn secret_in(path: &std::path::Path) -> Result<ClusterSecret, CredentialsError> 
 /// The connections of nodes of this cluster that come to `listener`, until what is returned is dropped.
 pub fn incoming(listener: TcpListener, credentials: PeerCredentials) -> mpsc::Receiver<Wire> {
     let (known, wires) = mpsc::channel(WIRES_AHEAD);
-    tokio::spawn(take_in(listener, credentials, known));
+    vital::spawn("who accepts connections of nodes", take_in(listener, credentials, known));
     wires
 }
 

@@ -18,6 +18,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use crate::vital;
+
 /// A file that lives for a shorter time may be freed at once.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const STEP_EVERY: Duration = Duration::from_millis(10);
@@ -49,7 +51,7 @@ impl Freeing {
     pub fn start(folder: &Path, open_max: usize) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let mut files = OpenFiles::new(folder, open_max);
-        std::thread::Builder::new().name("store-free".into()).spawn(move || {
+        let frees = move || {
             let mut looked = Instant::now();
             while stopped.recv_timeout(files.pause()) == Err(RecvTimeoutError::Timeout) {
                 if looked.elapsed() >= LOOK_EVERY {
@@ -58,7 +60,8 @@ impl Freeing {
                 }
                 files.step();
             }
-        })?;
+        };
+        std::thread::Builder::new().name("store-free".into()).spawn(|| vital::run("who frees deleted files", frees))?;
         Ok(Self { _stop: stop })
     }
 }

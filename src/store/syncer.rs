@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 
 use super::{Store, StoreError};
 use crate::task::locks::{Condvar, Mutex};
+use crate::vital;
 
 pub(super) type Callback = Box<dyn FnOnce(Result<(), Arc<StoreError>>) + Send>;
 
@@ -50,7 +51,7 @@ impl Syncer {
         let syncer = Self { shared: shared.clone() };
         let thread = std::thread::Builder::new()
             .name("wal-sync".into())
-            .spawn(move || run(&store, &shared))
+            .spawn(move || vital::run("who syncs the log", || run(&store, &shared)))
             .expect("the system has room for a thread");
         (syncer.clone(), SyncerThread { syncer, thread: Some(thread) })
     }

@@ -26,6 +26,7 @@ use super::overlay::{Write, Writes, in_order};
 use super::syncer::{Callback, Rounds, Syncer, SyncerThread};
 use super::{LogWrite, Store, StoreError};
 use crate::task::locks::{Condvar, Mutex};
+use crate::vital;
 
 /// More rows of the state are not written in one go, so that the log does not wait longer than some milliseconds.
 const STATE_ROWS_PER_WRITE: usize = 4_096;
@@ -144,7 +145,7 @@ impl Writer {
             .name("store-write".into())
             .spawn({
                 let shared = shared.clone();
-                move || run(&store, &syncer, &shared)
+                move || vital::run("who writes to the store", || run(&store, &syncer, &shared))
             })
             .expect("the system has room for a thread");
         (writer, WriterThreads { shared, thread: Some(thread), _syncer: syncer_thread })
@@ -261,7 +262,7 @@ impl Drop for WriterThreads {
     }
 }
 
-/// Nothing waits for ever when the thread has panicked.
+/// Nothing waits for ever when the thread has ended.
 struct Ended<'a>(&'a Shared);
 
 impl Drop for Ended<'_> {

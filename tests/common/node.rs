@@ -330,6 +330,11 @@ pub fn serve_until_panic(folder: &Path, flags: &[&str], who: &str) -> Ended {
     to_its_end(serve(folder, flags).env("BOOMERANG_PANIC", who), PATIENCE)
 }
 
+/// The same where a signal is to end it; after [`PATIENCE`], ours does.
+pub fn serve_until_abort(folder: &Path, flags: &[&str], who: &str) -> Ended {
+    blocking(run_to_end(serve(folder, flags).env("BOOMERANG_PANIC", who), PATIENCE)).unwrap()
+}
+
 fn serve(folder: &Path, flags: &[&str]) -> Command {
     let folder = folder.to_str().unwrap();
     let known = known_by(&owned(flags));

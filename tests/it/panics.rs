@@ -3,12 +3,18 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
+use std::time::Instant;
 
+use crate::common::PATIENCE;
 use crate::common::etcd::Etcd;
-use crate::common::node::{free_address, serve_until_panic};
+use crate::common::node::{free_address, serve_until_abort, serve_until_panic};
 
 /// Of every node.
-const ALWAYS: [&str; 18] = [
+const ALWAYS: [&str; 22] = [
+    "who dispatches what is due",
+    "who fires for a shard",
+    "who looks for new shards",
+    "who proposes for a group",
     "who answers over HTTP",
     "who beats for all groups",
     "who begins new shards",
@@ -37,6 +43,28 @@ const WITH_ETCD: [&str; 3] = ["who keeps the node registered", "who takes in wha
 const WITH_PEERS: [&str; 1] = ["who learns addresses"];
 /// With `--faktory-addr`.
 const WITH_FAKTORY: &str = "who hears clients of Faktory";
+/// Those of `boomerang::vital`: of a node that takes tokens, and of one that has peers.
+const VITAL: [&str; 6] = [
+    "who closes idle connections",
+    "who frees deleted files",
+    "who merges away what was removed",
+    "who reads the keys of tokens",
+    "who syncs the log",
+    "who writes to the store",
+];
+const VITAL_WITH_PEERS: [&str; 3] =
+    ["who accepts connections of nodes", "who gathers heartbeats", "who renews certificates"];
+/// Started by work, and not by the node: the switch reaches them, and no test here does. For the driver see `firing::panics`.
+const BY_WORK: [&str; 8] = [
+    "a delivery",
+    "the driver of the wheels",
+    "who matches polls and jobs",
+    "who moves a task on",
+    "who raises a watermark",
+    "who settles a delivery",
+    "who settles attempts that were not sent",
+    "who waits for a job",
+];
 
 #[track_caller]
 fn ends(who: &str, flags: &[&str]) {
@@ -61,7 +89,24 @@ fn a_node_ends_when_one_of_its_parts_panics() {
     WITH_PEERS.iter().for_each(|who| ends(who, &["--node-id", "1", "--peers", &peers]));
 }
 
-/// Each call of `alarmed` and `help` in these sources, by what it names.
+#[track_caller]
+fn aborts(who: &str, flags: &[&str]) {
+    let (folder, began) = (tempfile::tempdir().unwrap(), Instant::now());
+    let ended = serve_until_abort(folder.path(), flags, who);
+    let says = format!("{who} has panicked");
+    assert!(ended.code.is_none() && ended.stderr.contains(&says), "{who}: {:?}, {}", ended.code, ended.stderr);
+    assert!(began.elapsed() < PATIENCE, "{who}: it lived on until it was killed");
+}
+
+#[test]
+fn a_panic_in_the_lowest_rooms_aborts_the_process() {
+    let tokens = ["--jwt-keys", "https://127.0.0.1:1/keys", "--jwt-issuer", "us", "--jwt-audience", "boomerang"];
+    VITAL.iter().for_each(|who| aborts(who, &tokens));
+    let peers = format!("1={},2={}", free_address(), free_address());
+    VITAL_WITH_PEERS.iter().for_each(|who| aborts(who, &["--node-id", "1", "--peers", &peers]));
+}
+
+/// Whom these sources name as one that must not panic.
 fn named(folder: &Path, names: &mut BTreeSet<String>) {
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
@@ -69,10 +114,9 @@ fn named(folder: &Path, names: &mut BTreeSet<String>) {
             named(&path, names);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path).unwrap();
-            let calls = text
-                .split("alarmed(")
-                .flat_map(|text| text.split(".help("))
-                .skip(1)
+            let calls = ["alarmed(", ".alarm(", ".help(", "vital::run(", "vital::spawn("]
+                .into_iter()
+                .flat_map(|call| text.split(call).skip(1))
                 .filter_map(|call| call.trim_start().strip_prefix('"'));
             names.extend(calls.filter_map(|call| Some(call.split_once('"')?.0.to_owned())));
         }
@@ -83,6 +127,8 @@ fn named(folder: &Path, names: &mut BTreeSet<String>) {
 fn no_part_is_left_out_above() {
     let mut names = BTreeSet::new();
     named(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut names);
-    let tried = [&ALWAYS[..], &IN_CLUSTERS, &WITH_ETCD, &WITH_PEERS, &[WITH_FAKTORY]].concat();
+    let tried =
+        [&ALWAYS[..], &IN_CLUSTERS, &WITH_ETCD, &WITH_PEERS, &[WITH_FAKTORY], &VITAL, &VITAL_WITH_PEERS, &BY_WORK]
+            .concat();
     assert_eq!(names, tried.into_iter().map(str::to_owned).collect());
 }

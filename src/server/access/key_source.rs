@@ -31,6 +31,7 @@ use super::key_set::{Key, KeySet, Wanted};
 use crate::callback::USER_AGENT_TEXT;
 use crate::callback::trust::Trust;
 use crate::task::InstantMs;
+use crate::vital;
 
 const FILE_EVERY: Duration = Duration::from_secs(5);
 /// As long as a key is believed after its issuer has taken it back.
@@ -145,7 +146,8 @@ impl Keys {
             reader.take(set, text);
         }
         let (asks, asked) = mpsc::channel(ASKS_MAX);
-        Ok(Self { known, asks, _reader: AbortOnDropHandle::new(tokio::spawn(reader.run(asked))) })
+        let reading = vital::spawn("who reads the keys of tokens", reader.run(asked));
+        Ok(Self { known, asks, _reader: AbortOnDropHandle::new(reading) })
     }
 
     /// Those that a token may be signed with, by what it says.
