@@ -21,7 +21,7 @@
 //! - `neighbours`: many rows that lie close together, read in one walk
 //! - [`writer`]: all writes of a node's groups, by one thread; [`syncer`]: one fsync for all of them
 //! - [`format`](mod@format): in which formats a node reads and writes, so that a cluster can be upgraded
-//! - [`folder`]: who may open a data folder; [`space`]: room on the disk; `freeing`: how it is given back
+//! - [`folder`]: who may open a data folder; [`space`]: room on the disk; `tombstones`, `freeing`: how it is given back
 //! - [`wal`]: damage that RocksDB would not get past; `synced`: damage that it would not notice
 //! - [`export`]: a shard's rows as a stream, and back
 //! - `directory`: who has rows in the indexes of a shard; `remembered`: rows that are often read and seldom written
@@ -51,6 +51,7 @@ pub mod space;
 mod synced;
 pub mod syncer;
 pub mod timetable_rows;
+mod tombstones;
 pub mod wal;
 pub mod work_keys;
 pub mod work_rows;

@@ -22,6 +22,7 @@ use super::error::StoreError;
 use super::freeing::{Freeing, Reader};
 use super::keys::{self, Key};
 use super::overlay::Write;
+use super::tombstones::{self, Sweeper};
 use super::{Means, neighbours, wal};
 use crate::task::GroupId;
 
@@ -75,6 +76,8 @@ type Db = DBWithThreadMode<MultiThreaded>;
 
 /// A database in a folder.
 pub(super) struct RocksEngine {
+    /// Of a database that is written. It ends first, as it may be waiting for a merge.
+    _sweeper: Option<Sweeper>,
     db: Arc<Db>,
     cache: Cache,
     cache_bytes_max: usize,
@@ -132,8 +135,11 @@ impl RocksEngine {
         let db =
             Db::open_cf_descriptors(&options, path, families(&cache, means)).map_err(failed("open", "the database"))?;
         let freeing = Freeing::start(path, freeing_open_max).map_err(StoreError::file("start a thread for", path))?;
+        let db = Arc::new(db);
+        let sweeper = Sweeper::start(&db, STATE_FAMILY, path, tombstones::LOOK_EVERY);
         let engine = Self {
-            db: Arc::new(db),
+            _sweeper: Some(sweeper.map_err(StoreError::file("start a thread for", path))?),
+            db,
             cache,
             cache_bytes_max,
             damage: Some(path.join(DAMAGE_FILE)),
@@ -165,7 +171,15 @@ impl RocksEngine {
         }
         let db = Db::open_cf_descriptors_read_only(&options, path, families(&cache, means), false);
         let db = db.map_err(failed("open", "the database"))?;
-        Ok(Self { db: Arc::new(db), cache, cache_bytes_max, damage: None, _freeing: None, _reader: reader })
+        Ok(Self {
+            _sweeper: None,
+            db: Arc::new(db),
+            cache,
+            cache_bytes_max,
+            damage: None,
+            _freeing: None,
+            _reader: reader,
+        })
     }
 
     /// [`failed`], of what was stored before.
