@@ -4,6 +4,7 @@
 //!
 //! Whoever has the groups at hand uses [`Groups::alarmed`](crate::raft::Groups::alarmed), by which the node ends with an error.
 
+use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use futures::FutureExt;
@@ -31,6 +32,7 @@ pub fn spawn(who: &'static str, work: impl Future<Output = ()> + Send + 'static)
 
 /// Not `exit`, which would take down the statics of RocksDB under its running threads.
 fn abort(who: &str) -> ! {
-    tracing::error!("{who} has panicked; the node cannot go on");
+    // Whatever the log is set to leave out; `eprintln` would panic where nobody reads it.
+    let _ = writeln!(std::io::stderr(), "error: {who} has panicked; the node cannot go on");
     std::process::abort()
 }

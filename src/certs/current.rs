@@ -104,7 +104,12 @@ impl<T: Send + Sync + 'static> Renewal<T> {
             };
             let (files, make, before) = (self.files.clone(), self.make, (!asked).then_some(self.digest));
             let made = tokio::task::spawn_blocking(move || Made::of(&files, make, before));
-            match made.await.expect("reading certificates does not panic") {
+            let made = match made.await {
+                // The runtime ends.
+                Err(error) if error.is_cancelled() => return,
+                made => made.expect("reading certificates does not panic"),
+            };
+            match made {
                 Ok(made) => {
                     told = None;
                     if let Some(made) = made {
