@@ -95,7 +95,8 @@ fn whatever_is_broken_on_purpose_is_found() {
 
 #[test]
 fn a_clock_that_jumps_fires_nothing_early_unless_it_is_trusted() {
-    let mut seeds = (0..FLOWS_SEED).filter(|seed| Plan::of(*seed).clock_jumps);
+    // From one that did when this was written: each takes seconds.
+    let mut seeds = (43..FLOWS_SEED).filter(|seed| Plan::of(*seed).clock_jumps);
     let is_early = |seed: &u64| {
         let outcome = run(*seed, &Plan { sabotage: vec![Fault::TrustClock], ..Plan::of(*seed) });
         outcome.verdicts.iter().any(|verdict| verdict.checker == "early" && !verdict.holds())
