@@ -1,6 +1,6 @@
 //! The server. Parses, builds, runs until it is told to stop; the code is in the library.
 //!
-//! Exit codes: 0 stopped in order, 1 failed, 2 wrong usage.
+//! Exit codes: 0 stopped in order, 1 failed, 2 wrong usage. A panic of a thread or task in `boomerang::vital` ends it by SIGABRT.
 
 use std::ffi::OsString;
 use std::io::{BufWriter, IsTerminal, Write};

@@ -3,7 +3,8 @@
 //! cluster was upgraded to [`Format::PAYLOADS_APART`] are not counted.
 //!
 //! Before any go, that is told in the log, in the audit log, and by the metrics `dead_letters_fullest` and `dead_letters_oldest`.
-//! What went is in both logs as well.
+//! This looks once a minute: of a client that gets from 80 to 100 % sooner, the warning comes just ahead of the removal. What went is in
+//! both logs as well.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;

@@ -44,7 +44,7 @@ pub struct FiringFlags {
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_HISTORY")]
     pub history: Option<String>,
     /// Of how many tasks of one client that end within an hour it is kept what became of them. The metric history_fullest
-    /// says when a client comes near to it, the audit log when it had more [default: what a tenth of the disk holds]
+    /// and the audit log say when a client comes near to it, and when it had more [default: what a tenth of the disk holds]
     #[arg(long, value_name = "N", env = "BOOMERANG_HISTORY_EACH")]
     pub history_each: Option<u64>,
     /// How long dead letters are kept; the same on all nodes. Then they are removed, and counted in the metric

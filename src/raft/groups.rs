@@ -7,7 +7,7 @@
 //!   they go.
 //! - *Cache*: it grows with what is stored.
 //! - *Flush*: state that has been waiting in memory for long is flushed, so that a restart replays little.
-//! - *Supervision*: a group whose task has panicked is built again from the store, the others go on. A storage error
+//! - *Supervision*: a group whose task has panicked is built again from the store (`rebuilds` says when), the others go on. A storage error
 //!   is the node's end: [`Groups::failed`] resolves, and the process stops rather than answers. So is a panic of whatever goes on for
 //!   as long as the node runs, which raises an [`Alarm`]: nobody would do it in its place, and what it shares may be half done.
 
