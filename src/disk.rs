@@ -11,6 +11,9 @@
 //! while there is still room to finish the old ones, and when even that runs out, a file that was kept back for this is
 //! deleted. Only when its room is used up as well does everything wait, until somebody makes space; what was
 //! acknowledged is on the disk all the while.
+//!
+//! A disk that is too slow is foreseen in the same way: new work is refused while files gather faster than they are merged, long before
+//! RocksDB would make the log wait.
 
 use std::path::Path;
 use std::time::Duration;
@@ -106,7 +109,11 @@ impl DiskGuard {
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             looks.tick().await;
-            let (state, free) = tokio::task::block_in_place(|| self.look());
+            let ((state, free), behind) = tokio::task::block_in_place(|| (self.look(), self.store.merges_behind()));
+            if behind && !groups.merges_behind() {
+                tracing::warn!("files are written faster than they are merged; new tasks are refused for a while");
+            }
+            groups.set_merges_behind(behind);
             metrics.disk_free_bytes.set(i64::try_from(free).unwrap_or(i64::MAX));
             tell(&groups, &state);
             states.send_if_modified(|known| {

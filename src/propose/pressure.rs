@@ -1,8 +1,9 @@
 //! Whether new work is taken on: not more than can be answered soon, and none that could cost this node what it leads.
 //!
 //! Who asks for more than a node can do is told so at once, with a time to come back, instead of waiting in a line that
-//! grows. Looked at are how long a request would wait here, how late the runtime gets to what is ready, and how old the
-//! leases are that this node leads by. Old work goes on: what is due fires and is settled, and a cancel is heard.
+//! grows. Looked at are how long a request would wait here, how late the runtime gets to what is ready, how old the
+//! leases are that this node leads by, and whether the store keeps up with merging its files. Old work goes on: what is due
+//! fires and is settled, and a cancel is heard.
 
 use std::fmt;
 use std::sync::Arc;
@@ -33,6 +34,8 @@ const LOOK_IDLE_EVERY: Duration = Duration::from_millis(50);
 const ROUND_KNOWN_FOR: Duration = Duration::from_secs(1);
 /// How long it is remembered how late the runtime was.
 const LATE_FOR: Duration = Duration::from_millis(100);
+/// Nobody knows when a merge ends.
+const MERGES_RETRY: Duration = Duration::from_millis(250);
 
 /// What is measured on this node; cheap to clone.
 #[derive(Clone)]
@@ -153,6 +156,7 @@ pub enum Why {
     Waits(Duration),
     RunsLate(Duration),
     LeaseIsOld(Duration),
+    MergesBehind,
 }
 
 impl Why {
@@ -175,7 +179,7 @@ impl Why {
 
     /// When it is worthwhile to come back: when what is here now has been done. Clients wait for up to two seconds by themselves.
     pub fn retry_after(self) -> Duration {
-        let (Why::Waits(behind) | Why::RunsLate(behind) | Why::LeaseIsOld(behind)) = self;
+        let (Why::Waits(behind) | Why::RunsLate(behind) | Why::LeaseIsOld(behind)) = self else { return MERGES_RETRY };
         behind.clamp(Duration::from_millis(50), Duration::from_secs(2))
     }
 }
@@ -186,6 +190,7 @@ impl fmt::Display for Why {
             Why::Waits(wait) => write!(f, "requests wait {} ms in this shard", wait.as_millis()),
             Why::RunsLate(late) => write!(f, "this node is {} ms behind with its work", late.as_millis()),
             Why::LeaseIsOld(age) => write!(f, "the other nodes were heard {} ms ago", age.as_millis()),
+            Why::MergesBehind => write!(f, "this node writes files faster than it merges them"),
         }?;
         write!(f, "; nothing was stored, and more would only wait")
     }
@@ -211,6 +216,9 @@ impl Pressure {
     pub fn refuses(&self, line: &Line) -> Option<Why> {
         if Fault::BeatsBehindWork.is_on() {
             return None;
+        }
+        if self.inner.groups.merges_behind() {
+            return Some(Why::MergesBehind);
         }
         Why::of(self.inner.late(), self.inner.groups.lease_age(), line)
     }

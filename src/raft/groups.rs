@@ -630,6 +630,15 @@ impl Groups {
         self.inner.disks.is_low(node_id)
     }
 
+    /// What [`Store::merges_behind`] said last on this node; cheap enough for each request.
+    pub fn merges_behind(&self) -> bool {
+        self.inner.disks.merges_behind()
+    }
+
+    pub fn set_merges_behind(&self, behind: bool) {
+        self.inner.disks.set_merges_behind(behind);
+    }
+
     pub(super) fn is_disk_full(&self) -> bool {
         self.inner.disks.is_full()
     }

@@ -18,6 +18,8 @@ use crate::task::locks::RwLock;
 pub(super) struct Disks {
     /// That of this node.
     is_full: AtomicBool,
+    /// Of this node too; see [`Store::merges_behind`](crate::store::Store::merges_behind).
+    merges_behind: AtomicBool,
     low: RwLock<BTreeSet<u64>>,
     /// Looked at with each request.
     any_low: AtomicBool,
@@ -30,6 +32,14 @@ impl Disks {
 
     pub fn set_full(&self, is_full: bool) {
         self.is_full.store(is_full, Ordering::Relaxed);
+    }
+
+    pub fn merges_behind(&self) -> bool {
+        self.merges_behind.load(Ordering::Relaxed)
+    }
+
+    pub fn set_merges_behind(&self, behind: bool) {
+        self.merges_behind.store(behind, Ordering::Relaxed);
     }
 
     pub fn is_low(&self, node_id: u64) -> bool {

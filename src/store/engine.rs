@@ -122,6 +122,11 @@ pub trait Engine: Send + Sync {
     /// To be called when much has been written or removed: fits the memory for what is read again to what is stored.
     fn fit_cache(&self) {}
 
+    /// Whether so many files wait to be merged that no new work should be taken on: with many more, writers would have to wait.
+    fn merges_behind(&self) -> bool {
+        false
+    }
+
     /// Whether writers are made to wait: for a flush, or until there is room on the disk.
     fn writes_stopped(&self) -> bool {
         false

@@ -34,7 +34,7 @@ pub struct StoreFlags {
     #[arg(long, value_name = "N", env = "BOOMERANG_BACKGROUND_JOBS")]
     pub background_jobs: Option<u16>,
     /// Files are written and merged at no more than this, in MiB a second, so that other users of the disk are left some of it. Too little
-    /// for what is registered slows that down [default: no limit]
+    /// for what is registered, and new tasks are refused until merges have caught up [default: no limit]
     #[arg(long, value_name = "MIB", env = "BOOMERANG_MERGE_RATE_MAX")]
     pub merge_rate_max: Option<u64>,
 }

@@ -280,6 +280,11 @@ impl Store {
         self.engine.fit_cache();
     }
 
+    /// See [`Engine::merges_behind`].
+    pub fn merges_behind(&self) -> bool {
+        self.engine.merges_behind()
+    }
+
     /// See [`Engine::writes_stopped`].
     pub fn writes_stopped(&self) -> bool {
         self.engine.writes_stopped()

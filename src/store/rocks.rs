@@ -62,6 +62,9 @@ const STATE_FILES_TO_MERGE: i32 = 8;
 /// No fewer than this at a time, if they are of about one size: two by two, each row would be written ten times until it rests.
 const MERGED_AT_ONCE_MIN: i32 = 4;
 const STATE_FILES_MAX: i32 = 40;
+/// When a family has its most files, merges are [behind](Engine::merges_behind) and no new work is taken on. What goes on then adds few
+/// files; only at so many times the most does RocksDB slow all writers down, those of the log too, and at twice that it stops them.
+const SLOWED_AT_TIMES: i32 = 3;
 /// In percent: files that differ by less count as of one size.
 const SIZE_RATIO: i32 = 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
@@ -349,6 +352,13 @@ impl Engine for RocksEngine {
         self.cache.clone().set_capacity(wanted.min(self.cache_bytes_max));
     }
 
+    fn merges_behind(&self) -> bool {
+        [(Family::Log, LOG_FILES_MAX), (Family::State, STATE_FILES_MAX)].into_iter().any(|(family, most)| {
+            let files = self.db.property_int_value_cf(&self.family(family), "rocksdb.num-files-at-level0");
+            files.ok().flatten().is_some_and(|files| files >= most.unsigned_abs().into())
+        })
+    }
+
     fn writes_stopped(&self) -> bool {
         self.db.property_int_value("rocksdb.is-write-stopped").ok().flatten().unwrap_or(0) != 0
     }
@@ -582,10 +592,10 @@ fn merge_by_size(options: &mut Options) {
     options.set_periodic_compaction_seconds(0);
 }
 
-/// With more files than this writes are slowed down, and with twice as many stopped, until some have been merged.
-fn merge_before(options: &mut Options, files: i32) {
-    options.set_level_zero_slowdown_writes_trigger(files);
-    options.set_level_zero_stop_writes_trigger(2 * files);
+/// See [`SLOWED_AT_TIMES`].
+fn merge_before(options: &mut Options, files_max: i32) {
+    options.set_level_zero_slowdown_writes_trigger(SLOWED_AT_TIMES * files_max);
+    options.set_level_zero_stop_writes_trigger(2 * SLOWED_AT_TIMES * files_max);
 }
 
 fn options_with(table: &BlockBasedOptions, means: Means) -> Options {
@@ -655,6 +665,26 @@ mod tests {
         assert!(reading.write_log(vec![LogWrite::Put(key(1), vec![3])]).is_err());
         assert!(RocksEngine::open_read_only(&temp.path().join("missing")).is_err());
         assert!(!temp.path().join("missing").exists());
+    }
+
+    #[test]
+    fn merges_are_behind_long_before_the_log_has_to_wait_for_them() {
+        for (family, most) in [(Family::Log, LOG_FILES_MAX), (Family::State, STATE_FILES_MAX)] {
+            let temp = tempfile::tempdir().unwrap();
+            let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+            let (handle, most) = (engine.family(family), most.unsigned_abs());
+            // As if no merge ever ended. Switching them off would switch off the waiting too.
+            engine.db.set_options_cf(&handle, &[("level0_file_num_compaction_trigger", "1000")]).unwrap();
+            for files in 1..=2 * most {
+                write(&engine, files, 1);
+                engine.db.flush_cf(&handle).unwrap();
+                assert_eq!(engine.merges_behind(), files >= most, "{files} files of the {family:?}");
+                let slowed_to = engine.db.property_int_value("rocksdb.actual-delayed-write-rate").unwrap();
+                assert_eq!((slowed_to, engine.writes_stopped()), (Some(0), false), "{files} files of the {family:?}");
+            }
+            engine.db.compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
+            assert!(!engine.merges_behind(), "those of the {family:?} are merged");
+        }
     }
 
     #[test]
