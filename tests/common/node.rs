@@ -20,6 +20,8 @@ pub const ADMIN_PASSWORD: &str = "boomerang-test";
 pub const TOOL_ENDS_WITHIN: Duration = Duration::from_secs(200);
 /// Names what is broken in a node on purpose; a node that does not know the name does not start.
 pub const SABOTAGE: &str = "BOOMERANG_SABOTAGE";
+/// Names a part of a node that panics on purpose.
+const PANICS: &str = "BOOMERANG_PANIC";
 /// Names a folder with the binaries of an older release.
 pub const OLDER: &str = "BOOMERANG_OLDER";
 /// Of what the node has logged, shown when a test fails.
@@ -93,6 +95,12 @@ impl NodeProcess {
     pub fn start_with_names(resolv_conf: &Path, flags: &[&str]) -> Self {
         let flags = owned(&[&["--admin-password", ADMIN_PASSWORD], flags].concat());
         Self::start_one(Home { resolv_conf: Some(resolv_conf.to_owned()), ..Home::new(flags) })
+    }
+
+    /// One in which `who` panics, a part that only begins when there is work for it.
+    pub fn start_panicking(who: &'static str, flags: &[&str]) -> Self {
+        let flags = owned(&[&["--admin-password", ADMIN_PASSWORD], flags].concat());
+        Self::start_one(Home { panics: Some(who), ..Home::new(flags) })
     }
 
     /// One that is not expected to become ready; its start line is made up.
@@ -255,6 +263,8 @@ struct Home {
     data_dir: PathBuf,
     temp: TempDir,
     fault: Option<&'static str>,
+    /// The part of it that panics as soon as it begins.
+    panics: Option<&'static str>,
     /// Of `boomerang`.
     command: &'static str,
     /// As many as it may have open, if not as many as the test.
@@ -269,7 +279,17 @@ impl Home {
         let temp = tempfile::tempdir().unwrap();
         let data_dir = temp.path().join("data");
         let release = Release::this();
-        Self { flags, data_dir, temp, fault: None, command: "serve", files: None, resolv_conf: None, release }
+        Self {
+            flags,
+            data_dir,
+            temp,
+            fault: None,
+            panics: None,
+            command: "serve",
+            files: None,
+            resolv_conf: None,
+            release,
+        }
     }
 
     fn log_path(&self) -> PathBuf {
@@ -327,12 +347,12 @@ pub fn serve_to_its_end(folder: &Path, flags: &[&str]) -> Ended {
 
 /// The same of a node of which a part panics, which it calls by this name.
 pub fn serve_until_panic(folder: &Path, flags: &[&str], who: &str) -> Ended {
-    to_its_end(serve(folder, flags).env("BOOMERANG_PANIC", who), PATIENCE)
+    to_its_end(serve(folder, flags).env(PANICS, who), PATIENCE)
 }
 
 /// The same where a signal is to end it; after [`PATIENCE`], ours does.
 pub fn serve_until_abort(folder: &Path, flags: &[&str], who: &str) -> Ended {
-    blocking(run_to_end(serve(folder, flags).env("BOOMERANG_PANIC", who), PATIENCE)).unwrap()
+    blocking(run_to_end(serve(folder, flags).env(PANICS, who), PATIENCE)).unwrap()
 }
 
 fn serve(folder: &Path, flags: &[&str]) -> Command {
@@ -454,6 +474,9 @@ fn command_of(home: &Home) -> Command {
     };
     if let Some(fault) = home.fault {
         command.env(SABOTAGE, fault);
+    }
+    if let Some(who) = home.panics {
+        command.env(PANICS, who);
     }
     command
 }

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use crate::common::legacy::{Client, password_of};
 use crate::common::node::{NodeProcess, administer};
-use crate::common::now_ms;
+use crate::common::{eventually, now_ms};
 
 const HOUR_MS: u64 = 3_600_000;
 /// Clocks that are right differ by less, on any machine.
@@ -54,4 +54,22 @@ fn a_time_that_a_wrong_clock_has_left_behind_is_set_back() {
     let refused = cancel(&taken);
     assert!(refused.contains("attempt 1 of occurrence 0 may be out"), "it has left: '{refused}'");
     assert!(cancel(&late).contains("cancelled"), "it has not");
+}
+
+#[test]
+fn a_lone_node_follows_a_jump_of_an_hour_only_when_it_was_told_to() {
+    for flag in [None, Some("--accept-clock-jump")] {
+        let temp = tempfile::tempdir().unwrap();
+        let clock = temp.path().join("clock");
+        std::fs::write(&clock, "0 0\n").unwrap();
+        let flags = ["--shards", "1", "--test-clock", clock.to_str().unwrap()];
+        let node = NodeProcess::start(&flags.into_iter().chain(flag).collect::<Vec<_>>());
+        std::fs::write(&clock, "3600000000 0\n").unwrap();
+        let behind = || node.metric("boomerang_clock_offset_seconds");
+        let first = eventually("it sees the jump", || Some(behind()).filter(|seconds| *seconds > 3_000.0));
+        // By its next look it has said what it makes of the first.
+        eventually("it begins to catch up", || (behind() < first).then_some(()));
+        let is_held_back = node.log().contains("further ahead than this node follows it");
+        assert_eq!(is_held_back, flag.is_none(), "with {flag:?}");
+    }
 }

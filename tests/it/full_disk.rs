@@ -10,8 +10,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::Cluster;
-use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
-use crate::common::{eventually_within, http_get};
+use crate::common::node::{ADMIN_PASSWORD, NodeProcess, administer};
+use crate::common::{eventually, eventually_within, http_get};
 use boomerang_client::{Client, ClientError, Credentials, Due, Options, Registration};
 use boomerang_receiver::{Received, Receiver};
 use boomerang_task::{Callback, Protocol, TaskId};
@@ -230,4 +230,28 @@ async fn a_majority_without_room_takes_nothing_new_and_comes_back() {
     let more = accepted(&client, 100).await;
     wait_for(&mut deliveries, HashSet::from([more])).await;
     tokio::task::block_in_place(|| cluster.assert_replicas_agree());
+}
+
+/// With `--catch-up 0s` the log is kept for nobody who is away. A node with a full disk is not away: it answers, and lags.
+#[test]
+fn the_log_is_held_for_a_node_that_answers_and_lags() {
+    let Some(disk) = SmallDisk::mount() else {
+        eprintln!("skipped: this needs a file system of its own, and mounting one is not permitted here");
+        return;
+    };
+    let folders = [None, None, Some(disk.path.join("data"))];
+    // Small buffers, so that the state is soon in files and needs the log no more.
+    let flags = ["--catch-up", "0s", "--write-buffers-max", "4", "--disk-free-min", "32", "--disk-reserve", "0"];
+    let cluster = Cluster::with_peers_in(&folders, &flags);
+    let filler = disk.fill("filler", 8 * MIB);
+    eventually("it writes nothing", || cluster.nodes[2].log().contains("nothing is written").then_some(()));
+    // One by one: more entries for each shard than are kept in any case.
+    let many = ["--tasks", "1500", "--payload", "6000", "--connections", "1", "--inflight", "1"];
+    let ended = administer(cluster.nodes[0].started.tcp, &[&["bench", "register", "--keep"], &many[..]].concat());
+    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+
+    std::fs::remove_file(filler).unwrap();
+    cluster.wait_until_whole(3);
+    cluster.assert_replicas_agree();
+    assert_eq!(cluster.nodes[2].log().matches("a snapshot is here").count(), 0, "snapshots that it took in");
 }

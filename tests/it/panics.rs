@@ -5,9 +5,11 @@ use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
-use crate::common::PATIENCE;
+use boomerang_testkit::Process;
+
 use crate::common::etcd::Etcd;
-use crate::common::node::{free_address, serve_until_abort, serve_until_panic};
+use crate::common::node::{ADMIN_PASSWORD, NodeProcess, boomtool, free_address, serve_until_abort, serve_until_panic};
+use crate::common::{PATIENCE, eventually};
 
 /// Of every node.
 const ALWAYS: [&str; 22] = [
@@ -54,14 +56,18 @@ const VITAL: [&str; 6] = [
 ];
 const VITAL_WITH_PEERS: [&str; 3] =
     ["who accepts connections of nodes", "who gathers heartbeats", "who renews certificates"];
-/// Started by work, and not by the node: the switch reaches them, and no test here does. For the driver see `firing::panics`.
-const BY_WORK: [&str; 8] = [
-    "a delivery",
+/// Begun by work, and not by the node; with the bench that gives them some.
+const BY_WORK: [(&str, [&str; 3]); 4] = [
+    ("a delivery", FIRE),
+    ("who matches polls and jobs", ["work", "--jobs", "10"]),
+    ("who raises a watermark", FIRE),
+    ("who settles a delivery", FIRE),
+];
+const FIRE: [&str; 3] = ["fire", "--tasks", "10"];
+/// The switch reaches them, and no test here does. For the driver see `firing::panics`.
+const NOT_TRIED: [&str; 4] = [
     "the driver of the wheels",
-    "who matches polls and jobs",
     "who moves a task on",
-    "who raises a watermark",
-    "who settles a delivery",
     "who settles attempts that were not sent",
     "who waits for a job",
 ];
@@ -87,6 +93,19 @@ fn a_node_ends_when_one_of_its_parts_panics() {
     }
     let peers = format!("1={},2={}", free_address(), free_address());
     WITH_PEERS.iter().for_each(|who| ends(who, &["--node-id", "1", "--peers", &peers]));
+}
+
+#[test]
+fn a_node_ends_when_a_part_panics_that_work_has_begun() {
+    for (who, bench) in BY_WORK {
+        let node = NodeProcess::start_panicking(who, &["--shards", "1"]);
+        let folder = tempfile::tempdir().unwrap();
+        let mut load = boomtool();
+        load.arg("bench").args(bench).args(["--addr", &node.started.tcp.to_string(), "--password", ADMIN_PASSWORD]);
+        let _load = Process::start("a load", &mut load, &folder.path().join("log")).unwrap();
+        assert_eq!(eventually(&format!("the node ends with '{who}'"), || node.exit_code()), Some(1), "{who}");
+        assert!(node.log().contains(&format!("{who} has panicked")), "{who}");
+    }
 }
 
 #[track_caller]
@@ -127,8 +146,7 @@ fn named(folder: &Path, names: &mut BTreeSet<String>) {
 fn no_part_is_left_out_above() {
     let mut names = BTreeSet::new();
     named(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut names);
-    let tried =
-        [&ALWAYS[..], &IN_CLUSTERS, &WITH_ETCD, &WITH_PEERS, &[WITH_FAKTORY], &VITAL, &VITAL_WITH_PEERS, &BY_WORK]
-            .concat();
-    assert_eq!(names, tried.into_iter().map(str::to_owned).collect());
+    let by_node = [&ALWAYS[..], &IN_CLUSTERS, &WITH_ETCD, &WITH_PEERS, &[WITH_FAKTORY], &VITAL, &VITAL_WITH_PEERS];
+    let listed = [&by_node.concat()[..], &BY_WORK.map(|(who, _)| who), &NOT_TRIED].concat();
+    assert_eq!(names, listed.into_iter().map(str::to_owned).collect());
 }

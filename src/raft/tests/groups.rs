@@ -331,6 +331,24 @@ async fn a_group_that_panics_is_built_again_while_the_others_go_on() {
     node.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_that_keeps_panicking_is_built_again_after_pauses_that_double() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = Node::start(temp.path(), 1).await;
+    let mut changes = node.groups.changes();
+    let looking = tokio::spawn(node.groups.clone().look_after());
+    let begun = tokio::time::Instant::now();
+    for _ in 0..4 {
+        let broken = node.groups.get(GroupId(1)).unwrap();
+        broken.raft.external_request(|_| panic!("on purpose")).await.unwrap();
+        let is_another = |_: &u64| node.groups.get(broken.id).is_some_and(|group| group.life != broken.life);
+        tokio::time::timeout(NEVER, changes.wait_for(is_another)).await.expect("it is not built again").unwrap();
+    }
+    assert!(begun.elapsed() >= Duration::from_secs(1 + 2 + 4), "after {:?}", begun.elapsed());
+    looking.abort();
+    node.stop().await;
+}
+
 /// What openraft would take for a new group: an empty state over a log that was purged.
 #[tokio::test]
 async fn a_group_whose_state_was_lost_does_not_start() {

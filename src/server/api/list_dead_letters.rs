@@ -124,6 +124,7 @@ mod tests {
         assert_eq!(rig.removals.recv().await.unwrap().action, "dead_letters.nearly_too_old");
         let page = rig.ask(&rig.client(), ListDeadLettersRequest::default()).await.unwrap();
         assert_eq!(page.dead_letters.len(), 1, "it is still there");
+        assert!(rig.ledger().counts().letter_oldest >= 80, "and its age is in the metrics, in percent");
     }
 
     #[tokio::test(start_paused = true)]

@@ -249,7 +249,7 @@ pub struct Rig {
     pub removals: mpsc::UnboundedReceiver<AuditRow>,
     /// Connections to the other node.
     wires: Mutex<Option<mpsc::UnboundedReceiver<Wire>>>,
-    _rooms: Mutex<Rooms>,
+    rooms: Mutex<Rooms>,
     /// For the logs of jobs.
     _folder: tempfile::TempDir,
 }
@@ -390,7 +390,7 @@ impl Rig {
             syncing,
             removals,
             wires,
-            _rooms: Mutex::new(rooms),
+            rooms: Mutex::new(rooms),
             _folder: folder,
         }
     }
@@ -529,6 +529,11 @@ impl Rig {
         self.register_and_send(Receivers::Refuse).await;
         let last = async || self.letters().await.into_iter().skip(died - 1).next_back();
         self.until("it dies", last).await.dead_letter_id
+    }
+
+    /// What the metrics of firing are read from.
+    pub fn ledger(&self) -> Arc<crate::firing::Ledger> {
+        self.rooms.lock().ledger.clone()
     }
 
     /// Looks whenever something was applied, until it finds what it waits for.

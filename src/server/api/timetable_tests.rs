@@ -85,6 +85,17 @@ async fn what_the_history_had_no_room_for_shows_as_a_gap() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_history_that_fills_up_is_told_of_before_anything_is_left_out() {
+    // It is looked at once a minute.
+    let rig = Rig::start_with(Format::NEWEST, FiringSettings { history_each: 10, ..Default::default() }).await;
+    let mut rig = rig.with_all_shards().await;
+    rig.ask(&rig.client(), schedule(&Timetable::cron("30 * * * * *"))).await.unwrap();
+    assert_eq!(rig.removals.recv().await.unwrap().action, "history.nearly_full");
+    assert!((80..=100).contains(&rig.ledger().counts().history_fullest), "in percent");
+    assert_eq!(rig.removals.recv().await.unwrap().action, "history.left_out");
+}
+
+#[tokio::test(start_paused = true)]
 async fn new_zones_and_dates_move_the_next_instant() {
     let rig = Rig::start().await.with_all_shards().await;
     let noon = Timetable {
