@@ -854,7 +854,8 @@ impl Progress {
         let since = *self.behind_since.get_or_insert_with(Instant::now);
         if since.elapsed() >= FLUSH_AFTER {
             self.behind_since = None;
-            store.flush_state(false)?;
+            // It may have to wait for the flushes before it.
+            blocking::in_place(|| store.flush_state(false))?;
         }
         Ok(())
     }

@@ -77,7 +77,7 @@ pub trait Engine: Send + Sync {
     /// Writes to the state. [`Write`] says what has to hold of a row that is written once: an engine relies on it.
     fn write_state(&self, writes: &mut dyn Iterator<Item = (Key, Write)>) -> Result<(), StoreError>;
 
-    /// Makes the state durable as it is now; returns before that when `wait` is false.
+    /// Makes the state durable as it is now; when `wait` is false it only asks for that, and a busy engine may leave it undone.
     fn flush_state(&self, wait: bool) -> Result<(), StoreError>;
 
     fn get(&self, family: Family, key: &Key) -> Result<Option<Vec<u8>>, StoreError>;

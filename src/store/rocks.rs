@@ -62,8 +62,8 @@ const STATE_FILES_TO_MERGE: i32 = 8;
 /// No fewer than this at a time, if they are of about one size: two by two, each row would be written ten times until it rests.
 const MERGED_AT_ONCE_MIN: i32 = 4;
 const STATE_FILES_MAX: i32 = 40;
-/// When a family has its most files, merges are [behind](Engine::merges_behind) and no new work is taken on. What goes on then adds few
-/// files; only at so many times the most does RocksDB slow all writers down, those of the log too, and at twice that it stops them.
+/// When a family has its most files, merges are [behind](Engine::merges_behind) and no new work is taken on. Others may go on
+/// sending it entries; but only at so many times the most does RocksDB slow all writers down, those of the log too, and at twice that it stops them.
 const SLOWED_AT_TIMES: i32 = 3;
 /// In percent: files that differ by less count as of one size.
 const SIZE_RATIO: i32 = 10;
@@ -245,7 +245,11 @@ impl Engine for RocksEngine {
     fn flush_state(&self, wait: bool) -> Result<(), StoreError> {
         let mut options = FlushOptions::default();
         options.set_wait(wait);
-        self.db.flush_cf_opt(&self.family(Family::State), &options).map_err(self.failed("flush", "state"))
+        match self.db.flush_cf_opt(&self.family(Family::State), &options) {
+            // Writers are waiting for other flushes.
+            Err(error) if !wait && error.kind() == ErrorKind::TryAgain => Ok(()),
+            flushed => flushed.map_err(self.failed("flush", "state")),
+        }
     }
 
     fn get(&self, family: Family, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
@@ -685,6 +689,17 @@ mod tests {
             engine.db.compact_range_cf(&handle, None::<&[u8]>, None::<&[u8]>);
             assert!(!engine.merges_behind(), "those of the {family:?} are merged");
         }
+    }
+
+    #[test]
+    fn a_flush_that_nobody_waits_for_is_no_error_while_writers_have_to_wait() {
+        let temp = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        engine.flush_state(true).unwrap();
+        write(&engine, 1, 1);
+        engine.db.set_options_cf(&engine.family(Family::State), &[("level0_stop_writes_trigger", "1")]).unwrap();
+        assert!(engine.writes_stopped());
+        engine.flush_state(false).unwrap();
     }
 
     #[test]
