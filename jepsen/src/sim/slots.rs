@@ -96,7 +96,9 @@ pub async fn control(world: Arc<World>, stop: CancellationToken) {
     let mut rng = chance(world.seed, 6);
     let asked = Asked { world: world.clone(), rng: Mutex::new(chance(world.seed, 7)) };
     let began_with = world.plan.shards;
-    for turn in 1.. {
+    // Moves are counted as group 0 counts them.
+    let mut turn = 0;
+    loop {
         let pause = Duration::from_millis(rng.random_range(PAUSE_MS.0..PAUSE_MS.1));
         if stop.run_until_cancelled(sleep(pause)).await.is_none() {
             return;
@@ -113,6 +115,7 @@ pub async fn control(world: Arc<World>, stop: CancellationToken) {
         if some.is_empty() || some == slots.of(from) {
             continue;
         }
+        turn += 1;
         let of = SlotMove { slots: some, from, to };
         let detail = format!("{} of shard {from} to shard {to}", of.slots.len());
         world.note("slots", Stage::Begin, detail.clone());
