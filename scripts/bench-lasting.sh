@@ -1,9 +1,12 @@
 #!/bin/bash
-# Two figures of docs/SIZING.md that take minutes, one JSON object each. Arguments name which; without any, both.
+# Figures of docs/SIZING.md that take minutes, one JSON object each. Arguments name which; without any, away and merge.
 #   away    Of three nodes under 5,000 registrations a second, one is killed and started 60 s later: how soon it has caught up, the load
 #           going on, and how many snapshots it took in.
 #   merge   A lone registration, which waits for one fsync: on an empty node, and while files of MERGE_GB (8) or more are merged.
 #           Takes some five minutes and 40 GB in $TMPDIR.
+#   slow    A node that was away is sent a snapshot of 2 GB at 20 MB a second, while 1,000 tasks a second come and fire, and no log is
+#           kept but for its sake: how soon it has caught up, and how many snapshots that took. As root, alone: 'unshare --net <this> slow'.
+#   apart   Payloads of 10 KiB in their tasks' rows (format 10), and apart from them (format 11): three runs of each, in turn.
 # Needs the release build (`make release`), whose folder BIN names; the ports from 19971 to 19993; and nothing else to do on the machine.
 set -euo pipefail
 export LC_ALL=C
@@ -49,10 +52,13 @@ caught_up() {
     ! grep -qv '"state":"ok"' <<<"$shards" && [ "$(grep -o '"lag":[0-9]*' <<<"$shards" | cut -d: -f2 | largest)" -le 10 ]
 }
 
+(umask 077 && head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n' >"$WORK/secret")
+member() { # member <node> <flags>: of three
+    start "$@" --node-id "$1" --peer-addr "127.0.0.1:1999$1" --cluster-secret-file "$WORK/secret" \
+        --peers 1=127.0.0.1:19991,2=127.0.0.1:19992,3=127.0.0.1:19993
+}
+
 away() {
-    (umask 077 && head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n' >"$WORK/secret")
-    local peers=1=127.0.0.1:19991,2=127.0.0.1:19992,3=127.0.0.1:19993
-    member() { start "$1" --node-id "$1" --peers $peers --peer-addr "127.0.0.1:1999$1" --cluster-secret-file "$WORK/secret"; }
     member 1 && member 2 && member 3
     local third=$! began_ms back_ms ended_ms
     within 60 caught_up
@@ -72,6 +78,45 @@ away() {
     stored=$(grep -o '"acknowledged":[0-9]*' "$WORK/load" | awk -F: '{ all += $2 } END { print all }')
     snapshots=$(grep -c 'a snapshot is here' "$WORK/log-3" || true)
     echo "{\"bench\":\"away\",\"per_second\":$((stored * 1000 / (ended_ms - began_ms))),\"caught_up_ms\":$((ended_ms - back_ms)),\"snapshots\":$snapshots}"
+}
+
+slow() {
+    [ "$(ip -o link | wc -l)" = 1 ] || { echo "error: this throttles the loopback device: run it in 'unshare --net'" >&2 && exit 2; }
+    ip link set lo up
+    tc qdisc add dev lo root handle 1: htb
+    tc class add dev lo parent 1: classid 1:1 htb rate 160mbit quantum 65536
+    tc filter add dev lo parent 1: protocol ip u32 match ip dport 19993 0xffff flowid 1:1
+    local node back_ms
+    for node in 1 2 3; do member $node --shards 1 --catch-up 0s; done
+    within 60 caught_up
+    { kill -9 $! && wait $! || true; } 2>/dev/null
+    register --tasks 200000 --payload 10240 --batch 20 --connections 2 --inflight 2 >/dev/null
+    while "$BIN/boomtool" --json bench fire --quiet --tasks 10000 --spread 10s --lead 1s >>"$WORK/load"; do :; done &
+    local load=$!
+    back_ms=$(now_ms)
+    member 3 --shards 1 --catch-up 0s
+    within 600 caught_up
+    kill -0 $load 2>/dev/null || { echo "error: the load has failed" >&2 && exit 1; }
+    echo "{\"bench\":\"slow\",\"caught_up_ms\":$(($(now_ms) - back_ms)),\"snapshots\":$(grep -c 'a snapshot is here' "$WORK/log-3")}"
+}
+
+apart() {
+    figure() { sed -n "s/.*\"$1\":\([0-9]*\).*/\1/p"; }
+    local format registered began_ms walk_ms late_us drained
+    for format in 10 11 10 11 10 11; do
+        start 1 --test-format $format
+        within 60 register --tasks 1
+        registered=$(register --tasks 100000 --payload 10240 --batch 20 --connections 2 --inflight 2 | figure per_second)
+        began_ms=$(now_ms)
+        # None has such a name, so that every task is looked at.
+        "$BIN/boomtool" task list --all --name-part none >/dev/null
+        walk_ms=$(($(now_ms) - began_ms))
+        late_us=$("$BIN/boomtool" --json bench fire --quiet --tasks 5000 --spread 5s --payload 10240 | sed 's/.*"lateness_us":{\([^}]*\).*/\1/' | figure p99)
+        drained=$("$BIN/boomtool" --json bench drain --quiet --tasks 20000 --payload 10240 | figure per_second)
+        echo "{\"bench\":\"apart\",\"format\":$format,\"registered_per_second\":$registered,\"walk_ms\":$walk_ms,\"late_us_p99\":$late_us,\
+\"drained_per_second\":$drained,\"resident_kib_max\":$(awk '/VmHWM/ { print $2 }' /proc/$!/status)}"
+        stop_all
+    done
 }
 
 # The bytes that go into a large merge, while there is one. By RocksDB's own log, in which each merge begins and ends under a number.
@@ -101,8 +146,8 @@ merge() {
 [ $# -gt 0 ] || set -- away merge
 for bench in "$@"; do
     case $bench in
-    away | merge) "$bench" ;;
-    *) echo "error: $bench: only away and merge are known" >&2 && exit 2 ;;
+    away | merge | slow | apart) "$bench" ;;
+    *) echo "error: $bench: only away, merge, slow and apart are known" >&2 && exit 2 ;;
     esac
     stop_all
 done

@@ -314,6 +314,20 @@ mod tests {
     }
 
     #[test]
+    fn a_clock_is_held_back_until_others_confirm_as_much_as_it_has_jumped() {
+        let temp = tempfile::tempdir().unwrap();
+        let file = temp.path().join("clock");
+        std::fs::write(&file, "0 0\n").unwrap();
+        let clock = SystemClock::skewed_by(&file);
+        std::fs::write(&file, format!("{} 0\n", 3_600 * SECOND)).unwrap();
+        let ahead_us = clock.look();
+        clock.confirm_wall(ahead_us / 2);
+        assert!(clock.is_held_back());
+        clock.confirm_wall(ahead_us);
+        assert!(!clock.is_held_back());
+    }
+
+    #[test]
     fn a_test_sets_the_clocks_of_a_machine_wrong() {
         let temp = tempfile::tempdir().unwrap();
         let file = temp.path().join("clock");

@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use crate::common::damage_log;
@@ -21,6 +22,8 @@ use boomerang_testkit::blocking;
 
 /// From the start of a process to its start line, on a folder that has data. It takes a tenth of that.
 const START_MAX: Duration = Duration::from_secs(3);
+/// Of earlier formats only rows are kept.
+const FIRST_FROZEN_FOLDER: u8 = 17;
 
 /// Every file below a folder, with its bytes.
 fn contents(folder: &Path) -> Vec<(String, Vec<u8>)> {
@@ -36,6 +39,27 @@ fn contents(folder: &Path) -> Vec<(String, Vec<u8>)> {
     }
     files.sort();
     files
+}
+
+/// What `scripts/freeze-folder.sh` has left of an earlier release: rows in files, and others only in the log.
+#[test]
+fn the_folder_of_each_frozen_format_is_opened() {
+    let frozen = |format: u8| Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/data/folder-{format}"));
+    for format in FIRST_FROZEN_FOLDER..=Format::NEWEST.0 {
+        assert!(frozen(format).is_dir(), "a new format needs its folder: scripts/freeze-folder.sh {format}");
+        let temp = tempfile::tempdir().unwrap();
+        let folder = temp.path().join("data");
+        assert!(Command::new("cp").arg("-r").args([&frozen(format), &folder]).status().unwrap().success());
+        let node = NodeProcess::start_in(&folder, &["--shards", "2"]);
+        let mut orders = Client::login(node.started.tcp, "orders", "orders-password");
+        assert_eq!(orders.list_all(&ListTasksRequest::default()).len(), 4, "format {format}");
+        for (place, bytes) in [("files", 10), ("files", 2_000), ("log", 10), ("log", 2_000)] {
+            let name = format!("@{place}-{bytes}");
+            let task = orders.get(&name).task.unwrap_or_else(|| panic!("format {format} has no {name}"));
+            assert_eq!(task.payload, format!("{:0bytes$}", 7).as_bytes(), "format {format}, {name}");
+            assert_eq!(orders.cancel(&task.task_id).status, OK, "format {format}, {name}");
+        }
+    }
 }
 
 #[test]

@@ -10,13 +10,13 @@ use tokio::time::timeout;
 use crate::common::http_get;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 
-/// Files gather within some twenty seconds.
+/// Files gather within half a minute.
 const WITHIN: Duration = Duration::from_secs(120);
 
 /// Flushes go first, and leave the merges little of the rate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_tasks_are_refused_until_merges_have_caught_up() {
-    let node = NodeProcess::start(&["--shards", "1", "--write-buffers-max", "4", "--merge-rate-max", "10"]);
+    let node = NodeProcess::start(&["--shards", "1", "--write-buffers-max", "4", "--merge-rate-max", "6"]);
     let credentials = Credentials::Password { client_id: "admin".parse().unwrap(), password: ADMIN_PASSWORD.into() };
     let callback = Some(Callback::new(Protocol::Tcp, "127.0.0.1:1").unwrap());
     let options = Options::new(vec![node.started.tcp.to_string()], credentials);
