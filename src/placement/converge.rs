@@ -17,7 +17,8 @@
 //!
 //! A node holds one replica of a group, and none begins there before the one of an earlier row has been released. So a
 //! learner that is not wanted is dropped before anything is waited for; and a new voter that has caught up takes the
-//! place of an old one while others are waited for, which may never come: first of one that is in their way.
+//! place of an old one while others are waited for, which may never come: first of one that is in their way. If none has
+//! caught up and the row stays as it is, for want of another node, the voter that is in the way goes without a successor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -56,6 +57,9 @@ const HAND_OVER_WITHIN: Duration = Duration::from_secs(3);
 const HAND_OVER_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// The same, when nothing waits for it.
 const WISH_AGAIN_AFTER: Duration = Duration::from_secs(60);
+/// The controller has so long to name another node for a new voter whose own still holds an old one.
+const MAKE_ROOM_AFTER: Duration = Duration::from_secs(5);
+const OCCUPIED: &str = "the node of a new voter still holds an old one";
 
 /// Gives leadership away in good order. Returns when it has been asked for, and does not say whether it worked.
 pub trait HandOver: Send + Sync + 'static {
@@ -209,12 +213,31 @@ impl View {
         }
     }
 
+    /// A voter on whose node `row` wants another one; the leader last.
+    fn in_the_way(&self, row: &GroupRow) -> Option<ReplicaId> {
+        let is_replaced = |voter: &ReplicaId| {
+            row.voters().any(|at| at.replica != *voter && self.members.get(voter) == Some(&at.node_id))
+        };
+        self.voters.iter().copied().filter(is_replaced).min_by_key(|voter| *voter == self.me)
+    }
+
+    /// The group has one voter less, until the new one has come.
+    fn make_room(&self, row: &GroupRow) -> Step {
+        let goes = self.in_the_way(row);
+        let others: BTreeSet<ReplicaId> = self.voters.iter().copied().filter(|voter| Some(*voter) != goes).collect();
+        if !self.answer_with_majority(&others) {
+            return Step::Wait("a voter is in the way of a new one, and most of the others do not answer");
+        }
+        if goes == Some(self.me) { self.hand_over(others.into_iter()) } else { Step::ChangeVoters(others) }
+    }
+
     fn step_of_voters(&self, row: &GroupRow, wanted: BTreeSet<ReplicaId>) -> Step {
         let new = || wanted.difference(&self.voters).copied();
         if !new().all(|replica| self.is_close(replica, BEHIND_TO_VOTE)) {
             let ready = new().find(|replica| self.is_close(*replica, BEHIND_TO_VOTE));
             return match ready {
                 Some(ready) => self.take_a_place(row, &wanted, ready),
+                None if self.in_the_way(row).is_some() => Step::Wait(OCCUPIED),
                 None => Step::Wait("the new voters have not caught up"),
             };
         }
@@ -239,6 +262,8 @@ impl View {
 struct Memory {
     /// Since when its first voter has been well.
     well_since: Option<Instant>,
+    /// Since when it waits for [`OCCUPIED`].
+    occupied_since: Option<Instant>,
     /// No hand-over before.
     not_before: Option<Instant>,
     /// Why it waits; said once.
@@ -306,7 +331,11 @@ impl Converger {
             return;
         };
         view.note_unfit(&self.cluster);
-        match view.step(row) {
+        let (step, memory) = (view.step(row), self.memories.entry(id).or_default());
+        memory.occupied_since =
+            (step == Step::Wait(OCCUPIED)).then(|| memory.occupied_since.unwrap_or_else(Instant::now));
+        let makes_room = memory.occupied_since.is_some_and(|since| since.elapsed() >= MAKE_ROOM_AFTER);
+        match if makes_room { view.make_room(row) } else { step } {
             Step::Settled => {
                 let step = self.first_voter(id, row, &view).map_or(Step::Settled, Step::HandOver);
                 self.take(group, step, WISH_AGAIN_AFTER, steps);
@@ -574,6 +603,24 @@ mod tests {
         assert_eq!(steps[0], Step::Drop(set(&[22])));
         assert_eq!(steps[1], Step::ChangeVoters(set(&[17, 20, 32])));
         assert_eq!((found.voters, found.members.len()), (set(&[25, 31, 32]), 3));
+    }
+
+    /// Every node holds a voter, so that the controller has no other to name.
+    #[test]
+    fn a_voter_makes_room_without_a_successor_when_nobody_else_can_come() {
+        let mut row = row(&[2, 3, 7], &[]);
+        row.replicas[2].node_id = 11;
+        let mut found = view(&[1, 2, 3], &[7]);
+        found.members.insert(7, 11);
+        found.answering.remove(&7);
+        found.matching.remove(&7);
+        assert_eq!(found.step(&row), Step::Wait(OCCUPIED));
+        assert_eq!(found.make_room(&row), Step::HandOver(2));
+        found.me = 2;
+        assert_eq!(found.make_room(&row), Step::ChangeVoters(set(&[2, 3])));
+        assert_eq!(after(&found, &found.make_room(&row)).step(&row), Step::Drop(set(&[1])));
+        found.answering.remove(&3);
+        assert!(matches!(found.make_room(&row), Step::Wait(_)), "those that stay could not go on");
     }
 
     /// The nodes of 2 and 3 are lost, that of 3 before anything was there: what is left is enough all the same.
