@@ -27,7 +27,6 @@ mod job_logs;
 mod legacy;
 mod life;
 mod liveness;
-mod merges;
 mod panel;
 mod panics;
 mod peer_network;

@@ -55,7 +55,7 @@ pub(super) async fn cancel(
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, ELSEWHERE, HERE, Receivers, Rig, check, nobodys};
+    use super::super::rig::{DISK, ELSEWHERE, HERE, Receivers, Rig, check, in_an_hour, nobodys};
     use super::*;
     use crate::wire::problems::Code;
 
@@ -83,6 +83,18 @@ mod tests {
         let refusal = rig.refusal(&rig.client(), cancel(&id)).await;
         check("out", &refusal, Code::TooLate, "attempt 1 of occurrence 0 may be out; nothing follows it");
         assert_eq!(refusal.detail.unwrap().attempt, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn it_is_done_while_merges_are_behind_and_new_tasks_are_refused() {
+        let rig = Rig::start().await;
+        let id = rig.register().await;
+        rig.service.cluster.groups().set_merges_behind(true);
+        let refusal = rig.refusal(&rig.client(), in_an_hour()).await;
+        check("a new task", &refusal, Code::Overloaded, "faster than it merges");
+        rig.ask(&rig.client(), cancel(&id)).await.unwrap();
+        rig.service.cluster.groups().set_merges_behind(false);
+        rig.register().await;
     }
 
     #[tokio::test(start_paused = true)]
