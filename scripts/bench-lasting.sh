@@ -91,13 +91,16 @@ slow() {
     within 60 caught_up
     { kill -9 $! && wait $! || true; } 2>/dev/null
     register --tasks 200000 --payload 10240 --batch 20 --connections 2 --inflight 2 >/dev/null
-    while "$BIN/boomtool" --json bench fire --quiet --tasks 10000 --spread 10s --lead 1s >>"$WORK/load"; do :; done &
+    until [ -e "$WORK/enough" ]; do "$BIN/boomtool" bench fire --quiet --tasks 10000 --spread 10s --lead 2s >/dev/null || exit; done &
     local load=$!
     back_ms=$(now_ms)
     member 3 --shards 1 --catch-up 0s
+    # A leader that has not heard of a replica yet shows no lag.
+    within 600 grep 'a snapshot is here' "$WORK/log-3"
     within 600 caught_up
-    kill -0 $load 2>/dev/null || { echo "error: the load has failed" >&2 && exit 1; }
-    echo "{\"bench\":\"slow\",\"caught_up_ms\":$(($(now_ms) - back_ms)),\"snapshots\":$(grep -c 'a snapshot is here' "$WORK/log-3")}"
+    local caught_up_ms=$(($(now_ms) - back_ms))
+    touch "$WORK/enough" && wait $load
+    echo "{\"bench\":\"slow\",\"caught_up_ms\":$caught_up_ms,\"snapshots\":$(grep -c 'a snapshot is here' "$WORK/log-3")}"
 }
 
 apart() {
