@@ -105,18 +105,14 @@ slow() {
 
 apart() {
     figure() { sed -n "s/.*\"$1\":\([0-9]*\).*/\1/p"; }
-    local format registered began_ms walk_ms late_us drained
+    local format registered late_us drained
     for format in 10 11 10 11 10 11; do
         start 1 --test-format $format
         within 60 register --tasks 1
         registered=$(register --tasks 100000 --payload 10240 --batch 20 --connections 2 --inflight 2 | figure per_second)
-        began_ms=$(now_ms)
-        # None has such a name, so that every task is looked at.
-        "$BIN/boomtool" task list --all --name-part none >/dev/null
-        walk_ms=$(($(now_ms) - began_ms))
         late_us=$("$BIN/boomtool" --json bench fire --quiet --tasks 5000 --spread 5s --payload 10240 | sed 's/.*"lateness_us":{\([^}]*\).*/\1/' | figure p99)
         drained=$("$BIN/boomtool" --json bench drain --quiet --tasks 20000 --payload 10240 | figure per_second)
-        echo "{\"bench\":\"apart\",\"format\":$format,\"registered_per_second\":$registered,\"walk_ms\":$walk_ms,\"late_us_p99\":$late_us,\
+        echo "{\"bench\":\"apart\",\"format\":$format,\"registered_per_second\":$registered,\"late_us_p99\":$late_us,\
 \"drained_per_second\":$drained,\"resident_kib_max\":$(awk '/VmHWM/ { print $2 }' /proc/$!/status)}"
         stop_all
     done
