@@ -81,7 +81,8 @@ away() {
 }
 
 slow() {
-    [ "$(ip -o link | wc -l)" = 1 ] || { echo "error: this throttles the loopback device: run it in 'unshare --net'" >&2 && exit 2; }
+    # Only in a new namespace is it down. A container may have no other device either, and its own traffic.
+    [ -z "$(ip -o link show up)" ] || { echo "error: this throttles the loopback device: run it in 'unshare --net'" >&2 && exit 2; }
     ip link set lo up
     tc qdisc add dev lo root handle 1: htb
     tc class add dev lo parent 1: classid 1:1 htb rate 160mbit quantum 65536

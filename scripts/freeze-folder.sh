@@ -3,7 +3,7 @@
 # Once for each new format; tests/it/folder.rs starts a node on each. BIN names the folder with boomerang and boomtool.
 set -euo pipefail
 
-BIN=${BIN:?the folder with boomerang and boomtool}
+BIN=$(realpath "${BIN:?the folder with boomerang and boomtool}")
 FOLDER=$(dirname "$0")/../tests/data/folder-${1:?the number of the format}
 [ ! -e "$FOLDER" ] || { echo "error: $FOLDER is frozen, and is never made again" >&2 && exit 1; }
 WORK=$(mktemp -d)
