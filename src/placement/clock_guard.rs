@@ -6,7 +6,7 @@
 //!
 //! With fewer than three clocks nobody can say which of them is wrong. One that was right goes on then, since none of ours ever
 //! steps (see [`clock`](crate::clock)). Of two nodes that have just been started, the one whose clock is behind may lead: it fires
-//! late at worst, and never early.
+//! late at worst, and never early. What it stamps counts from the shard's last stamp, if that is later than its clock.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -106,6 +106,7 @@ pub(crate) struct Maker {
     clock: Arc<dyn Clock>,
     dispatches: Arc<dyn Dispatches>,
     term: u64,
+    /// The shard's time: no stamp is earlier.
     last_stamp: InstantMs,
     /// As far as it is stored.
     pub armed_ms: InstantMs,
@@ -152,14 +153,13 @@ impl Maker {
         }
     }
 
-    /// What was known in an earlier term counts no more; the shard's time goes on from where it stands, which may be earlier than
-    /// this node has known it.
+    /// Before each entry; `store` must hold all that earlier terms have committed. What was known in those counts no more. The shard's
+    /// time goes on from where it stands: it may have been set back, or slots may have brought a later one along.
     pub fn begin(&mut self, term: u64, store: &Store) {
-        if self.term == term {
-            return;
+        if self.term != term {
+            self.term = term;
+            self.armed_ms = 0;
         }
-        self.term = term;
-        self.armed_ms = 0;
         // A storage error shows itself to `apply` as well, and ends the node there.
         let meta = get_row::<ShardMetaRow>(store, &Key::shard_meta(self.group)).ok().flatten();
         self.last_stamp = meta.map_or(0, |meta| meta.now_ms);
@@ -181,7 +181,6 @@ impl Maker {
     /// In this format; `None` when nothing has to be written.
     pub fn entry(&mut self, format: Format, asked: impl IntoIterator<Item = Asked>) -> Option<Entry> {
         let now_ms = self.clock.now_ms().max(self.last_stamp);
-        self.last_stamp = now_ms;
         // If the last one was given away since a task was sent here, `apply` says so, whichever it is in. A storage error shows itself
         // there as well.
         let owned = self.slots.owned(self.group).ok();
@@ -229,9 +228,9 @@ impl Maker {
                     schedule,
                     without_room,
                 } => {
-                    // Sessions share their policy, so most neighbours have the very same.
+                    // Most neighbours have an equal one, and to compare costs far less than its id.
                     let position = match &last_policy {
-                        Some((last, position)) if Arc::ptr_eq(last, &policy) => *position,
+                        Some((last, position)) if *last == policy => *position,
                         _ => *policies.entry(policy.id()).or_insert_with(|| {
                             batch.policies.push((*policy).clone());
                             u16::try_from(batch.policies.len() - 1).expect("no more policies than requests")
@@ -336,9 +335,8 @@ impl Maker {
             batch.armed_ms = self.armed_ms.max(now_ms + ARM_AHEAD_MS).max(arm_up_to);
         }
         entry.armed_ms = batch.armed_ms;
-        // What follows is stamped from there.
-        if let Some(ClockOfShard { now_ms, armed_ms }) = set_back {
-            (self.last_stamp, entry.armed_ms) = (now_ms, batch.armed_ms.min(armed_ms));
+        if let Some(ClockOfShard { armed_ms, .. }) = set_back {
+            entry.armed_ms = batch.armed_ms.min(armed_ms);
         }
         entry.bytes = batch.encode(size);
         Some(entry)

@@ -34,6 +34,7 @@ pub use maker::part_of_shard;
 use maker::{Entry, Maker};
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
+use openraft::rt::WatchReceiver as _;
 use pressure::{Line, Pressure};
 use slots::SlotOwners;
 use tokio::runtime::Handle;
@@ -44,7 +45,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::clock::Clock;
 use crate::raft::types::{Command, leader_of};
-use crate::raft::{Group, Groups};
+use crate::raft::{Group, Groups, LEASE};
 use crate::random;
 use crate::shard::{
     Act, Change, Claim, MapStep, MoveStep, NewSchedule, Numbered, Reply, Request, Rider, STAND_INS_MAX, Settle,
@@ -490,11 +491,12 @@ async fn run(
         if disk.wait_for(|state| !matches!(state, DiskState::Full(_))).await.is_err() {
             return;
         }
-        let Some((node, term)) = leading(&parts.groups, group) else {
-            for refused in waiting.drain(..) {
-                (refused.asked.answer)(Err(Refused::NotLeader { group }));
+        let (node, term) = match leading(&parts.groups, group).await {
+            Ok(leading) => leading,
+            Err(refused) => {
+                waiting.drain(..).for_each(|one| (one.asked.answer)(Err(refused.clone())));
+                continue;
             }
-            continue;
         };
         let fits = fitting(&waiting);
         let rest = waiting.split_off(fits);
@@ -519,10 +521,24 @@ fn busy(why: String, retry_after: Duration) -> Refused {
     Refused::Overloaded { why, retry_after_ms }
 }
 
-fn leading(groups: &Groups, group: GroupId) -> Option<(Group, u64)> {
-    let node = groups.get(group)?;
-    let term = node.leads(Duration::ZERO)?;
-    Some((node, term))
+/// The replica that leads here, and its term, as soon as it has applied what earlier leaders stored: only then does it know the
+/// shard's time, and no stamp may be earlier than that. An answer would have had to wait for the same.
+async fn leading(groups: &Groups, group: GroupId) -> Result<(Group, u64), Refused> {
+    let node = groups.get(group).ok_or(Refused::NotLeader { group })?;
+    let (mut changes, since) = (node.raft.metrics(), Instant::now());
+    loop {
+        let term = node.leads(Duration::ZERO).ok_or(Refused::NotLeader { group })?;
+        if node.has_applied_in(term) {
+            return Ok((node, term));
+        }
+        if since.elapsed() >= APPLY_TIMEOUT {
+            return Err(busy("the shard's new leader is still applying its log; nothing was done".into(), FULL_RETRY));
+        }
+        // A lease runs out without a change.
+        if let Ok(Err(_ended)) = tokio::time::timeout(LEASE, changes.changed()).await {
+            return Err(Refused::NotLeader { group });
+        }
+    }
 }
 
 /// How many of those waiting go into one entry; at least one.

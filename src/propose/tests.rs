@@ -1,24 +1,34 @@
-//! The line of a group that is really there, before a disk that is full as long as the test wants it.
+//! The line of a group that is really there, before a disk that is full as long as the test wants it; and by which time it stamps.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::sync::{Barrier, Semaphore, mpsc, watch};
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::admission::Waiting;
 use super::maker::Asked;
 use super::pressure::Line;
 use super::slots::SlotOwners;
 use super::{Ask, BYTES_PER_ENTRY_MAX, DiskState, Dispatches, Proposer, ProposerParts, Refused, fitting};
-use crate::clock::SystemClock;
-use crate::raft::Observer;
+use crate::clock::{ManualClock, SystemClock};
 use crate::raft::alone::{Alone, GROUP, NEVER};
-use crate::shard::{Claim, Reply};
+use crate::raft::groups::{Begin, GroupsParts};
+use crate::raft::log_kept::LogKept;
+use crate::raft::{Groups, Observer, PeerNetwork};
+use crate::shard::{Claim, Floors, Move, MoveStep, Reply, Request};
+use crate::store::Store;
 use crate::store::keys::Key;
+use crate::store::memory::MemoryDisk;
 use crate::store::overlay::get_row;
 use crate::store::rows::ShardMetaRow;
-use crate::task::{DeadLetterId, GroupId, InstantMs, Owner, Reach, Slot, TaskId};
+use crate::store::writer::Writer;
+use crate::task::{
+    Callback, DeadLetterId, DedupHash, Due, GroupId, InstantMs, Owner, Policy, Protocol, Reach, Retry, Slot, SlotSet,
+    TaskId,
+};
 
 /// Holds nothing back.
 struct Nothing;
@@ -170,4 +180,104 @@ fn a_runtime_that_is_stuck_is_seen_while_it_is() {
     drop(go_on);
     refused(false);
     runtime.block_on(async { tokio::spawn(node.stop()).await.unwrap() });
+}
+
+const DAY_MS: u64 = 24 * 3_600_000;
+const SYNC_TAKES: Duration = Duration::from_millis(10);
+
+/// One life of a node with one shard on a disk in memory. Its clock stands still.
+struct Life {
+    groups: Groups,
+    store: Store,
+    proposer: Proposer,
+    _running: (AbortOnDropHandle<()>, watch::Sender<DiskState>),
+}
+
+impl Life {
+    /// Returns at the first moment at which it leads.
+    async fn start(on: &MemoryDisk, now_ms: InstantMs) -> Self {
+        let store = on.open();
+        let (writer, rounds) = Writer::by_hand(store.clone());
+        let syncing = AbortOnDropHandle::new(tokio::spawn(async move {
+            loop {
+                rounds.arrived().await;
+                tokio::time::sleep(SYNC_TAKES).await;
+                rounds.round();
+            }
+        }));
+        let groups = Groups::start(GroupsParts {
+            cluster: "test".into(),
+            node_id: 1,
+            writer,
+            staging: "no-folder".into(),
+            network: PeerNetwork::alone("test", 1),
+            observer: Arc::new(Vec::<Arc<dyn Observer>>::new()),
+            log_kept: LogKept::default(),
+            store: store.clone(),
+        });
+        let groups = groups.await.unwrap();
+        let group = groups.host(GROUP, Begin::Alone).await.unwrap();
+        group.raft.wait(Some(NEVER)).metrics(|metrics| metrics.state.is_leader(), "it leads").await.unwrap();
+        let (disk_out, disk) = watch::channel(DiskState::Fine);
+        let proposer = Proposer::start(ProposerParts {
+            groups: groups.clone(),
+            clock: Arc::new(ManualClock::at_ms(now_ms)),
+            dispatches: Arc::new(Nothing),
+            disk,
+            store: store.clone(),
+            slots: SlotOwners::new(store.clone(), 1).unwrap(),
+            history_each: 0,
+        });
+        Self { groups, store, proposer, _running: (syncing, disk_out) }
+    }
+
+    /// A task that is due in a second, with a key that is remembered for a day. Returns when it is due, and whether the key was known.
+    async fn register(&self, key: &str) -> (InstantMs, bool) {
+        let callback = Callback::new(Protocol::Tcp, "h:1").unwrap();
+        let ask = Ask::Register {
+            owner: Owner::default(),
+            client: "client".parse().unwrap(),
+            policy: Arc::new(Policy { callback, retry: Retry::default(), dead_letter: None }),
+            due: Due::In(1_000),
+            recurrence: None,
+            tags: None,
+            dedup: Some((DedupHash::new(Owner::default(), key).unwrap(), DAY_MS, Default::default())),
+            numbered: None,
+            payload: "payload".into(),
+            headers: None,
+            schedule: None,
+            without_room: false,
+        };
+        match self.proposer.ask(GROUP, ask).await {
+            Ok(Reply::Registered { due_ms, duplicate, .. }) => (due_ms, duplicate),
+            other => panic!("not registered: {other:?}"),
+        }
+    }
+}
+
+/// Or a key would have expired when it is stored, and a delay would be over.
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_whose_clock_is_behind_goes_on_from_the_time_in_its_log() {
+    let disk = MemoryDisk::default();
+    let first = Life::start(&disk, 10 * DAY_MS).await;
+    first.register("before").await;
+    first.groups.get(GROUP).unwrap().raft.shutdown().await.unwrap();
+    drop(first);
+    disk.crash(0);
+
+    let second = Life::start(&disk, 8 * DAY_MS).await;
+    let meta: Option<ShardMetaRow> = get_row(&second.store, &Key::shard_meta(GROUP)).unwrap();
+    assert_eq!(meta.map_or(0, |meta| meta.now_ms), 0, "it leads before it has applied its log");
+    assert_eq!(second.register("after").await, (10 * DAY_MS + 1_000, false));
+    assert_eq!(second.register("after").await, (10 * DAY_MS + 1_000, true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_goes_on_from_the_time_that_slots_bring_along() {
+    let life = Life::start(&MemoryDisk::default(), 8 * DAY_MS).await;
+    let since = Floors { now_ms: 10 * DAY_MS, ..Floors::default() };
+    let take = Move { turn: 1, began_with: 1, step: MoveStep::Take { slots: SlotSet::default(), since } };
+    assert_eq!(life.proposer.ask(GROUP, Ask::Plain(Request::Move(Box::new(take)))).await, Ok(Reply::Stored));
+    assert_eq!(life.register("key").await, (10 * DAY_MS + 1_000, false));
+    assert_eq!(life.register("key").await, (10 * DAY_MS + 1_000, true));
 }

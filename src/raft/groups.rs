@@ -33,7 +33,7 @@ use super::network::PeerNetwork;
 use super::rebuilds::Rebuilds;
 use super::room::Disks;
 use super::state_machine::{Observer, StateLease, StateMachine};
-use super::types::{LogId, Member, Raft, ReplicaId};
+use super::types::{LogId, Member, Raft, ReplicaId, term_of};
 use super::{HEARTBEAT, LEASE, STALLED_AFTER, pacer};
 use crate::blocking;
 use crate::sabotage::{self, Fault};
@@ -156,6 +156,11 @@ impl Group {
     /// Whether it may ask for votes.
     pub(super) fn may_lead(&self) -> bool {
         !self.clock_wrong.load(Ordering::Acquire)
+    }
+
+    /// Whether the state holds an entry of `term`, and so all that earlier terms have committed. Every leader begins with one.
+    pub fn has_applied_in(&self, term: u64) -> bool {
+        self.raft.metrics().borrow_watched().last_applied.is_some_and(|applied| term_of(&applied) >= term)
     }
 
     /// Whether somebody leads the group, here or elsewhere, and has been heard within a lease.
