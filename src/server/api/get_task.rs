@@ -60,10 +60,10 @@ fn get(
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{ELSEWHERE, HERE, Receivers, Rig, check, in_an_hour, nobodys};
+    use super::super::rig::{ELSEWHERE, HERE, HOUR_MS, Receivers, Rig, check, in_an_hour, nobodys};
     use super::*;
     use crate::wire::problems::Code;
-    use crate::wire::proto::{TaskState, occurrence::Outcome};
+    use crate::wire::proto::{CancellationRequest, TaskState, occurrence::Outcome};
 
     fn get(task_id: impl Into<String>) -> GetTaskRequest {
         GetTaskRequest { task_id: task_id.into(), history: true, ..Default::default() }
@@ -96,6 +96,16 @@ mod tests {
         let outcomes: Vec<i32> = found.history.iter().map(|occurrence| occurrence.outcome).collect();
         assert_eq!((found.task, outcomes), (None, vec![Outcome::Dead.into()]));
         check("a stranger", &rig.refusal(&rig.stranger(), get(id)).await, Code::NotFound, "is not known");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn history_is_found_when_the_clock_is_behind_the_shard() {
+        let rig = Rig::start().await;
+        rig.carry_ahead(48 * HOUR_MS).await;
+        let task_id = rig.register().await;
+        rig.ask(&rig.client(), CancellationRequest { task_id: task_id.clone() }).await.unwrap();
+        let found = rig.ask(&rig.client(), get(task_id)).await.unwrap();
+        assert_eq!(found.history.iter().map(|entry| entry.outcome()).collect::<Vec<_>>(), [Outcome::Cancelled]);
     }
 
     #[tokio::test(start_paused = true)]

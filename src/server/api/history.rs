@@ -15,7 +15,7 @@ use crate::server::routing::pages::ITEM_BYTES;
 use crate::shard;
 use crate::store::keys::{HISTORY_BUCKET_MS, Key, Parsed, history_hour, parse_state};
 use crate::store::overlay::get_row;
-use crate::store::rows::{Ended, HistoryRow, StandInsRow, TaskRow};
+use crate::store::rows::{Ended, HistoryRow, ShardMetaRow, StandInsRow, TaskRow};
 use crate::store::timetable_rows::{Reason, Recorded};
 use crate::store::{StoreError, codec};
 use crate::task::timetable::BACKFILLED;
@@ -92,9 +92,11 @@ impl History<'_> {
     /// The last rows of a range, descending. All hours are asked, since occurrences need not end in their order.
     fn rows(&self, mut range: Range<Place>, limit: usize) -> Result<Vec<(Place, HistoryRow)>, StoreError> {
         let Service { clock, store, history_ms, .. } = self.service;
-        let (now_ms, mut rows) = (clock.now_ms(), Vec::new());
+        // Rows are stamped with the shard's time, which is ahead of a clock that is slow.
+        let meta: ShardMetaRow = get_row(store, &Key::shard_meta(self.group))?.unwrap_or_default();
+        let (now_ms, mut rows) = (clock.now_ms().max(meta.now_ms), Vec::new());
         let first = history_hour(self.id.made_at().max(now_ms.saturating_sub(*history_ms)));
-        // The clock of another leader may have been a little ahead.
+        // An entry may have been applied since, and the shard's time may have been set back a little.
         for hour in (first / HISTORY_BUCKET_MS..=now_ms / HISTORY_BUCKET_MS + 1).rev() {
             if range.is_empty() || *history_ms == 0 {
                 break;

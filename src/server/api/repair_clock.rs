@@ -163,9 +163,8 @@ mod tests {
     use super::super::rig::{HOUR_MS, Rig, check, in_an_hour};
     use super::*;
     use crate::propose::planner::Standing;
-    use crate::shard::{Floors, Move, MoveStep, Plan, Review};
+    use crate::shard::{Plan, Review};
     use crate::store::timetable_rows::Next;
-    use crate::task::SlotSet;
     use crate::task::timetable::Timetable;
     use crate::wire::convert::timetable_to;
     use crate::wire::proto::cluster_request::Ask as ClusterAsk;
@@ -186,15 +185,6 @@ mod tests {
         }
     }
 
-    /// As if slots had come from a shard whose time is ahead.
-    async fn carry_ahead(rig: &Rig, by_ms: u64) {
-        let ahead_ms = rig.service.clock.now_ms() + by_ms;
-        let since = Floors { now_ms: ahead_ms, armed_ms: ahead_ms, fence: 0 };
-        let step = MoveStep::Take { slots: SlotSet::default(), since };
-        let request = Request::Move(Box::new(Move { turn: 1, began_with: 2, step }));
-        rig.service.proposer.ask(GROUP, Ask::Plain(request)).await.unwrap();
-    }
-
     #[tokio::test(start_paused = true)]
     async fn a_time_that_is_ahead_is_set_back_and_tasks_are_on_time() {
         let rig = Rig::start().await;
@@ -202,7 +192,7 @@ mod tests {
         for _ in 0..NAMED_MAX + 7 {
             rig.register().await;
         }
-        carry_ahead(&rig, 2 * HOUR_MS).await;
+        rig.carry_ahead(2 * HOUR_MS).await;
         let found = repaired(&rig, true).await;
         assert!(!found.repaired && found.ahead_ms.abs_diff(2 * HOUR_MS) < 10_000, "{found:?}");
         let found = repaired(&rig, false).await;
@@ -228,7 +218,7 @@ mod tests {
             let plan = Plan { done_ms: due_ms - HOUR_MS, ..Standing::of(&task, &at).unwrap().plan_to(next, None) };
             let review = Review { plans: vec![(id, plan, None)], progress: Default::default() };
             rig.service.proposer.ask(GROUP, Ask::Plain(Request::Review(Box::new(review)))).await.unwrap();
-            carry_ahead(&rig, 6 * HOUR_MS).await;
+            rig.carry_ahead(6 * HOUR_MS).await;
             assert_eq!(read().1.due_ms, due_ms);
             assert!(repaired(&rig, false).await.repaired);
             rig.until("it is due as at first", async || (read().1.due_ms == first.scheduled_time_ms).then_some(()))
@@ -243,7 +233,7 @@ mod tests {
         check("a client", &rig.refusal(&rig.client(), ask(GROUP, true)).await, Code::Unauthorized, "administrator");
         check("no group", &rig.refusal(&rig.admin(), ask(GroupId(9), true)).await, Code::InvalidRequest, "no group 9");
         let rig = Rig::start_in(Format::SLOTS_MOVE).await;
-        carry_ahead(&rig, HOUR_MS).await;
+        rig.carry_ahead(HOUR_MS).await;
         check("old", &rig.refusal(&rig.admin(), ask(GROUP, false)).await, Code::Conflict, "cluster upgrade");
     }
 }

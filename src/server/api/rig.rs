@@ -29,7 +29,7 @@ use crate::metrics::Metrics;
 use crate::node::assembly::{Foundation, NodeParts, Rooms};
 use crate::placement::verify::Marks;
 use crate::placement::{Control, LeaderAt, NodeInfo};
-use crate::propose::DiskState;
+use crate::propose::{Ask, DiskState};
 use crate::raft::dial::{Dial, Wire};
 use crate::raft::groups::Begin;
 use crate::raft::log_kept::LogKept;
@@ -51,7 +51,7 @@ use crate::server::routing::Router;
 use crate::server::routing::forward::envelope;
 use crate::server::task_jobs::TaskJobs;
 use crate::server::work::Work;
-use crate::shard::Effect;
+use crate::shard::{self, Effect};
 use crate::store::format::{Format, Formats};
 use crate::store::memory::MemoryDisk;
 use crate::store::rows::{AuditRow, ShardMetaRow};
@@ -60,7 +60,7 @@ use crate::store::writer::Writer;
 use crate::task::locks::Mutex;
 use crate::task::{
     ClientId, ClientLimits, ClientNumber, Delivery, Failure, FailureClass, Grants, GroupId, InstantMs, Limits,
-    NamespaceId, Owner, Partition, Role, ShardId, Slot, Slots, TaskId,
+    NamespaceId, Owner, Partition, Role, ShardId, Slot, SlotSet, Slots, TaskId,
 };
 use crate::wire::convert::policy_over;
 use crate::wire::peer::requests_server::{Requests, RequestsServer};
@@ -529,6 +529,15 @@ impl Rig {
         self.register_and_send(Receivers::Refuse).await;
         let last = async || self.letters().await.into_iter().skip(died - 1).next_back();
         self.until("it dies", last).await.dead_letter_id
+    }
+
+    /// Sets the time of the shard that is led here ahead of the clock, as if slots had come from a shard whose time is ahead.
+    pub async fn carry_ahead(&self, by_ms: u64) {
+        let ahead_ms = self.service.clock.now_ms() + by_ms;
+        let since = shard::Floors { now_ms: ahead_ms, armed_ms: ahead_ms, fence: 0 };
+        let step = shard::MoveStep::Take { slots: SlotSet::default(), since };
+        let request = shard::Request::Move(Box::new(shard::Move { turn: 1, began_with: 2, step }));
+        self.service.proposer.ask(GroupId::of_shard(HERE), Ask::Plain(request)).await.unwrap();
     }
 
     /// What the metrics of firing are read from.
