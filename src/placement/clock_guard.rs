@@ -5,8 +5,9 @@
 //! confirmed since the node was started, neither stamps nor dispatches, and asks for no votes; what it leads it gives away.
 //!
 //! With fewer than three clocks nobody can say which of them is wrong. One that was right goes on then, since none of ours ever
-//! steps (see [`clock`](crate::clock)). Of two nodes that have just been started, the one whose clock is behind may lead: it fires
-//! late at worst, and never early. What it stamps counts from the shard's last stamp, if that is later than its clock.
+//! steps (see [`clock`](crate::clock)). Of two nodes that have just been started, the one whose clock is behind leads, unless they
+//! differ by more than [`APART_US_MAX`]: then neither does. A clock that is ahead fires early, and one that is behind makes delays
+//! and the lifetimes of keys too short.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,9 +30,10 @@ const HEARD_WITHIN: Duration = Duration::from_secs(5);
 const TOOK_MAX: Duration = Duration::from_millis(300);
 const CLOCKS_MIN: usize = 3;
 /// After so long without any other node, one that was just started goes by its own clock; or with one that differs by no more than
-/// [`AHEAD_ALONE_US_MAX`], for that one may not be able to lead what this one has.
+/// [`APART_US_MAX`], for that one may not be able to lead what this one has.
 const ALONE_AFTER: Duration = Duration::from_secs(30);
-const AHEAD_ALONE_US_MAX: u64 = 10_000_000;
+/// Two clocks that differ by more are both in doubt, unless one of them was confirmed before.
+const APART_US_MAX: u64 = 10_000_000;
 /// How often a node that was just started looks whether it has others at all.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
@@ -40,6 +42,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 enum Trust {
     /// It was not compared yet.
     Unknown,
+    /// Nobody has confirmed it for [`ALONE_AFTER`]. It is used until another one is far from it.
+    Assumed,
     Right,
     Wrong,
 }
@@ -53,9 +57,15 @@ impl Trust {
             (Some(behind_us), ..) if behind_us.abs() <= off_by_max => Self::Right,
             (Some(_), ..) => Self::Wrong,
             (None, [behind_us], _) if behind_us.abs() <= off_by_max => Self::Right,
-            (None, [behind_us], Self::Unknown | Self::Wrong) if *behind_us > 0 => Self::Right,
+            (None, [behind_us], Self::Assumed) if behind_us.unsigned_abs() > APART_US_MAX => Self::Unknown,
+            (None, [behind_us], _) if behind_us.unsigned_abs() > APART_US_MAX => self,
+            (None, [behind_us], _) if *behind_us > 0 => Self::Right,
             (None, _, known) => known,
         }
+    }
+
+    fn may_lead(self) -> bool {
+        matches!(self, Self::Assumed | Self::Right)
     }
 }
 
@@ -65,7 +75,7 @@ pub async fn watch(cluster: Cluster, clock: Arc<dyn Clock>) {
     let started = Instant::now();
     let (mut trust, mut was_told) = (Trust::Unknown, false);
     loop {
-        cluster.groups().set_clock_wrong(trust != Trust::Right);
+        cluster.groups().set_clock_wrong(!trust.may_lead());
         if trust == Trust::Wrong {
             // Each time: who was not there to take it may be now.
             give_away(cluster.groups()).await;
@@ -91,19 +101,19 @@ pub async fn watch(cluster: Cluster, clock: Arc<dyn Clock>) {
         if trust == Trust::Unknown && started.elapsed() >= ALONE_AFTER {
             // However long they took to answer.
             let mut others = cluster.statuses().into_values().filter(|heard| heard.at.elapsed() < ALONE_AFTER);
-            if others.all(|heard| heard.clock_ahead_us.unsigned_abs() <= AHEAD_ALONE_US_MAX) {
+            if others.all(|heard| heard.clock_ahead_us.unsigned_abs() <= APART_US_MAX) {
                 tracing::warn!("no other node has confirmed this one's clock; it goes by that all the same");
-                trust = Trust::Right;
+                (trust, was_told) = (Trust::Assumed, false);
             } else if !was_told {
                 tracing::error!(
                     ?others_us,
-                    "this node's clock is far ahead of the only other one; it leads nothing until they agree, or a third is heard"
+                    "this node's clock is far from the only other one; it leads nothing until they agree, or a third is heard"
                 );
                 was_told = true;
             }
         }
         match (before, trust) {
-            (Trust::Unknown | Trust::Right, Trust::Wrong) => {
+            (Trust::Unknown | Trust::Assumed | Trust::Right, Trust::Wrong) => {
                 tracing::error!(?others_us, "this node's clock is not that of the others; it leads nothing");
             }
             (Trust::Wrong, Trust::Right) => tracing::info!("this node's clock agrees with the others again"),
@@ -166,22 +176,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_is_trusted_when_another_confirms_it_or_when_it_can_only_be_late() {
-        use Trust::{Right, Unknown, Wrong};
-        let hour = 3_600_000_000;
+    fn a_clock_is_trusted_when_another_confirms_it_or_is_a_little_ahead_of_it() {
+        use Trust::{Assumed, Right, Unknown, Wrong};
+        let (hour, second) = (3_600_000_000, 1_000_000);
         for (known, others, then) in [
             (Unknown, vec![], Unknown),
             (Unknown, vec![300], Right),
             (Unknown, vec![-hour], Unknown),
-            (Unknown, vec![hour], Right),
+            (Unknown, vec![hour], Unknown),
+            (Unknown, vec![-second], Unknown),
+            (Unknown, vec![second], Right),
             (Unknown, vec![-hour, -hour], Wrong),
             (Unknown, vec![-hour, 5], Right),
+            (Assumed, vec![], Assumed),
+            (Assumed, vec![5], Right),
+            (Assumed, vec![-second], Assumed),
+            (Assumed, vec![hour], Unknown),
+            (Assumed, vec![-hour], Unknown),
+            (Assumed, vec![hour, hour], Wrong),
             (Right, vec![], Right),
+            (Right, vec![hour], Right),
             (Right, vec![-hour], Right),
             (Right, vec![-hour, -hour], Wrong),
             (Wrong, vec![], Wrong),
             (Wrong, vec![-hour], Wrong),
-            (Wrong, vec![hour], Right),
+            (Wrong, vec![hour], Wrong),
+            (Wrong, vec![second], Right),
             (Wrong, vec![5], Right),
         ] {
             assert_eq!(known.after(&others), then, "{known:?}, and others are ahead by {others:?}");

@@ -19,7 +19,8 @@ use crate::task::{GroupId, Pauses};
 use crate::wire::peer::OutcomeRequest;
 use crate::wire::peer::nodes_client::NodesClient;
 
-/// An entry is stored within ten seconds, or nobody knows whether it is.
+/// An entry is stored within ten seconds, or nobody knows whether it is. A leader that is still applying its log may take longer,
+/// and is told again.
 const ANSWER_WITHIN: Duration = Duration::from_secs(12);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
