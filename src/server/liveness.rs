@@ -1,6 +1,6 @@
 //! Tells those who watch that a node is up or down.
 //!
-//! Every node sees it, and one tells: the leader of shard 0. Events are read from the leaders of shards, and that of group 0 need not be
+//! Every node sees it, and one tells: the leader of shard 0. No page of events lacks the leader of a shard, and that of group 0 need not be
 //! one. While nobody leads, changes are kept for the next leader, so the end of the leader itself is told as well.
 
 use std::collections::BTreeMap;

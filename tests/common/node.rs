@@ -173,8 +173,13 @@ impl NodeProcess {
 
     /// The same, as if it had been away for `away`: so far its clock has gone on.
     pub fn restart_after(&mut self, away: Duration) {
+        self.restart_with_clock(i64::try_from(away.as_micros()).unwrap());
+    }
+
+    /// The same, with a clock that is so many microseconds ahead, or behind if negative.
+    pub fn restart_with_clock(&mut self, ahead_us: i64) {
         let clock = self.home.temp.path().join("clock");
-        std::fs::write(&clock, format!("{} 0", away.as_micros())).unwrap();
+        std::fs::write(&clock, format!("{ahead_us} 0")).unwrap();
         self.home.flags.extend(["--test-clock".to_owned(), clock.to_str().unwrap().to_owned()]);
         self.restart();
     }

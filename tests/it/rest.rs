@@ -7,6 +7,7 @@ use std::time::Duration;
 use reqwest::{Client, Method, Response, StatusCode};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use tokio::task::block_in_place;
 use tokio::time::timeout;
 
 use crate::common::cluster::Cluster;
@@ -113,7 +114,7 @@ async fn one_request_schedules_a_signed_webhook() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_of_a_cluster_answers_for_all() {
-    let cluster = tokio::task::block_in_place(|| Cluster::with_peers(3, &["--insecure-plaintext"]));
+    let cluster = block_in_place(|| Cluster::with_peers(3, &["--insecure-plaintext"]));
     let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.started.http).collect();
     let client = client();
     let task = json!({"payload": "x", "delay": "1h", "callback": {"url": "tcp://127.0.0.1:1"}, "name": "n"});
@@ -195,10 +196,48 @@ async fn any_node_of_a_cluster_answers_for_all() {
     assert_eq!(nobody.status(), StatusCode::UNAUTHORIZED);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_are_told_also_by_a_node_that_leads_nothing_any_more() {
+    let mut cluster = block_in_place(|| Cluster::with_peers(3, &["--insecure-plaintext", "--shards", "1"]));
+    let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.started.http).collect();
+    let client = &client();
+    let get = async |node, path| ask(client, node, Method::GET, path, &Value::Null).await.1;
+    let register = async || {
+        let task = json!({"payload": "x", "delay": "1h", "callback": {"url": "tcp://127.0.0.1:1"}});
+        let made = || async { ask(client, nodes[0], Method::POST, "/v1/tasks", &task).await.1.get("id").cloned() };
+        until("a task is registered", made).await
+    };
+    let is_told = async |node, id: &Value| {
+        let page = get(node, "/v1/events?event=registered").await;
+        page["events"].as_array()?.iter().any(|event| event["task"] == *id).then_some(())
+    };
+
+    // The only shard belongs to node 2; another one leads it meanwhile.
+    block_in_place(|| cluster.nodes[1].terminate());
+    let id = register().await;
+    block_in_place(|| cluster.nodes[1].restart());
+    for node in &nodes {
+        let is_back = || async { (get(*node, "/v1/shards").await["shards"][0]["node"] == 2).then_some(()) };
+        until("node 2 leads again", is_back).await;
+        until("the event of the leader before it is told", || is_told(*node, &id)).await;
+    }
+
+    block_in_place(|| cluster.nodes[2].kill());
+    let id = register().await;
+    until("a node that is down holds up no event", || is_told(nodes[0], &id)).await;
+    block_in_place(|| cluster.nodes[2].restart_with_clock(-3_600_000_000));
+    until("node 1 has heard that clock", || async {
+        get(nodes[0], "/v1/nodes").await["nodes"][2]["clock_ahead_us"].as_i64().filter(|us| *us < -3_000_000_000)
+    })
+    .await;
+    let id = register().await;
+    until("a node whose clock is an hour behind holds up no event", || is_told(nodes[0], &id)).await;
+}
+
 /// What all nodes have in common is the same whichever is asked, and what is each node's own is not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_node_knows_how_much_there_is_and_may_be() {
-    let trio = tokio::task::block_in_place(|| Trio::of(Cluster::with_peers(3, &["--insecure-plaintext"]).nodes));
+    let trio = block_in_place(|| Trio::of(Cluster::with_peers(3, &["--insecure-plaintext"]).nodes));
     let nodes: Vec<SocketAddr> = trio.nodes.iter().map(|node| node.started.http).collect();
     let client = client();
     until("the cluster has left the formats of older releases behind", || async {

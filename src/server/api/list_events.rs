@@ -1,6 +1,6 @@
-//! What has happened lately, on all nodes that lead shards, in the order of its time.
+//! What has happened lately, on all nodes that are up, in the order of its time.
 //!
-//! Each node tells of what it leads. So that none is passed over whose node's clock is a little behind, those of several nodes are shown
+//! Each node tells of what it leads or has led. So that none is passed over whose node's clock is a little behind, those of several nodes are shown
 //! only when they are older than clocks differ.
 
 use std::sync::Arc;
@@ -53,6 +53,8 @@ impl Operation for ListEventsRequest {
 
 impl InParts for ListEventsRequest {
     type Item = proto::Event;
+
+    const KEPT_BY_NODES: bool = true;
 
     fn read(&self, service: &Service, session: &Session, _: &[GroupId]) -> Result<Part<proto::Event>, Problem> {
         let filter = Filter::new(service, session, self)?;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use prost::Message;
 
 use super::erased::{AnyRequest, erase};
@@ -31,6 +31,11 @@ pub(in crate::server) const ITEM_BYTES: usize = 8;
 /// Told to who asked for a list that was never whole for seconds.
 const MOVED_RETRY: Duration = Duration::from_millis(250);
 
+/// A node that leads no shard is not asked for its part when it has been silent for longer; one missed status makes three seconds.
+const HEARD_WITHIN: Duration = Duration::from_secs(5);
+/// Nor when its clock is further behind, in microseconds: a page in the order of time ends at the slowest clock.
+const BEHIND_US_MAX: i64 = 1_000_000;
+
 /// What a page takes besides its items: the envelope, the status and the cursor.
 const PAGE_BYTES: usize = 512;
 
@@ -43,6 +48,9 @@ pub(in crate::server) fn page_bytes(service: &Service) -> usize {
 pub(in crate::server) trait InParts: Operation {
     /// `()` where only the places count.
     type Item: Message + Default + Send + 'static;
+
+    /// The items are kept by nodes and not in shards, so nodes that lead no shard are asked too, with no groups.
+    const KEPT_BY_NODES: bool = false;
 
     /// What lies in `groups`. It may take long, and is read by the readers.
     fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<Self::Item>, Problem>;
@@ -127,7 +135,10 @@ pub(in crate::server) async fn gather<R: InParts>(
 ) -> Result<Part<R::Item>, Problem> {
     let (mut patience, mut spreads) = (Patience::new(), service.proposer.slots().changes());
     let part = loop {
-        let parts = parts(service, session, erase(request.clone())).await?;
+        let (mut parts, answered) = parts(service, session, erase(request.clone())).await?;
+        if R::KEPT_BY_NODES {
+            parts.extend(parts_of_the_rest(service, session, erase(request.clone()), answered).boxed().await?);
+        }
         let part = merge(parts, request.room(service), |item| ITEM_BYTES + item.len());
         if is_whole(service, &part.slots) {
             break part;
@@ -142,11 +153,56 @@ pub(in crate::server) async fn gather<R: InParts>(
     Ok(Part { slots: part.slots, items, more_behind: part.more_behind })
 }
 
+/// A node by its id; `None` is this one.
+type AskedNode = Option<u64>;
+/// Parts, and the nodes that they came from.
+type Answers = (Vec<Part<Bytes>>, BTreeSet<AskedNode>);
+
+async fn part_of(
+    service: Arc<Service>,
+    session: Arc<Session>,
+    request: AnyRequest,
+    node: AskedNode,
+    groups: Vec<GroupId>,
+) -> Forwarded<Result<Part<Bytes>, Problem>> {
+    let Some(node_id) = node else { return Forwarded::Answer(request.part(&service, session, groups).await) };
+    // Run to its end even if another part is refused meanwhile: a peer ends the connection of who takes back many requests.
+    let part = async move { forward::part(&service, node_id, &session, request, &groups).await };
+    tokio::spawn(part).await.unwrap_or_else(|error| Forwarded::Unknown(error.to_string()))
+}
+
+/// The parts of the nodes that have not `answered` for a shard. A busy one refuses the page, which can be asked for again. One that
+/// is down or cannot answer is left out, since it may stay so.
+async fn parts_of_the_rest(
+    service: &Arc<Service>,
+    session: &Arc<Session>,
+    request: AnyRequest,
+    answered: BTreeSet<AskedNode>,
+) -> Result<Vec<Part<Bytes>>, Problem> {
+    let mut others = service.cluster.statuses();
+    others.retain(|_, heard| heard.at.elapsed() <= HEARD_WITHIN && heard.clock_ahead_us >= -BEHIND_US_MAX);
+    let mut asked = Vec::new();
+    for node in others.into_keys().map(Some).chain([None]) {
+        if !answered.contains(&node) {
+            asked.push(part_of(service.clone(), session.clone(), request.copy(), node, Vec::new()));
+        }
+    }
+    let mut parts = Vec::new();
+    for answer in join_all(asked).await {
+        match answer {
+            Forwarded::Answer(Ok(part)) => parts.push(part),
+            Forwarded::Answer(Err(busy)) if busy.code == Code::Overloaded => return Err(busy),
+            _ => {}
+        }
+    }
+    Ok(parts)
+}
+
 fn parts<'a>(
     service: &'a Arc<Service>,
     session: &'a Arc<Session>,
     request: AnyRequest,
-) -> BoxFuture<'a, Result<Vec<Part<Bytes>>, Problem>> {
+) -> BoxFuture<'a, Result<Answers, Problem>> {
     Box::pin(async move {
         if let Some(busy) = service.readers.busy() {
             // Before others do their parts for nothing.
@@ -154,10 +210,10 @@ fn parts<'a>(
         }
         let mut patience = Patience::new();
         let mut missing: BTreeSet<GroupId> = service.router.owners().into_iter().collect();
-        let mut parts = Vec::new();
+        let (mut parts, mut answered) = (Vec::new(), BTreeSet::new());
         let mut past = None;
         loop {
-            let mut by_node: BTreeMap<Option<u64>, Vec<GroupId>> = BTreeMap::new();
+            let mut by_node: BTreeMap<AskedNode, Vec<GroupId>> = BTreeMap::new();
             for group in &missing {
                 match service.router.route(*group, past) {
                     Route::Here if service.router.can_serve(*group, Access::Read).await => {
@@ -169,20 +225,8 @@ fn parts<'a>(
             }
             past = None;
             let asked = by_node.into_iter().map(|(node_id, groups)| {
-                let (service, session, request) = (service.clone(), session.clone(), request.copy());
-                async move {
-                    let its = groups.clone();
-                    let answer = match node_id {
-                        None => Forwarded::Answer(request.part(&service, session, its).await),
-                        Some(node_id) => {
-                            // Run to its end even if another part is refused meanwhile: a peer ends the connection of who
-                            // takes back many requests.
-                            let part = async move { forward::part(&service, node_id, &session, request, &its).await };
-                            tokio::spawn(part).await.unwrap_or_else(|error| Forwarded::Unknown(error.to_string()))
-                        }
-                    };
-                    (node_id, groups, answer)
-                }
+                let answer = part_of(service.clone(), session.clone(), request.copy(), node_id, groups.clone());
+                async move { (node_id, groups, answer.await) }
             });
             let mut asked: FuturesUnordered<_> = asked.collect();
             while let Some((node_id, groups, answer)) = asked.next().await {
@@ -190,13 +234,14 @@ fn parts<'a>(
                     Forwarded::Answer(part) => {
                         // Without one of them the others are worth nothing.
                         parts.push(part?);
+                        answered.insert(node_id);
                         missing.retain(|group| !groups.contains(group));
                     }
                     Forwarded::Elsewhere => {}
                     Forwarded::NotSent | Forwarded::Unknown(_) => past = node_id,
                 }
             }
-            let Some(group) = missing.first() else { return Ok(parts) };
+            let Some(group) = missing.first() else { return Ok((parts, answered)) };
             if !patience.wait(&service.router, *group).await {
                 let mut problem = service.router.not_leader(*group);
                 problem.text = format!("{} does not answer; without it, this would not be complete", shown(*group));
