@@ -49,6 +49,11 @@ const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 const BYTES_PER_SYNC: u64 = MIB as u64;
 /// Closed WAL files beyond this force the flush of the memtables that still need them.
 const WAL_BYTES_MAX: u64 = 256 * MIB as u64;
+/// Size at which RocksDB begins a new file `LOG`, where it describes each flush and merge. By itself it does so only at a start.
+const INFO_FILE_BYTES: usize = MIB;
+const INFO_FILES_KEPT: usize = 8;
+/// Size at which its list of all files made and deleted is cut down to those that exist. A start reads all of it, by default up to 1 GiB.
+const MANIFEST_BYTES: usize = 4 * MIB;
 /// With a limit on the rate of merges, it is kept to within each such time.
 const RATE_PERIOD_US: i64 = 100_000;
 /// Of so many writes beyond that rate, one is that of a merge though flushes wait.
@@ -524,7 +529,9 @@ fn database_options(means: Means) -> Options {
     options.set_bytes_per_sync(BYTES_PER_SYNC);
     options.set_wal_bytes_per_sync(BYTES_PER_SYNC);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
-    options.set_keep_log_file_num(3);
+    options.set_max_log_file_size(INFO_FILE_BYTES);
+    options.set_keep_log_file_num(INFO_FILES_KEPT);
+    options.set_max_manifest_file_size(MANIFEST_BYTES);
     // An idle node does not wake up to write statistics that nobody reads.
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
@@ -669,6 +676,23 @@ mod tests {
         assert!(reading.write_log(vec![LogWrite::Put(key(1), vec![3])]).is_err());
         assert!(RocksEngine::open_read_only(&temp.path().join("missing")).is_err());
         assert!(!temp.path().join("missing").exists());
+    }
+
+    #[test]
+    fn the_account_of_flushes_and_merges_does_not_grow_until_the_next_start() {
+        let temp = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let mut before = 0;
+        for n in 0.. {
+            write(&engine, n, 1);
+            engine.flush_state(true).unwrap();
+            let bytes = temp.path().join("LOG").metadata().map_or(0, |about| about.len());
+            if bytes < before {
+                return;
+            }
+            assert!(bytes < 2 * INFO_FILE_BYTES as u64 && n < 10_000, "LOG has {bytes} bytes after {n} flushes");
+            before = bytes;
+        }
     }
 
     #[test]
