@@ -57,10 +57,19 @@ impl Trust {
             (Some(behind_us), ..) if behind_us.abs() <= off_by_max => Self::Right,
             (Some(_), ..) => Self::Wrong,
             (None, [behind_us], _) if behind_us.abs() <= off_by_max => Self::Right,
-            (None, [behind_us], Self::Assumed) if behind_us.unsigned_abs() > APART_US_MAX => Self::Unknown,
             (None, [behind_us], _) if behind_us.unsigned_abs() > APART_US_MAX => self,
             (None, [behind_us], _) if *behind_us > 0 => Self::Right,
             (None, _, known) => known,
+        }
+    }
+
+    /// The same from [`ALONE_AFTER`] on, of all other clocks, however slowly they were told: that cannot confirm ours, but it can put it in doubt.
+    fn after_waiting(self, others_us: &[i64]) -> Self {
+        let are_near = others_us.iter().all(|other_us| other_us.unsigned_abs() <= APART_US_MAX);
+        match self {
+            Self::Unknown if are_near => Self::Assumed,
+            Self::Assumed if !are_near => Self::Unknown,
+            known => known,
         }
     }
 
@@ -98,13 +107,14 @@ pub async fn watch(cluster: Cluster, clock: Arc<dyn Clock>) {
         if trust == Trust::Unknown && has_no_others(cluster.groups()) || Fault::TrustClock.is_on() {
             trust = Trust::Right;
         }
-        if trust == Trust::Unknown && started.elapsed() >= ALONE_AFTER {
-            // However long they took to answer.
-            let mut others = cluster.statuses().into_values().filter(|heard| heard.at.elapsed() < ALONE_AFTER);
-            if others.all(|heard| heard.clock_ahead_us.unsigned_abs() <= APART_US_MAX) {
+        if started.elapsed() >= ALONE_AFTER {
+            let others = cluster.statuses().into_values().filter(|heard| heard.at.elapsed() < ALONE_AFTER);
+            let others_us: Vec<i64> = others.map(|heard| heard.clock_ahead_us).collect();
+            trust = trust.after_waiting(&others_us);
+            if (before, trust) == (Trust::Unknown, Trust::Assumed) {
                 tracing::warn!("no other node has confirmed this one's clock; it goes by that all the same");
-                (trust, was_told) = (Trust::Assumed, false);
-            } else if !was_told {
+                was_told = false;
+            } else if trust == Trust::Unknown && !was_told {
                 tracing::error!(
                     ?others_us,
                     "this node's clock is far from the only other one; it leads nothing until they agree, or a third is heard"
@@ -191,8 +201,6 @@ mod tests {
             (Assumed, vec![], Assumed),
             (Assumed, vec![5], Right),
             (Assumed, vec![-second], Assumed),
-            (Assumed, vec![hour], Unknown),
-            (Assumed, vec![-hour], Unknown),
             (Assumed, vec![hour, hour], Wrong),
             (Right, vec![], Right),
             (Right, vec![hour], Right),
@@ -205,6 +213,25 @@ mod tests {
             (Wrong, vec![5], Right),
         ] {
             assert_eq!(known.after(&others), then, "{known:?}, and others are ahead by {others:?}");
+        }
+    }
+
+    #[test]
+    fn a_clock_that_nobody_confirms_is_used_while_no_other_is_far_from_it() {
+        use Trust::{Assumed, Right, Unknown, Wrong};
+        let (hour, second) = (3_600_000_000, 1_000_000);
+        for (known, others, then) in [
+            (Unknown, vec![], Assumed),
+            (Unknown, vec![-second], Assumed),
+            (Unknown, vec![hour], Unknown),
+            (Assumed, vec![hour], Unknown),
+            (Assumed, vec![-hour], Unknown),
+            (Right, vec![hour], Right),
+            (Wrong, vec![], Wrong),
+        ] {
+            for quick in [&others[..], &[]] {
+                assert_eq!(known.after(quick).after_waiting(&others), then, "{known:?}: {others:?}, quickly {quick:?}");
+            }
         }
     }
 
