@@ -424,9 +424,11 @@ impl LocalCluster {
     pub fn usage(&self) -> Vec<Option<Usage>> {
         let usage = |(number, node): (usize, &LocalNode)| {
             let pid = node.process.as_ref().filter(|process| process.ended().is_none())?.pid();
-            let open_files = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64;
+            let open = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
+            let open: Vec<PathBuf> = open.filter_map(|entry| entry.ok()?.path().read_link().ok()).collect();
+            let sockets = open.iter().filter(|target| target.to_string_lossy().starts_with("socket:")).count() as u64;
             let disk_bytes = folder_bytes(&self.folder.join(name(number)));
-            Some(Usage { memory_bytes: cost::memory_bytes(pid), open_files, disk_bytes })
+            Some(Usage { memory_bytes: cost::memory_bytes(pid), open_files: open.len() as u64, sockets, disk_bytes })
         };
         (1..).zip(&self.nodes).map(usage).collect()
     }

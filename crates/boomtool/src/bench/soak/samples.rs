@@ -23,6 +23,9 @@ const COLOURS: [&str; 6] = ["#1f77b4", "#d62728", "#2ca02c", "#9467bd", "#ff7f0e
 pub(in crate::bench) struct Usage {
     pub memory_bytes: u64,
     pub open_files: u64,
+    /// Those of the open files that are sockets.
+    #[serde(default)]
+    pub sockets: u64,
     pub disk_bytes: u64,
 }
 
@@ -99,7 +102,7 @@ struct Measure {
     more: f64,
 }
 
-const MEASURES: [Measure; 3] = [
+const MEASURES: [Measure; 4] = [
     Measure {
         of_process: true,
         name: "memory",
@@ -116,6 +119,8 @@ const MEASURES: [Measure; 3] = [
         factor: 1.25,
         more: 64.0,
     },
+    // The store's files come and go by dozens, which would hide a socket left behind by each restart of another node.
+    Measure { of_process: true, name: "sockets", unit: "", of: |usage| usage.sockets as f64, factor: 1.0, more: 8.0 },
     Measure {
         of_process: false,
         name: "disk",
@@ -237,7 +242,8 @@ mod tests {
     use super::*;
 
     fn samples(count: usize, memory: impl Fn(usize) -> f64) -> Vec<Sample> {
-        let usage = |at| Usage { memory_bytes: (memory(at) * MIB) as u64, open_files: 100, disk_bytes: 1 << 30 };
+        let usage =
+            |at| Usage { memory_bytes: (memory(at) * MIB) as u64, open_files: 100, sockets: 50, disk_bytes: 1 << 30 };
         let nodes = |at: usize| vec![(!at.is_multiple_of(7)).then(|| usage(at * 2)), Some(usage(at))];
         (0..count).map(|at| Sample { at_ms: at as u64 * 10_000, nodes: nodes(at), ..Sample::default() }).collect()
     }
@@ -255,6 +261,18 @@ mod tests {
         let mut both = samples(400, |at| 100.0 + 2.0 * (at % 200) as f64);
         both[200..].iter_mut().for_each(|sample| sample.part = 1);
         assert_eq!(grows(&both), ["node 2 takes more memory as time goes on: 250 MiB, then 450"]);
+    }
+
+    #[test]
+    fn one_socket_more_every_two_minutes_is_found_within_an_hour() {
+        let mut hour = samples(360, |_| 100.0);
+        for (at, sample) in (0..).zip(&mut hour) {
+            let usage = sample.nodes[1].as_mut().unwrap();
+            usage.sockets += at / 12;
+            usage.open_files += at / 12;
+        }
+        let found = grows(&hour);
+        assert!(matches!(&found[..], [only] if only.contains("more sockets")), "{found:?}");
     }
 
     #[test]
