@@ -95,6 +95,9 @@ struct Played {
     cancellations: usize,
     /// Others are told of an address of this node at which nobody listens.
     unreachable: Option<usize>,
+    /// This node breaks its old connections, and accepts new ones without answering; `waiting` is told of each.
+    starting: Option<usize>,
+    waiting: Arc<Notify>,
     /// So many requests are done, and the connection breaks before the answer.
     lost: usize,
     /// And then so many registrations are refused: there will be room for them after a while.
@@ -152,6 +155,17 @@ impl Cluster {
         self.nodes[node].abort();
     }
 
+    /// It is killed, and its next start does not end.
+    pub fn restart_slowly(&self, node: usize) {
+        self.played().starting = Some(node);
+    }
+
+    /// Somebody connects to that node, or has connected.
+    pub async fn keeps_somebody_waiting(&self) {
+        let waiting = self.played().waiting.clone();
+        waiting.notified().await;
+    }
+
     pub fn stored(&self) -> Vec<proto::Task> {
         self.played().stored.clone()
     }
@@ -188,6 +202,11 @@ impl Part {
             let mut peer = node.accept().await;
             let part = self.clone();
             connections.spawn(async move {
+                if part.shared.lock().starting == Some(part.number) {
+                    part.shared.lock().waiting.notify_one();
+                    while peer.next().await.is_some() {}
+                    return;
+                }
                 let mut sends_on = false;
                 while let Some(request) = peer.next().await {
                     let payload = request.payload.unwrap();
@@ -204,6 +223,9 @@ impl Part {
     /// `None` breaks the connection.
     fn answer(&self, request: Payload, sends_on: bool) -> Option<Payload> {
         let mut played = self.shared.lock();
+        if played.starting == Some(self.number) {
+            return None;
+        }
         let here = played.leader == self.number || sends_on;
         let detail = Some(proto::Detail {
             leader_address: self.address(played.leader, &played),

@@ -44,6 +44,8 @@ const MAP_FRESH_FOR: Duration = Duration::from_millis(25);
 const MAP_OLD_AFTER: Duration = Duration::from_secs(30);
 /// One node among others is not worth a longer wait.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+/// Meanwhile the map is fetched so often: a node that is starting accepts connections, and answers long after others have taken over.
+const MAP_WHILE_CONNECTING_EVERY: Duration = Duration::from_millis(200);
 /// Registrations of so many milliseconds go to one shard of the node they go to, by the clock, so that those of many
 /// clients meet in one log entry. How well the clocks agree decides how many do, and nothing else.
 const TOGETHER_MS: u128 = 50;
@@ -462,7 +464,8 @@ impl Hub {
         loop {
             let asked_at = Instant::now();
             let map = self.map(deadline).await?;
-            let wished = match self.wish(payload, &map) {
+            let wish = self.wish(payload, &map);
+            let wished = match wish {
                 Wish::Any => return Box::pin(self.home.connection(deadline)).await,
                 Wish::Shard(shard) => map.leader(shard),
                 Wish::AnyLeader => map.leader_in_turn(self.turn.fetch_add(1, Ordering::Relaxed)),
@@ -476,7 +479,12 @@ impl Hub {
                 if let Some(connection) = link.open_connection() {
                     return Ok(connection);
                 }
-                match timeout_at(deadline, Box::pin(link.try_connection())).await {
+                let dialled = tokio::select! {
+                    biased;
+                    dialled = timeout_at(deadline, Box::pin(link.try_connection())) => dialled,
+                    () = Box::pin(self.until_another_leads(wish, address, deadline)) => continue,
+                };
+                match dialled {
                     Ok(Ok(connection)) => return Ok(connection),
                     Ok(Err(error)) if error.is_final() => return Err(error),
                     Ok(Err(error)) => why = Some(error),
@@ -494,6 +502,19 @@ impl Hub {
             }
             pause(&mut pauses, None, deadline).await;
             self.refresh_map(asked_at, deadline).await;
+        }
+    }
+
+    /// Returns when the node at `address`, which is being connected to, is no longer the one that is wished for.
+    async fn until_another_leads(&self, wish: Wish, address: &str, deadline: Instant) {
+        let still_leads = |map: Arc<Map>| match wish {
+            Wish::Shard(shard) => map.leader(shard) == Some(address),
+            Wish::AnyLeader | Wish::Any => !map.led_at(address).is_empty(),
+        };
+        while self.known_map().is_none_or(still_leads) {
+            let seen_at = Instant::now();
+            tokio::time::sleep(MAP_WHILE_CONNECTING_EVERY).await;
+            self.refresh_map(seen_at, deadline).await;
         }
     }
 
@@ -866,6 +887,25 @@ mod tests {
         assert!(worth_more(Err(ClientError::Closed), Some(lost())).unwrap_err().is_unknown());
         assert_eq!(worth_more(Ok(fake::registered(7)), Some(lost())).unwrap(), fake::registered(7));
         assert_eq!(worth_more(refused(), None).unwrap(), refused().unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_leader_that_is_starting_again_is_not_waited_for() {
+        let cluster = Cluster::start(3).await;
+        let client = Client::connect(cluster.options()).await.unwrap();
+        for (leader, term) in [(2, 1), (0, 2)] {
+            cluster.lead(leader, term);
+            client.register(Registration::default()).await.unwrap();
+        }
+        cluster.restart_slowly(0);
+        let (registered, elected) = tokio::join!(client.register(Registration::default()), async {
+            cluster.keeps_somebody_waiting().await;
+            cluster.lead(2, 3);
+            Instant::now()
+        });
+        registered.unwrap();
+        assert!(elected.elapsed() < CONNECT_WITHIN.mul_f64(0.9), "{:?} after the election", elected.elapsed());
+        assert_eq!(cluster.stored().len(), 3);
     }
 
     /// Tells the first `refused` messages to come back later.

@@ -199,6 +199,9 @@ impl Link {
     /// One attempt on one address: connect, handshake, and on success the new current connection.
     async fn dial(&self, redial: &mut Redial) -> Result<Arc<Connection>, ClientError> {
         let addresses = self.addresses();
+        if redial.failures == 0 {
+            redial.next = self.other_than_the_lost(&addresses).unwrap_or(redial.next);
+        }
         let address = &addresses[redial.next % addresses.len()];
         match dial_address(address, &self.options, &self.seen, self.sends_on).await {
             Ok(connection) => {
@@ -223,6 +226,15 @@ impl Link {
                 Err(error)
             }
         }
+    }
+
+    /// Index of the next address that was ever reached, after that of the lost connection. That node may be starting again: it then
+    /// accepts a connection at once, and answers seconds later.
+    fn other_than_the_lost(&self, addresses: &[String]) -> Option<usize> {
+        let lost = self.current().clone()?;
+        let lost = addresses.iter().position(|address| address == lost.address())?;
+        let reached = self.seen.reached.lock();
+        (lost + 1..addresses.len()).chain(0..lost).find(|index| reached.contains(&addresses[*index]))
     }
 
     fn note(&self, connection: &Connection) {

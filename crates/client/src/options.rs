@@ -46,7 +46,7 @@ impl fmt::Debug for Credentials {
 /// Settings of a [`super::Client`].
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Nodes of one cluster as `host:port`, tried in this order.
+    /// Nodes of one cluster as `host:port`, tried in this order; after a lost connection, first another node that has answered before.
     pub addresses: Vec<String>,
     /// Who is calling.
     pub credentials: Credentials,
