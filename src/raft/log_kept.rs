@@ -50,8 +50,7 @@ struct Piece {
     begun: Instant,
 }
 
-/// The log of one group, oldest first. What was there before the node was started is one piece, as if it had come when it was
-/// started.
+/// The log of one group, oldest first. What was there before the node was started is dated by the stamps in its entries.
 #[derive(Debug, Default)]
 pub struct Pieces(VecDeque<Piece>);
 

@@ -13,6 +13,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
 
 use futures::Stream;
 use openraft::OptionalSend;
@@ -24,18 +25,21 @@ use tokio::time::Instant;
 use super::lease::Promise;
 use super::log_kept::Pieces;
 use super::types::{LogEntry, LogId, TypeConfig, Vote, VoteRow, decode_entry, encode_entry, log_id, term_of};
+use crate::shard::Batch;
 use crate::store::codec::Stored;
 use crate::store::keys::Key;
 use crate::store::rows::Applied;
 use crate::store::writer::Writer;
 use crate::store::{LogWrite, Store, StoreError, codec};
-use crate::task::GroupId;
 use crate::task::locks::Mutex;
+use crate::task::{GroupId, InstantMs};
 
 /// What stays in memory per group: enough for entries on their way, little against everything else.
 const RECENT_BYTES_MAX: usize = 128 * 1024;
 /// Entries read from disk at a time.
 const CHUNK_ENTRIES: usize = 64;
+/// At a start, the log is dated at so many places: of what is too old, at most one part in so many is kept.
+const DATED_AT_START: u64 = 8;
 /// The most one message to a follower carries, well below what a peer accepts; one entry always goes.
 pub(super) const REPLICATED_BYTES_MAX: usize = 1024 * 1024;
 
@@ -216,6 +220,36 @@ impl LogStore {
         Ok(entries)
     }
 
+    /// So many entries up to `last`, as a start finds them. A piece is as old as its last stamp is older than the newest one, so
+    /// no clock is trusted, and the time that the node was down does not count.
+    fn stored_pieces(&self, last: u64, entries: u64) -> Result<Pieces, StoreError> {
+        let (count, bytes) = (entries.clamp(1, DATED_AT_START), self.stored_bytes(last, entries)?);
+        let (mut newest_ms, mut age, mut newest_first) = (None, Duration::ZERO, Vec::new());
+        for piece in 0..count {
+            let index = last - entries * piece / count;
+            if let Some(stamp_ms) = self.stamp(index)? {
+                // A shard's time may have been set back.
+                age = age.max(Duration::from_millis(newest_ms.get_or_insert(stamp_ms).saturating_sub(stamp_ms)));
+            }
+            newest_first.push((index, (bytes + piece) / count, age));
+        }
+        let (mut pieces, now) = (Pieces::default(), Instant::now());
+        for (index, bytes, age) in newest_first.into_iter().rev() {
+            pieces.append(index, bytes, now.checked_sub(age).unwrap_or(now));
+        }
+        Ok(pieces)
+    }
+
+    /// The leader's stamp in an entry, if it has one. What cannot be decoded is reported by whoever needs the entry.
+    fn stamp(&self, index: u64) -> Result<Option<InstantMs>, StoreError> {
+        let stored = self.store.get_log(&Key::log_entry(self.group, index))?;
+        Ok(stored.and_then(|stored| match decode_entry(&stored).ok()?.payload {
+            // The batch of a hand-over has 0.
+            EntryPayload::Normal(command) => Some(Batch::decode(&command.0).ok()?.now_ms).filter(|ms| *ms > 0),
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        }))
+    }
+
     /// Of so many entries, judged by the last of them.
     fn stored_bytes(&self, last: u64, entries: u64) -> Result<u64, StoreError> {
         let from = Key::log_entry(self.group, last.saturating_sub(CHUNK_ENTRIES as u64 - 1));
@@ -348,7 +382,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Asked more than once at a start.
         if let Some(last) = last_log_id.filter(|_| self.pieces.lock().is_empty()) {
             let entries = last_purged_log_id.map_or(last.index + 1, |purged| last.index - purged.index);
-            self.pieces.lock().append(last.index, self.stored_bytes(last.index, entries)?, Instant::now());
+            let pieces = self.stored_pieces(last.index, entries)?;
+            *self.pieces.lock() = pieces;
         }
         Ok(LogState { last_purged_log_id, last_log_id })
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::time::Duration;
 
 use boomerang_testkit::seed;
 use futures::{StreamExt, TryStreamExt, poll};
@@ -17,6 +18,7 @@ use super::bench::{Bench, PowerCut, append, apply, copy, wal_files};
 use super::world::{TERM, World, rows_of};
 use crate::raft::log_store::LogStore;
 use crate::raft::types::{Command, LogEntry, TypeConfig, Vote, log_id};
+use crate::shard::Batch;
 use crate::store::LogWrite;
 use crate::store::format::Format;
 use crate::store::keys::Key;
@@ -117,6 +119,31 @@ async fn a_log_that_was_there_before_the_start_counts_with_its_bytes() {
     for _ in 0..2 {
         started.get_log_state().await.unwrap();
         assert_eq!(bytes(&started), appended, "openraft asks more than once at a start");
+    }
+}
+
+#[tokio::test]
+async fn a_restart_does_not_make_the_log_young_again() {
+    // The minute of each entry's stamp, 0 for an entry without one; and the last entry that is ten minutes old after a start.
+    for (minutes, last_old) in [
+        ((1..=32).collect(), Some(19)),
+        (vec![1, 2, 3], None),
+        (vec![1, 0, 20, 0], Some(0)),
+        (vec![1, 90, 2, 3], None),
+        ([vec![1; 4], vec![20; 28]].concat(), Some(3)),
+    ] {
+        let temp = tempfile::tempdir().unwrap();
+        let bench = Bench::open(temp.path());
+        let entries = (0..).zip(&minutes).map(|(index, minute): (u64, &u64)| {
+            let batch = Batch { now_ms: minute * 60_000, ..Batch::default() };
+            let payload = EntryPayload::Normal(Command(batch.encode(64)));
+            Entry { log_id: log_id(TERM, index), payload }
+        });
+        bench.log(GROUP).append(entries.collect::<Vec<LogEntry>>(), IOFlushed::noop()).await.unwrap();
+        let mut started = bench.log(GROUP);
+        started.get_log_state().await.unwrap();
+        let found = started.pieces().lock().last_of_age(Duration::from_secs(600), Instant::now());
+        assert_eq!(found, last_old, "entries of the minutes {minutes:?}");
     }
 }
 
