@@ -220,8 +220,8 @@ impl LogStore {
         Ok(entries)
     }
 
-    /// So many entries up to `last`, as a start finds them. A piece is as old as its last stamp is older than the newest one, so
-    /// no clock is trusted, and the time that the node was down does not count.
+    /// So many entries up to `last`, as a start finds them. A piece is as old as its last stamp is older than the newest one.
+    /// Entries before a jump in the stamps therefore go early, which costs a follower that lacks them a snapshot.
     fn stored_pieces(&self, last: u64, entries: u64) -> Result<Pieces, StoreError> {
         let (count, bytes) = (entries.clamp(1, DATED_AT_START), self.stored_bytes(last, entries)?);
         let (mut newest_ms, mut age, mut newest_first) = (None, Duration::ZERO, Vec::new());

@@ -133,6 +133,12 @@ impl Map {
         (!lead.address.is_empty()).then_some(lead.address.as_str())
     }
 
+    /// Whether the leader in the map `then` has lost its shard, in a later term: a node that lags names others too.
+    fn has_new_leader(&self, then: &Self, shard: ShardId) -> bool {
+        let both = self.shards.get(usize::from(shard.0)).zip(then.shards.get(usize::from(shard.0)));
+        both.is_some_and(|(now, then)| now.term > then.term && now.address != then.address)
+    }
+
     /// The shards that the node at this address leads.
     pub fn led_at(&self, address: &str) -> Vec<ShardId> {
         let shards = (0..).map(ShardId).zip(&self.shards);
@@ -482,7 +488,7 @@ impl Hub {
                 let dialled = tokio::select! {
                     biased;
                     dialled = timeout_at(deadline, Box::pin(link.try_connection())) => dialled,
-                    () = Box::pin(self.until_another_leads(wish, address, deadline)) => continue,
+                    () = Box::pin(self.until_another_leads(&map, wish, address, deadline)) => continue,
                 };
                 match dialled {
                     Ok(Ok(connection)) => return Ok(connection),
@@ -505,13 +511,13 @@ impl Hub {
         }
     }
 
-    /// Returns when the node at `address`, which is being connected to, is no longer the one that is wished for.
-    async fn until_another_leads(&self, wish: Wish, address: &str, deadline: Instant) {
-        let still_leads = |map: Arc<Map>| match wish {
-            Wish::Shard(shard) => map.leader(shard) == Some(address),
-            Wish::AnyLeader | Wish::Any => !map.led_at(address).is_empty(),
+    /// Returns when the node at `address` has lost the shards for which it was chosen by the map `then`.
+    async fn until_another_leads(&self, then: &Map, wish: Wish, address: &str, deadline: Instant) {
+        let shards = match wish {
+            Wish::Shard(shard) => vec![shard],
+            Wish::AnyLeader | Wish::Any => then.led_at(address),
         };
-        while self.known_map().is_none_or(still_leads) {
+        while !self.known_map().is_some_and(|now| shards.iter().all(|shard| now.has_new_leader(then, *shard))) {
             let seen_at = Instant::now();
             tokio::time::sleep(MAP_WHILE_CONNECTING_EVERY).await;
             self.refresh_map(seen_at, deadline).await;
@@ -848,7 +854,10 @@ mod tests {
         assert_eq!((map.leader(ShardId(0)), map.leader(ShardId(1)), map.leader(ShardId(9))), (Some("h:1"), None, None));
         assert!(!map.learn(&not_leader("h:2", 2)), "an old leader");
         assert!(!map.learn(&not_leader("", 9)), "nobody");
+        let before = map.clone();
         assert!(map.learn(&not_leader("h:2", 4)));
+        assert!(map.has_new_leader(&before, ShardId(0)));
+        assert!(!before.has_new_leader(&map, ShardId(0)), "the map of a node that lags");
         assert!(!map.learn(&not_leader("h:2", 4)), "no news any more");
         let turns: Vec<_> = (0..4).map(|turn| map.leader_in_turn(turn)).collect();
         assert_eq!(turns, [Some("h:2"); 4], "whoever leads nothing has no turn");
