@@ -1,7 +1,7 @@
 //! Tells those who watch that a node is up or down.
 //!
-//! Every node sees it, and one tells: the leader of shard 0. No page of events lacks the leader of a shard, and that of group 0 need not be
-//! one. While nobody leads, changes are kept for the next leader, so the end of the leader itself is told as well.
+//! Every node sees it, and one tells: the leader of shard 0. A page of events always waits for that node, but may pass over
+//! the leader of group 0. While nobody leads, changes are kept for the next leader, so the end of the leader itself is told as well.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! What is read from the leaders of all shards, and put together: a page of a list, or what a filter chooses.
+//! What is read from the leaders of all shards, and put together: a page of a list, or what a filter chooses. Events are read
+//! from the other nodes as well.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
