@@ -126,8 +126,8 @@ const MEASURES: [Measure; 4] = [
         name: "disk",
         unit: "MiB",
         of: |usage| usage.disk_bytes as f64 / MIB,
-        factor: 1.5,
-        more: 512.0,
+        factor: 1.25,
+        more: 64.0,
     },
 ];
 
@@ -273,6 +273,19 @@ mod tests {
         }
         let found = grows(&hour);
         assert!(matches!(&found[..], [only] if only.contains("more sockets")), "{found:?}");
+    }
+
+    /// The figures of jepsen/RECORD.md, 63.
+    #[test]
+    fn a_log_that_a_restarted_node_never_shortens_is_found_within_an_hour() {
+        let mut hour = samples(360, |_| 100.0);
+        for (at, sample) in (0..).zip(&mut hour) {
+            if let Some(usage) = &mut sample.nodes[0] {
+                usage.disk_bytes = (120 + 330 * at / 360) << 20;
+            }
+        }
+        let found = grows(&hour);
+        assert!(matches!(&found[..], [only] if only.contains("node 1 takes more disk")), "{found:?}");
     }
 
     #[test]
