@@ -171,6 +171,11 @@ impl Cluster {
     pub(super) fn heard(&self, heard: Heard) {
         let node_id = heard.status.node_id;
         self.groups().set_disk_of(node_id, heard.status.disk_low);
+        let applied: BTreeMap<u32, u64> =
+            heard.status.groups.iter().filter_map(|told| Some((told.group, told.applied.as_ref()?.index))).collect();
+        for group in self.groups().all() {
+            group.note_applied(node_id, applied.get(&u32::from(group.id.0)).copied().unwrap_or(0));
+        }
         self.inner.heard.write().insert(node_id, heard);
         self.inner.hearings.send_modify(|count| *count += 1);
     }

@@ -92,6 +92,8 @@ struct View {
     matching: BTreeMap<ReplicaId, u64>,
     /// Those that have answered lately, this one among them.
     answering: BTreeSet<ReplicaId>,
+    /// Those with much left to apply, however much of the log they have: they have not caught up.
+    backlogged: BTreeSet<ReplicaId>,
     /// On nodes that stop, or whose clock is not that of this one: they would give the lead away again.
     unfit: BTreeSet<ReplicaId>,
 }
@@ -120,6 +122,7 @@ impl View {
         let matching = matching.filter_map(|(id, log)| Some((*id, log.as_ref()?.index)));
         let heard = metrics.heartbeat.iter().flatten();
         let heard = heard.filter(|(_, at)| at.as_ref().is_some_and(|at| at.elapsed() < ANSWERED_WITHIN));
+        let backlogged = membership.nodes().filter(|(_, member)| group.has_backlog_on(member.node_id));
         Some(Self {
             me: group.replica,
             committed: metrics.committed_membership_config == metrics.membership_config,
@@ -129,6 +132,7 @@ impl View {
             last_index: metrics.last_log_index.unwrap_or(0),
             matching: matching.collect(),
             answering: heard.map(|(id, _)| *id).chain([group.replica]).collect(),
+            backlogged: backlogged.map(|(id, _)| *id).collect(),
             unfit: BTreeSet::new(),
         })
     }
@@ -150,7 +154,9 @@ impl View {
 
     fn is_close(&self, replica: ReplicaId, behind: u64) -> bool {
         let matching = if replica == self.me { Some(self.last_index) } else { self.matching.get(&replica).copied() };
-        self.answering.contains(&replica) && matching.is_some_and(|index| index + behind >= self.last_index)
+        self.answering.contains(&replica)
+            && !self.backlogged.contains(&replica)
+            && matching.is_some_and(|index| index + behind >= self.last_index)
     }
 
     fn answer_with_majority(&self, voters: &BTreeSet<ReplicaId>) -> bool {
@@ -460,6 +466,7 @@ mod tests {
             last_index: 1_000,
             matching: all.iter().map(|id| (*id, 1_000)).collect(),
             answering: all.iter().copied().collect(),
+            backlogged: BTreeSet::new(),
             unfit: BTreeSet::new(),
         }
     }
@@ -497,6 +504,13 @@ mod tests {
             steps.push(step);
             assert!(steps.len() < 20, "{steps:?}");
         }
+    }
+
+    #[test]
+    fn a_replica_with_a_backlog_is_given_neither_a_vote_nor_the_lead() {
+        let with_backlog = |replica| View { backlogged: set(&[replica]), ..view(&[1, 2, 3], &[4]) };
+        assert_eq!(with_backlog(4).step(&row(&[1, 2, 4], &[])), Step::Wait("the new voters have not caught up"));
+        assert_eq!(with_backlog(2).step(&row(&[2, 3, 4], &[])), Step::HandOver(3));
     }
 
     #[test]

@@ -51,13 +51,16 @@ const ENTRIES_KEPT: u64 = 128;
 const LAGS_WITHIN: Duration = Duration::from_secs(10);
 /// up to so many times as many bytes.
 const KEPT_FOR_LAGGING: u64 = 4;
+/// A replica that has more entries than this left to apply has a backlog: as the leader it would answer and fire nothing until it
+/// is through. Entries are received several times as fast as they are applied, so a complete log says little.
+const UNAPPLIED_MAX: u64 = 128;
 
 const LOOK_AFTER_EVERY: Duration = Duration::from_secs(1);
 /// In looks: files come and go by flushes and merges.
 const FIT_CACHE_EVERY: u32 = 5;
 /// State that has not been flushed for this long is.
 const FLUSH_AFTER: Duration = Duration::from_secs(60);
-/// A state machine whose group is gone ends with what it is applying; that takes milliseconds.
+/// A state machine whose group is gone ends with what it is applying; without a backlog that takes milliseconds.
 const SEAT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// What is under way when a node stops is stored and applied within this, or after the next start.
 const APPLIES_WITHIN: Duration = Duration::from_secs(5);
@@ -91,6 +94,8 @@ pub struct Group {
     /// It was in the group before it was started here, and may have promised its leader to vote for nobody else.
     pub(super) bound_until: Option<Instant>,
     log: Arc<Mutex<Pieces>>,
+    /// Nodes whose replica had a backlog when they last told of it; see [`UNAPPLIED_MAX`].
+    backlogged: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl Group {
@@ -214,8 +219,30 @@ impl Group {
         let _ = self.giving_away.compare_exchange(term, 0, Ordering::AcqRel, Ordering::Acquire);
     }
 
+    /// Whether this replica has much of its log left to apply.
+    pub(super) fn has_backlog(&self) -> bool {
+        let receiver = self.raft.metrics();
+        let metrics = receiver.borrow_watched();
+        metrics.last_log_index.unwrap_or(0) > metrics.last_applied.map_or(0, |id| id.index) + UNAPPLIED_MAX
+    }
+
+    /// Another node has just said up to which index it has applied this group's log; 0 if it holds no replica.
+    pub fn note_applied(&self, node_id: u64, index: u64) {
+        let here = self.raft.metrics().borrow_watched().last_applied.map_or(0, |id| id.index);
+        if here.saturating_sub(index) > UNAPPLIED_MAX {
+            self.backlogged.lock().insert(node_id);
+        } else {
+            self.backlogged.lock().remove(&node_id);
+        }
+    }
+
+    /// Whether that node had applied much less than this one, when it last told.
+    pub fn has_backlog_on(&self, node_id: u64) -> bool {
+        self.backlogged.lock().contains(&node_id)
+    }
+
     /// Who could lead the group next: the voter that has stored most, among those that have answered within a lease
-    /// and are not on one of the `unfit` nodes. Only the leader knows.
+    /// and are not on one of the `unfit` nodes; one with a backlog only if all have one. Only the leader knows.
     pub fn best_heir(&self, unfit: &BTreeSet<u64>) -> Option<ReplicaId> {
         let receiver = self.raft.metrics();
         let metrics = receiver.borrow_watched();
@@ -226,7 +253,9 @@ impl Group {
         };
         let membership = metrics.membership_config.membership();
         let fit = |voter: &ReplicaId| membership.get_node(voter).is_none_or(|member| !unfit.contains(&member.node_id));
-        voters.filter(fresh).filter(fit).max_by_key(|voter| stored.get(voter).copied().flatten())
+        let is_ready =
+            |voter: &ReplicaId| membership.get_node(voter).is_some_and(|at| !self.has_backlog_on(at.node_id));
+        voters.filter(fresh).filter(fit).max_by_key(|voter| (is_ready(voter), stored.get(voter).copied().flatten()))
     }
 
     /// Up to where the log is wanted by nobody, if it may go further than it has gone. Pieces go at the age of `age_max`,
@@ -443,7 +472,10 @@ impl Groups {
         self.inner.groups.write().remove(&id);
         self.inner.changes.send_modify(|changes| *changes += 1);
         let _ = group.raft.shutdown().await;
-        // Nothing of it is at work any more: what it would write now would stay for ever.
+        // What its state machine wrote after the erasure would stay for ever. That one first finishes its backlog, and is waited
+        // for without a limit: the group is no longer held, so nobody would try again.
+        let lock = self.inner.state_locks.lock().entry(id).or_default().taken.clone();
+        drop(lock.lock().await);
         let lease = self.lease_state(id).await?;
         let store = &self.inner.parts.store;
         // First of all, so that whatever happens from here on, the next start goes on with it.
@@ -543,9 +575,20 @@ impl Groups {
             let life = LIVES.fetch_add(1, Ordering::Relaxed);
             let bound_until = known.then(|| Instant::now() + LEASE);
             let clock_wrong = self.inner.clock_wrong.clone();
-            let (proof, giving_away) = (Proof::default(), Arc::default());
-            let group =
-                Group { id, replica, raft, life, promise, proof, giving_away, clock_wrong, bound_until, log: pieces };
+            let (proof, giving_away, backlogged) = (Proof::default(), Arc::default(), Arc::default());
+            let group = Group {
+                id,
+                replica,
+                raft,
+                life,
+                promise,
+                proof,
+                giving_away,
+                clock_wrong,
+                bound_until,
+                log: pieces,
+                backlogged,
+            };
             self.begin(&group, members).await?;
             Ok(group)
         })

@@ -10,7 +10,8 @@
 //! ```
 //!
 //! A follower grants no vote before its lease is over, so asking sooner would be in vain; after it each voter has a
-//! moment of its own, since two that ask at once split the vote. Whoever has to ask again does so at random.
+//! moment of its own, since two that ask at once split the vote. Whoever has to ask again does so at random. A voter
+//! with much of its log left to apply waits for one election more: if it won, the group would stand still until it is through.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -170,9 +171,10 @@ impl Pace {
         if now < self.beat_at && now < next {
             return None;
         }
+        let lets_others_first = if group.has_backlog() { JITTER + ELECTION } else { Duration::ZERO };
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
-        self.stagger = stagger(group.id, group.replica, metrics.membership_config.voter_ids());
+        self.stagger = lets_others_first + stagger(group.id, group.replica, metrics.membership_config.voter_ids());
         match metrics.state {
             ServerState::Leader => {
                 // A lone replica has nobody to beat to.

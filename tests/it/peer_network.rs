@@ -64,10 +64,16 @@ fn credentials(node_id: u64) -> PeerCredentials {
     PeerCredentials::secret(CLUSTER, node_id, ClusterSecret::new("all nodes of these tests know it").unwrap())
 }
 
-struct Deaf;
+/// While a test holds it, the node goes on storing its log and applies no more of it.
+#[derive(Default)]
+struct Brake(tokio::sync::RwLock<()>);
 
-impl Observer for Deaf {
-    fn applied(&self, _: GroupId, _: &ShardMetaRow, _: &[Effect]) {}
+impl Observer for Brake {
+    fn applied(&self, _: GroupId, _: &ShardMetaRow, _: &[Effect]) {
+        if self.0.try_read().is_err() {
+            tokio::task::block_in_place(|| drop(self.0.blocking_read()));
+        }
+    }
 }
 
 struct Node {
@@ -75,6 +81,7 @@ struct Node {
     groups: Groups,
     network: PeerNetwork,
     store: Store,
+    brake: Arc<Brake>,
     _writer: WriterThreads,
     folder: Arc<TempDir>,
     server: Option<Server>,
@@ -95,6 +102,7 @@ impl Node {
         let store = Store::open(&folder.path().join("db")).unwrap();
         let (writer, writer_threads) = Writer::start(store.clone());
         let network = PeerNetwork::new(CLUSTER, id, Arc::new(credentials(id)));
+        let brake = Arc::new(Brake::default());
         let parts = GroupsParts {
             cluster: CLUSTER.to_owned(),
             node_id: id,
@@ -102,7 +110,7 @@ impl Node {
             writer,
             staging: folder.path().join("staging"),
             network: network.clone(),
-            observer: Arc::new(Deaf),
+            observer: brake.clone(),
             log_kept: LogKept::default(),
         };
         let groups = Groups::start(parts).await.unwrap();
@@ -112,7 +120,7 @@ impl Node {
                 groups.host(group, begin.clone()).await.unwrap();
             }
         }
-        let mut node = Self { id, groups, network, store, _writer: writer_threads, folder, server: None };
+        let mut node = Self { id, groups, network, store, brake, _writer: writer_threads, folder, server: None };
         node.serve().await;
         node
     }
@@ -290,6 +298,54 @@ async fn what_is_written_reaches_every_replica() {
         // One entry larger than all that is replicated in one go.
         write_many(&nodes[0].raft(GROUP), 1, 6 * 1024 * 1024).await;
         agree(&all, GROUP).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_with_a_backlog_is_the_last_choice_to_lead() {
+    bounded(async {
+        let nodes = cluster(3, 1).await;
+        let all: Vec<&Node> = nodes.iter().collect();
+        let leader = nodes[0].groups.get(GROUP).unwrap();
+        let tell =
+            || nodes[1..].iter().for_each(|node| leader.note_applied(node.id, node.applied(GROUP).unwrap().index));
+        agree(&all, GROUP).await;
+        for (slow, quick) in [(&nodes[1], &nodes[2]), (&nodes[2], &nodes[1])] {
+            let brake = slow.brake.0.write().await;
+            write_many(&leader.raft, 200, 100).await;
+            agree(&[&nodes[0], quick], GROUP).await;
+            let all_have_the_log = |metrics: &RaftMetrics<TypeConfig>| {
+                metrics.replication.iter().flatten().all(|(_, stored)| *stored == metrics.last_applied)
+            };
+            leader.raft.wait(Some(WITHIN)).metrics(all_have_the_log, "stored").await.unwrap();
+            tell();
+            until("the quick one is chosen", || leader.best_heir(&BTreeSet::new()) == Some(quick.id));
+            until("the slow one is better than none", || leader.best_heir(&[quick.id].into()) == Some(slow.id));
+            drop(brake);
+            agree(&all, GROUP).await;
+            tell();
+            assert!(!leader.has_backlog_on(slow.id), "it has applied everything");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_is_released_while_it_applies_leaves_nothing_behind() {
+    bounded(async {
+        let nodes = cluster(3, 1).await;
+        let rows = agree(&nodes.iter().collect::<Vec<_>>(), GROUP).await;
+        let slow = &nodes[2];
+        let brake = slow.brake.0.write().await;
+        write_many(&nodes[0].raft(GROUP), 20, 100).await;
+        until("it has begun to apply", || slow.rows(GROUP).len() > rows);
+        let mut released = std::pin::pin!(slow.groups.retire(GROUP));
+        let early = tokio::time::timeout(Duration::from_secs(2), &mut released).await;
+        assert!(early.is_err(), "it does not wait for the state machine: {early:?}");
+        drop(brake);
+        released.await.unwrap();
+        assert_eq!(slow.rows(GROUP).len(), 0, "rows that are left");
     })
     .await;
 }
