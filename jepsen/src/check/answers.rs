@@ -11,9 +11,10 @@
 
 use std::collections::BTreeMap;
 
+use super::occurrences::LATE_US_MAX;
 use super::tasks::{Arrival, Base, Edit, Task, Tasks, has_cancelled, may_have_cancelled};
 use super::{Findings, Limits, Verdict};
-use crate::history::{Answer, FIRST_VERSION, History, Operation};
+use crate::history::{Answer, FIRST_VERSION, History, Operation, What};
 
 #[derive(Default)]
 struct Counts {
@@ -42,7 +43,7 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
         }
         for cancel in &task.cancels {
             match cancel.answer() {
-                Some(Answer::Cancelled) => cancelled(task, cancel, limits, &mut findings),
+                Some(Answer::Cancelled) => cancelled(history, task, cancel, limits, &mut findings),
                 Some(Answer::CancelledTooLate { occurrence, attempt }) => {
                     nothing_follows(task, cancel, (*occurrence, *attempt), limits, &mut findings);
                 }
@@ -90,7 +91,7 @@ fn with(operation: &Operation<'_>, arrival: &Arrival<'_>) -> Vec<u64> {
 }
 
 /// Nothing of the occurrence it stood at was ever out.
-fn cancelled(task: &Task<'_>, cancel: &Operation<'_>, limits: &Limits, findings: &mut Findings) {
+fn cancelled(history: &History, task: &Task<'_>, cancel: &Operation<'_>, limits: &Limits, findings: &mut Findings) {
     let Some((_, ended_us, ended)) = cancel.end else { return };
     if task.every_ms().is_none() {
         if let Some(arrival) = task.deliveries.first() {
@@ -104,12 +105,21 @@ fn cancelled(task: &Task<'_>, cancel: &Operation<'_>, limits: &Limits, findings:
     let after = task.deliveries.iter().skip_while(|arrival| arrival.index < ended);
     for arrival in after {
         let n = arrival.turn().0;
-        let stale = done.is_some_and(|done| n <= done) || task.is_dead(n);
+        let stale =
+            done.is_some_and(|done| n <= done) || task.is_dead(n) || may_be_left_out(history, task, arrival, ended_us);
         if !stale || arrival.at_us > ended_us + limits.stale_us {
             let what = format!("{}: was cancelled, and occurrence {n} came after that", task.name());
             return findings.add(with(cancel, arrival), what);
         }
     }
+}
+
+/// Whether a new leader may have left this occurrence out as missed before `by_us`, while the old one's request was on its way.
+fn may_be_left_out(history: &History, task: &Task<'_>, arrival: &Arrival<'_>, by_us: u64) -> bool {
+    let due_us = history.since_began_us(arrival.delivery.due_ms);
+    let is_missed = task.every_ms().is_some_and(|every_ms| due_us + LATE_US_MAX.max(every_ms * 1000) <= by_us);
+    let mut meanwhile = history.events.iter().filter(|event| (due_us..=by_us).contains(&event.at_us));
+    is_missed && meanwhile.any(|event| matches!(event.what, What::Leads { .. }))
 }
 
 /// `turn` may have been out, and nothing later.
@@ -283,6 +293,20 @@ mod tests {
             .cancel(2_500, 2_510, 1, cancelled())
             .occurrence(9_000, 1, 1, 2_000)
             .fails(check, "occurrence 1 came after");
+    }
+
+    #[test]
+    fn what_a_new_leader_left_out_may_still_come_from_the_old_one() {
+        let skipping = || HandMade::new().acknowledged(0, recurring(1, 1_000, 1_000, Missed::Skip));
+        let elected = || skipping().event(1_500, What::Leads { group: 1, node: 2, term: 2 });
+        let came = |before: HandMade, cancel_ms, came_ms| {
+            before.cancel(cancel_ms, cancel_ms + 10, 1, cancelled()).occurrence(came_ms, 1, 0, 1_000)
+        };
+        came(elected(), 2_100, 2_200).passes(check);
+        // Not if it was merely late, if the leader knew that it was out, or long afterwards.
+        for wrong in [came(elected(), 1_900, 2_200), came(skipping(), 2_100, 2_200), came(elected(), 2_100, 9_000)] {
+            wrong.fails(check, "occurrence 0 came after");
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::{Findings, Limits, Verdict};
 use crate::history::{FIRST_VERSION, History};
 
 /// An occurrence that is no later than this, or than its interval, is late and not missed; see `shard::recur`.
-const LATE_US_MAX: u64 = 1_000_000;
+pub(super) const LATE_US_MAX: u64 = 1_000_000;
 
 #[derive(Default)]
 struct Counts {
