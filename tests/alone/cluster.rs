@@ -74,6 +74,22 @@ fn clients_register_on_while_a_leader_is_killed() {
     cluster.assert_replicas_agree();
 }
 
+/// Like a machine without power, it closes no connection.
+#[test]
+fn clients_register_on_while_a_leader_is_frozen() {
+    let _alone = alone();
+    let mut cluster = Cluster::with_peers(3, &[]);
+    let load = cluster.load(&["--tasks", "8000", "--spread", "8s", "--lead", "1s"]);
+    cluster.wait_for_count(REGISTERED, 500);
+    // Clients also ask the first node who leads.
+    cluster.stop_process(0);
+    let account = load.finish();
+    cluster.continue_process(0);
+    account.assert_promises();
+    account.assert_all_acknowledged();
+    cluster.assert_replicas_agree();
+}
+
 /// Others lead when it wakes up, and it must find out before it fires anything.
 #[test]
 fn a_leader_that_was_paused_does_not_go_on_as_before() {
@@ -81,7 +97,6 @@ fn a_leader_that_was_paused_does_not_go_on_as_before() {
     let mut cluster = Cluster::with_peers(3, &[]);
     let load = cluster.load(&STEADY);
     cluster.wait_for_count(FIRED, 800);
-    let was_all_registered = cluster.count(REGISTERED) >= 4_000;
     let victim = busiest(&cluster);
     cluster.stop_process(victim);
     // A node that is stopped says nothing, not even how much it has counted.
@@ -92,13 +107,7 @@ fn a_leader_that_was_paused_does_not_go_on_as_before() {
     cluster.continue_process(victim);
     let account = load.finish();
     account.assert_promises();
-    if was_all_registered {
-        account.assert_all_acknowledged();
-    }
-    // On a busy machine the load is still registering at the pause, and what it has sent to that node times out.
-    for why in account.report["failures"].as_object().unwrap().keys() {
-        assert!(why.starts_with("no answer within"), "a pause may only cost answers, but: {why}");
-    }
+    account.assert_all_acknowledged();
     cluster.assert_replicas_agree();
 }
 

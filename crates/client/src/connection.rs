@@ -22,7 +22,7 @@ use tokio_util::codec::{Decoder, LengthDelimitedCodec};
 use tokio_util::sync::CancellationToken;
 
 use super::session::Session;
-use super::{ClientError, waits};
+use super::{ClientError, silence, waits};
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::{decode_envelope, encode_parts, frame_codec};
 
@@ -70,6 +70,8 @@ struct State {
     pending: BTreeMap<u64, Waiter>,
     request_id_last: u64,
     session: Session,
+    /// When the node counts as silent, unless a byte comes before; `None` while it owes no answer.
+    silent_at: Option<Instant>,
     /// Why the connection is over.
     end: Option<ClientError>,
 }
@@ -115,6 +117,7 @@ impl Connection {
                 pending: BTreeMap::new(),
                 request_id_last: 0,
                 session: Session::default(),
+                silent_at: None,
                 end: None,
             }),
             filled: Notify::new(),
@@ -128,7 +131,7 @@ impl Connection {
     }
 
     /// Runs `work` until the connection ends.
-    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let ended = self.ended.clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -146,12 +149,14 @@ impl Connection {
             let error = error.clone();
             return Err(Box::new(Unsent { payload, permit, error }));
         }
-        let State { out, pending, request_id_last, session, .. } = &mut *state;
+        let State { out, pending, request_id_last, session, silent_at, .. } = &mut *state;
         *request_id_last += 1;
         let wait = waits::of(&payload);
         encode_parts(&session.id, *request_id_last, Some(&payload), out);
         let (sender, receiver) = oneshot::channel();
-        let deadline = Instant::now() + self.request_timeout;
+        let now = Instant::now();
+        let (deadline, expected_by) = (now + self.request_timeout, now + silence::allowed(wait));
+        *silent_at = Some(silent_at.map_or(expected_by, |at| at.min(expected_by)));
         pending.insert(*request_id_last, Waiter { answer: sender, deadline, wait, _permit: permit });
         let session_number = session.number;
         drop(state);
@@ -196,6 +201,21 @@ impl Connection {
         self.ended.cancelled().await;
     }
 
+    /// Whether the node owes an answer and has said nothing for longer than [`silence::allowed`].
+    pub fn is_silent(&self) -> bool {
+        self.state().silent_at.is_some_and(|at| at <= Instant::now())
+    }
+
+    /// Returns when it is silent.
+    pub async fn falls_silent(&self) {
+        while !self.is_silent() {
+            // A request sent from now on cannot make it so earlier than this.
+            let next = Instant::now() + silence::SILENT_AFTER;
+            let next = self.state().silent_at.map_or(next, |at| at.min(next));
+            tokio::time::sleep_until(next).await;
+        }
+    }
+
     pub fn address(&self) -> &str {
         &self.address
     }
@@ -217,7 +237,7 @@ impl Connection {
         self.state.lock()
     }
 
-    fn lost(&self, reason: impl ToString) -> ClientError {
+    pub fn lost(&self, reason: impl ToString) -> ClientError {
         ClientError::ConnectionLost { address: self.address.clone(), reason: reason.to_string() }
     }
 
@@ -288,7 +308,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Gives each answer to the request with its number, all under one lock.
+    /// Gives each answer to the request with its number, all under one lock. Called after every read, also of half an answer.
     fn hand_out(&self, answers: &mut Vec<(u64, Answered)>) -> Result<(), ClientError> {
         let mut found = Vec::with_capacity(answers.len());
         let mut unwanted = Vec::new();
@@ -306,6 +326,10 @@ impl Connection {
                     None => unwanted.push(answered),
                 }
             }
+            let waits = state.pending.values().map(|waiter| waiter.wait);
+            // Thousands may be pending, but few that are held back.
+            let shortest = waits.clone().find(Duration::is_zero).or_else(|| waits.min());
+            state.silent_at = shortest.map(|wait| Instant::now() + silence::allowed(wait));
         }
         for (waiter, answered) in found {
             if let Err(answered) = waiter.answer.send(answered) {

@@ -98,6 +98,10 @@ struct Played {
     /// This node breaks its old connections, and accepts new ones without answering; `waiting` is told of each.
     starting: Option<usize>,
     waiting: Arc<Notify>,
+    /// This node keeps its connections and accepts new ones, but does nothing.
+    frozen: tokio::sync::watch::Sender<Option<usize>>,
+    /// Told of each refresh of a session.
+    probes: Arc<Notify>,
     /// So many requests are done, and the connection breaks before the answer.
     lost: usize,
     /// And then so many registrations are refused: there will be room for them after a while.
@@ -166,6 +170,21 @@ impl Cluster {
         waiting.notified().await;
     }
 
+    /// As by SIGSTOP.
+    pub fn freeze(&self, node: usize) {
+        self.played().frozen.send_replace(Some(node));
+    }
+
+    pub fn thaw(&self) {
+        self.played().frozen.send_replace(None);
+    }
+
+    /// Somebody refreshes a session, or has done so.
+    pub async fn probed(&self) {
+        let probes = self.played().probes.clone();
+        probes.notified().await;
+    }
+
     pub fn stored(&self) -> Vec<proto::Task> {
         self.played().stored.clone()
     }
@@ -208,10 +227,15 @@ impl Part {
                     return;
                 }
                 let mut sends_on = false;
+                let mut frozen = part.shared.lock().frozen.subscribe();
                 while let Some(request) = peer.next().await {
+                    frozen.wait_for(|node| *node != Some(part.number)).await.unwrap();
                     let payload = request.payload.unwrap();
-                    if let Payload::AuthHandshake(handshake) = &payload {
-                        sends_on = !handshake.redirects;
+                    match &payload {
+                        Payload::AuthHandshake(handshake) => sends_on = !handshake.redirects,
+                        // There never is a job.
+                        Payload::PollRequest(_) => continue,
+                        _ => {}
                     }
                     let Some(answer) = part.answer(payload, sends_on) else { return };
                     peer.send(request.request_id, answer).await;
@@ -258,6 +282,10 @@ impl Part {
                     nodes: u32::try_from(self.addresses.len()).unwrap(),
                     ..Default::default()
                 }));
+            }
+            Payload::SessionRefresh(_) => {
+                played.probes.notify_one();
+                return Some(Payload::SessionRefreshResponse(Default::default()));
             }
             Payload::ShardMapRequest(_) => {
                 self.maps.notify_one();

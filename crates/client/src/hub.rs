@@ -602,6 +602,7 @@ impl Hub {
         let map = Arc::new(Map::new(answer, fetched)?.or_newer(self.known_map()));
         self.home.add_addresses(map.addresses.iter());
         self.detour.add_addresses(map.addresses.iter());
+        *self.seen.advertised.lock() = map.addresses.iter().cloned().collect();
         *self.map.write() = Some(map.clone());
         Ok(map)
     }

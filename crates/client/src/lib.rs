@@ -21,9 +21,10 @@
 //! [`Options::retry_registrations`]). So a
 //! failover is a pause to whoever registers or reads, and no task is stored twice. A cancellation, an edit or a pause
 //! without an answer ends with [`ClientError::ConnectionLost`], as with one node. All of it within
-//! [`Options::request_timeout`].
+//! [`Options::request_timeout`]. A connection also counts as lost when its node has been silent for two seconds (six during a
+//! long poll) and others lead all shards.
 //!
-//! - `handle`: sending and answers; `hub`: which node, and what is sent again
+//! - `handle`: sending and answers; `hub`: which node, and what is sent again; `silence`: nodes that stop answering
 //! - `link`, `connection`, `session`: how a request travels; `waits`: those that a node holds back; `error`: how it can fail
 //! - `registration`, `requests`, `dead_letters`, `administration`, `cluster`: what can be asked for; `views`: what a node shows
 //!
@@ -61,6 +62,7 @@ mod requests;
 mod schedules;
 mod senders;
 mod session;
+mod silence;
 #[cfg(feature = "tls")]
 mod tls;
 mod views;

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::connection::{Connection, Sent};
 use super::session::{self, Seen};
-use super::{ClientError, Options};
+use super::{ClientError, Options, silence};
 use boomerang_task::Pauses;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 
@@ -209,6 +209,7 @@ impl Link {
                 (redial.failures, redial.last_error, redial.pauses) = (0, None, redial_pauses());
                 self.note(&connection);
                 tokio::spawn(session::keep_alive(connection.clone(), self.options.clone(), self.seen.clone()));
+                connection.spawn(silence::watch(connection.clone(), self.options.clone(), self.seen.clone()));
                 let address = address.clone();
                 tokio::spawn(keep_ticket(connection.clone(), address, self.options.clone(), self.seen.clone()));
                 *self.current() = Some(connection.clone());
@@ -302,7 +303,7 @@ async fn keep_ticket(connection: Arc<Connection>, address: String, options: Arc<
 }
 
 /// Connects and opens a session.
-async fn dial_address(
+pub(super) async fn dial_address(
     address: &str,
     options: &Options,
     seen: &Seen,
@@ -311,7 +312,7 @@ async fn dial_address(
     let attempt = async {
         let stream = TcpStream::connect(address).await.map_err(|error| ClientError::connect(address, error))?;
         stream.set_nodelay(true).map_err(|error| ClientError::connect(address, error))?;
-        let connection = EndOnDrop(Some(start(address, stream, options).await?));
+        let connection = EndOnDrop::new(start(address, stream, options).await?);
         connection.get().change_session(|session| session.sends_on = sends_on);
         match session::open(connection.get(), options, seen).await {
             Ok(()) => Ok(connection.keep()),
@@ -331,11 +332,15 @@ async fn dial_address(
     }
 }
 
-/// Ends a connection whose handshake failed or was given up, so that its tasks do not stay.
-struct EndOnDrop(Option<Arc<Connection>>);
+/// Ends a connection that is not kept, also when its user is cancelled, so that its tasks do not stay.
+pub(super) struct EndOnDrop(Option<Arc<Connection>>);
 
 impl EndOnDrop {
-    fn get(&self) -> &Connection {
+    pub fn new(connection: Arc<Connection>) -> Self {
+        Self(Some(connection))
+    }
+
+    pub fn get(&self) -> &Connection {
         self.0.as_ref().expect("there until keep()")
     }
 

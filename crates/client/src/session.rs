@@ -60,6 +60,8 @@ pub(super) struct Seen {
     pub ticket: Mutex<Option<Ticket>>,
     /// The addresses at which there was a node.
     pub reached: Mutex<BTreeSet<String>>,
+    /// The addresses in the latest map.
+    pub advertised: Mutex<BTreeSet<String>>,
 }
 
 #[derive(Debug)]
