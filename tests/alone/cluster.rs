@@ -79,12 +79,12 @@ fn clients_register_on_while_a_leader_is_killed() {
 fn clients_register_on_while_a_leader_is_frozen() {
     let _alone = alone();
     let mut cluster = Cluster::with_peers(3, &[]);
+    let victim = busiest(&cluster);
     let load = cluster.load(&["--tasks", "8000", "--spread", "8s", "--lead", "1s"]);
-    cluster.wait_for_count(REGISTERED, 500);
-    // Clients also ask the first node who leads.
-    cluster.stop_process(0);
+    cluster.wait_for_count(REGISTERED, 1);
+    cluster.stop_process(victim);
     let account = load.finish();
-    cluster.continue_process(0);
+    cluster.continue_process(victim);
     account.assert_promises();
     account.assert_all_acknowledged();
     cluster.assert_replicas_agree();

@@ -22,10 +22,14 @@ use tokio_util::codec::{Decoder, LengthDelimitedCodec};
 use tokio_util::sync::CancellationToken;
 
 use super::session::Session;
-use super::{ClientError, silence, waits};
+use super::{ClientError, waits};
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::{decode_envelope, encode_parts, frame_codec};
 
+/// Time without a byte from a node that owes an answer, after which it is probed.
+pub(super) const SILENT_AFTER: Duration = Duration::from_secs(1);
+/// Extra time, at most, when the node may hold the answer back: an idle worker costs it one probe in five seconds.
+const HELD_BACK_MAX: Duration = Duration::from_secs(4);
 /// A page of listed tasks carries their payloads, so an answer may be far larger than a request.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 
@@ -101,6 +105,11 @@ pub(super) struct Unsent {
     pub error: ClientError,
 }
 
+/// Time for which a node may say nothing after a request that it may hold back for `wait`.
+fn silence_allowed(wait: Duration) -> Duration {
+    SILENT_AFTER + wait.min(HELD_BACK_MAX)
+}
+
 impl Connection {
     /// Takes over both directions of a connection and starts its tasks. No session is open yet.
     pub fn start(
@@ -155,7 +164,7 @@ impl Connection {
         encode_parts(&session.id, *request_id_last, Some(&payload), out);
         let (sender, receiver) = oneshot::channel();
         let now = Instant::now();
-        let (deadline, expected_by) = (now + self.request_timeout, now + silence::allowed(wait));
+        let (deadline, expected_by) = (now + self.request_timeout, now + silence_allowed(wait));
         *silent_at = Some(silent_at.map_or(expected_by, |at| at.min(expected_by)));
         pending.insert(*request_id_last, Waiter { answer: sender, deadline, wait, _permit: permit });
         let session_number = session.number;
@@ -201,7 +210,7 @@ impl Connection {
         self.ended.cancelled().await;
     }
 
-    /// Whether the node owes an answer and has said nothing for longer than [`silence::allowed`].
+    /// Whether the node owes an answer and has said nothing for longer than [`silence_allowed`].
     pub fn is_silent(&self) -> bool {
         self.state().silent_at.is_some_and(|at| at <= Instant::now())
     }
@@ -210,7 +219,7 @@ impl Connection {
     pub async fn falls_silent(&self) {
         while !self.is_silent() {
             // A request sent from now on cannot make it so earlier than this.
-            let next = Instant::now() + silence::SILENT_AFTER;
+            let next = Instant::now() + SILENT_AFTER;
             let next = self.state().silent_at.map_or(next, |at| at.min(next));
             tokio::time::sleep_until(next).await;
         }
@@ -329,7 +338,7 @@ impl Connection {
             let waits = state.pending.values().map(|waiter| waiter.wait);
             // Thousands may be pending, but few that are held back.
             let shortest = waits.clone().find(Duration::is_zero).or_else(|| waits.min());
-            state.silent_at = shortest.map(|wait| Instant::now() + silence::allowed(wait));
+            state.silent_at = shortest.map(|wait| Instant::now() + silence_allowed(wait));
         }
         for (waiter, answered) in found {
             if let Err(answered) = waiter.answer.send(answered) {

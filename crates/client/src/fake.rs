@@ -133,6 +133,10 @@ impl Cluster {
         Options::new(vec![self.addresses[0].clone()], credentials)
     }
 
+    pub fn addresses(&self) -> Vec<String> {
+        self.addresses.to_vec()
+    }
+
     fn played(&self) -> std::sync::MutexGuard<'_, Played> {
         self.shared.lock()
     }

@@ -608,11 +608,18 @@ impl Hub {
     }
 
     async fn ask_for_map(&self, deadline: Instant) -> Result<proto::ShardMapResponse, ClientError> {
-        let mut sessions = 0;
+        let (mut sessions, mut pauses) = (0, pauses());
         loop {
             let connection = self.home.connection(deadline).await?;
             let session_number = connection.session_number();
-            let answer = connection.call(Payload::ShardMapRequest(proto::ShardMapRequest {})).await?;
+            let answer = match connection.call(Payload::ShardMapRequest(proto::ShardMapRequest {})).await {
+                // Without a map the caller's request cannot be sent, and it must not hear that it may have been done.
+                Err(ClientError::ConnectionLost { .. }) if self.known_map().is_none() => {
+                    pause(&mut pauses, None, deadline).await;
+                    continue;
+                }
+                answer => answer?,
+            };
             match (answer, sessions) {
                 (Payload::ShardMapResponse(answer), _) if answer.status == Status::Ok as i32 => return Ok(answer),
                 (answer, 0) if proof_of(&answer) == Proof::NotDone(Refused::NoSession) => {

@@ -22,7 +22,7 @@
 //! failover is a pause to whoever registers or reads, and no task is stored twice. A cancellation, an edit or a pause
 //! without an answer ends with [`ClientError::ConnectionLost`], as with one node. All of it within
 //! [`Options::request_timeout`]. A connection also counts as lost when its node has been silent for two seconds (six during a
-//! long poll) and others lead all shards.
+//! long poll) and others lead all shards; whoever leads, when a probe has had no answer for that timeout.
 //!
 //! - `handle`: sending and answers; `hub`: which node, and what is sent again; `silence`: nodes that stop answering
 //! - `link`, `connection`, `session`: how a request travels; `waits`: those that a node holds back; `error`: how it can fail

@@ -202,11 +202,15 @@ impl Link {
         if redial.failures == 0 {
             redial.next = self.other_than_the_lost(&addresses).unwrap_or(redial.next);
         }
-        let address = &addresses[redial.next % addresses.len()];
+        let index = redial.next % addresses.len();
+        let address = &addresses[index];
+        // Counted as failed beforehand: the caller's time may end while a silent node is waited for.
+        redial.next = (index + 1) % addresses.len();
+        redial.failures += 1;
         match dial_address(address, &self.options, &self.seen, self.sends_on).await {
             Ok(connection) => {
                 self.seen.reached.lock().insert(address.clone());
-                (redial.failures, redial.last_error, redial.pauses) = (0, None, redial_pauses());
+                (redial.next, redial.failures, redial.last_error, redial.pauses) = (index, 0, None, redial_pauses());
                 self.note(&connection);
                 tokio::spawn(session::keep_alive(connection.clone(), self.options.clone(), self.seen.clone()));
                 connection.spawn(silence::watch(connection.clone(), self.options.clone(), self.seen.clone()));
@@ -216,8 +220,6 @@ impl Link {
                 Ok(connection)
             }
             Err(error) => {
-                redial.next = (redial.next + 1) % addresses.len();
-                redial.failures += 1;
                 redial.last_error = Some(error.clone());
                 if redial.failures.is_multiple_of(addresses.len()) {
                     let pause = redial.pauses.next(rand::random());

@@ -2,7 +2,8 @@
 //!
 //! Such a node closes nothing and redirects nobody, so the client has to end the connection itself; the hub then goes on as after
 //! any lost connection. Silence alone is not enough, for the node may only be busy and what is under way would be left in doubt.
-//! The node is probed first, and given up when another one says that it leads no shard, or when the probe times out.
+//! The node is probed first. It is given up when the probe times out; or sooner, if it answers no new connection either and another
+//! node, the witness, says that it leads no shard.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,27 +12,19 @@ use std::time::Duration;
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
 
-use super::connection::Connection;
+use super::connection::{Connection, SILENT_AFTER};
 use super::link::{EndOnDrop, dial_address};
 use super::session::{self, Seen};
 use super::{ClientError, Options};
+use boomerang_task::Pauses;
 use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
 
-/// Time without a byte from a node that owes an answer, after which it is probed.
-pub(super) const SILENT_AFTER: Duration = Duration::from_secs(1);
-/// Extra time, at most, when the node may hold the answer back: an idle worker costs it one probe in five seconds.
-const HELD_BACK_MAX: Duration = Duration::from_secs(4);
-/// Time for the answer to a probe, before other nodes are asked.
-const PROBE_WITHIN: Duration = Duration::from_secs(1);
+/// Time for the answer to a probe, and then for a new connection, before other nodes are asked.
+const PROBE_WITHIN: Duration = Duration::from_millis(500);
 /// Time for each of these nodes, which may be silent as well.
 const WITNESS_WITHIN: Duration = Duration::from_secs(2);
-/// Pause between two of them.
-const WITNESS_PAUSE: Duration = Duration::from_millis(500);
-
-/// Time for which a node may say nothing after a request that it may hold back for `wait`.
-pub(super) fn allowed(wait: Duration) -> Duration {
-    SILENT_AFTER + wait.min(HELD_BACK_MAX)
-}
+/// Pauses between two of them. They grow, because each question costs a session.
+const WITNESS_PAUSES: Pauses = Pauses::new(Duration::from_millis(250), Duration::from_secs(4));
 
 /// Ends `connection` when its node is given up. Never returns otherwise.
 pub(super) async fn watch(connection: Arc<Connection>, options: Arc<Options>, seen: Arc<Seen>) {
@@ -44,9 +37,8 @@ pub(super) async fn watch(connection: Arc<Connection>, options: Arc<Options>, se
         }
         let reason = tokio::select! {
             biased;
-            // A node answers this without its disk and without other nodes.
             _ = session::refresh(&connection) => "the node does not answer",
-            () = Box::pin(until_it_leads_nothing(connection.address(), &options, &seen)) => {
+            () = Box::pin(until_replaced(&connection, &options, &seen)) => {
                 "the node does not answer, and others lead"
             }
         };
@@ -56,8 +48,9 @@ pub(super) async fn watch(connection: Arc<Connection>, options: Arc<Options>, se
     }
 }
 
-/// Returns when another node says that all shards are led from other addresses than `silent`.
-async fn until_it_leads_nothing(silent: &str, options: &Options, seen: &Seen) {
+/// Returns when the node of `connection` shows no sign of life, and a witness says that others lead all shards.
+async fn until_replaced(connection: &Connection, options: &Options, seen: &Seen) {
+    let (silent, mut pauses) = (connection.address(), WITNESS_PAUSES);
     sleep(PROBE_WITHIN).await;
     let mut witnesses = seen.advertised.lock().clone();
     witnesses.extend(options.addresses.iter().cloned());
@@ -66,13 +59,23 @@ async fn until_it_leads_nothing(silent: &str, options: &Options, seen: &Seen) {
     // All clients of that node ask at this moment.
     witnesses.shuffle(&mut rand::rng());
     for witness in witnesses.iter().cycle() {
-        let answer = timeout(WITNESS_WITHIN, ask_for_map(witness, options, seen)).await;
-        if matches!(answer, Ok(Ok(Payload::ShardMapResponse(map))) if others_lead(&map, silent)) {
-            return;
+        if connection.is_silent() && !answers_anew(silent, options, seen).await {
+            let answer = timeout(WITNESS_WITHIN, ask_for_map(witness, options, seen)).await;
+            if matches!(answer, Ok(Ok(Payload::ShardMapResponse(map))) if others_lead(&map, silent)) {
+                // Addresses that were reached are dialled first.
+                seen.reached.lock().insert(witness.clone());
+                return;
+            }
         }
-        sleep(WITNESS_PAUSE).await;
+        sleep(pauses.next(rand::random())).await;
     }
     std::future::pending().await
+}
+
+/// The probe may only be waiting behind a slow request on its connection.
+async fn answers_anew(address: &str, options: &Options, seen: &Seen) -> bool {
+    let dialled = timeout(PROBE_WITHIN, dial_address(address, options, seen, false)).await;
+    dialled.is_ok_and(|connection| connection.map(EndOnDrop::new).is_ok())
 }
 
 /// On a connection of its own: the one that the hub asks on may be the silent one.
@@ -97,7 +100,9 @@ mod tests {
     async fn with_frozen(leader: usize, request_timeout: Duration) -> (Cluster, Client) {
         let cluster = Cluster::start(3).await;
         cluster.lead(leader, 1);
-        let client = Client::connect(Options { request_timeout, ..cluster.options() }).await.unwrap();
+        // Dialling the frozen node again would take all of a request's time.
+        let options = Options { request_timeout, connect_timeout: request_timeout, ..cluster.options() };
+        let client = Client::connect(options).await.unwrap();
         client.register(Registration::default()).await.unwrap();
         cluster.freeze(leader);
         (cluster, client)
@@ -114,6 +119,15 @@ mod tests {
             assert_eq!(client.register(Registration::default()).await.unwrap().due_ms, 2, "by node 2");
             assert_eq!(cluster.stored().len(), 2);
         }
+    }
+
+    #[tokio::test]
+    async fn the_first_map_is_fetched_elsewhere_when_the_first_node_freezes() {
+        let cluster = Cluster::start(2).await;
+        cluster.lead(1, 1);
+        let client = Client::connect(Options { addresses: cluster.addresses(), ..cluster.options() }).await.unwrap();
+        cluster.freeze(0);
+        assert_eq!(client.cancel(fake::task_id(1)).await.unwrap(), Cancelled::Cancelled);
     }
 
     #[tokio::test]
@@ -146,6 +160,10 @@ mod tests {
         let connection = client.hub.home().open_connection().unwrap();
         client.cancel(fake::task_id(1)).await.unwrap_err();
         timeout(PATIENT, connection.ended()).await.unwrap();
+        // No other node was reached yet, so the frozen one is dialled once more, but only once.
+        let home = client.hub.home();
+        assert!(timeout(PROBE_WITHIN, home.try_connection()).await.is_err());
+        assert_ne!(home.try_connection().await.unwrap().address(), connection.address());
     }
 
     #[tokio::test]
