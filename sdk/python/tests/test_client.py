@@ -135,6 +135,15 @@ def test_redirects_are_neither_asked_for_nor_followed_by_default() -> None:
     assert node.route() == [("one", False)]
 
 
+def test_the_call_after_a_lost_answer_goes_to_another_node() -> None:
+    node = Node(httpx.ReadTimeout("lost"), httpx.ReadTimeout("lost"))
+    client = node.client("http://one", "http://two")
+    for _ in range(2):
+        with pytest.raises(MaybeDone):
+            client.cancel_task("a")
+    assert node.route() == [("one", False), ("two", False)]
+
+
 def test_what_may_be_done_is_not_done_again(pauses: list[float]) -> None:
     for step in (httpx.ReadTimeout("lost"), problem(504, "maybe_done")):
         node = Node(step)

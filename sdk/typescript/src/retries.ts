@@ -86,8 +86,10 @@ export class Attempts {
   pauseAfter(error: BoomerangError): number {
     const isMaybeDone = error instanceof MaybeDone;
     this.#maybeDone ||= isMaybeDone;
-    if (!isNothingDone(error) && !(isMaybeDone && this.options.repeatable)) throw error;
+    if (!isNothingDone(error) && !isMaybeDone) throw error;
+    // Also if this call ends here: the node may be frozen, and the next call goes to another.
     this.nodes.leave(this.url);
+    if (isMaybeDone && !this.options.repeatable) throw error;
     this.#failed += 1;
     // Another node may reach a leader that this client cannot.
     this.#redirectsLeft = 0;

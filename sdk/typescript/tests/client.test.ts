@@ -127,6 +127,13 @@ test("redirects are neither asked for nor followed by default", async () => {
   assert.deepEqual(asked.map(({ headers }) => headers["Prefer"]), [undefined]);
 });
 
+test("the call after a lost answer goes to another node", async () => {
+  const { client, asked } = before(["silence", "silence"], { url: ["http://one", "http://two"], attemptTimeout: 20 });
+  await assert.rejects(client.cancelTask("a"), MaybeDone);
+  await assert.rejects(client.cancelTask("a"), MaybeDone);
+  assert.deepEqual(asked.map(({ url }) => new URL(url).host), ["one", "two"]);
+});
+
 test("what may be done is not done again", async () => {
   for (const step of [failed("ECONNRESET"), problem(504, "maybe_done"), "silence" as const]) {
     await assert.rejects(before([step], { attemptTimeout: 20 }).client.cancelTask("a"), MaybeDone);

@@ -89,6 +89,9 @@ class Attempts:
         """Seconds until the next attempt; raises the error if there is none."""
         self._maybe_done |= isinstance(error, MaybeDone)
         if not isinstance(error, NOTHING_DONE) and not (self._repeatable and isinstance(error, MaybeDone)):
+            if isinstance(error, MaybeDone):
+                # The node may be frozen: the next call goes to another.
+                self._nodes.leave(self.url)
             raise error
         self._nodes.leave(self.url)
         self._failed += 1
