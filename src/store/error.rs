@@ -12,6 +12,8 @@ pub enum StoreError {
     Rocks { verb: &'static str, what: &'static str, source: rocksdb::Error },
     #[error("{what} is damaged: {why}")]
     Damaged { what: &'static str, why: String },
+    #[error("the store is closed, and writes nothing more")]
+    Closed,
     #[error("cannot {verb} {path}: {source}")]
     File { verb: &'static str, path: String, source: std::io::Error },
     #[error(transparent)]
@@ -30,7 +32,7 @@ impl StoreError {
         match self {
             Self::Rocks { source, .. } => source.kind() == rocksdb::ErrorKind::Corruption,
             Self::Damaged { .. } => true,
-            Self::File { .. } | Self::Format(_) | Self::Folder(_) => false,
+            Self::Closed | Self::File { .. } | Self::Format(_) | Self::Folder(_) => false,
         }
     }
 

@@ -501,7 +501,7 @@ impl StagedRows for StagedFiles {
 
     fn ingest(self: Box<Self>) -> Result<(), StoreError> {
         let Some(db) = self.db.upgrade() else {
-            return Err(StoreError::damaged("a snapshot", "its database was closed"));
+            return Err(StoreError::Closed);
         };
         let state = db.cf_handle(STATE_FAMILY).expect("opened with this family");
         let mut options = IngestExternalFileOptions::default();

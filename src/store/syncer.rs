@@ -63,7 +63,7 @@ impl Syncer {
         if queue.ended {
             // An error rather than silence: whoever waits for a sync would wait for ever.
             drop(queue);
-            let error = Arc::new(StoreError::damaged("the log", "cannot be synced: the syncer has stopped"));
+            let error = Arc::new(StoreError::Closed);
             return callbacks.into_iter().for_each(|callback| callback(Err(error.clone())));
         }
         let was_empty = queue.waiting.is_empty();

@@ -131,7 +131,7 @@ pub struct Writer {
 }
 
 fn stopped() -> Arc<StoreError> {
-    Arc::new(StoreError::damaged("the store", "cannot be written: the writer has stopped"))
+    Arc::new(StoreError::Closed)
 }
 
 impl Writer {
