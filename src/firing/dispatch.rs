@@ -127,8 +127,7 @@ async fn be_suspended(
     let (since, term) = (Instant::now(), dispatcher.term);
     let _ = parts.ledger.suspend(group.id, term);
     // While another replica is made the leader, it is meant to be so.
-    let meant = group.is_given_away(term);
-    match meant {
+    match group.is_given_away(term) {
         true => tracing::debug!(group = %group.id, term, "given away; nothing is dispatched"),
         false => {
             parts.metrics.leases_lost.inc();
@@ -156,10 +155,7 @@ async fn be_suspended(
     }
     parts.ledger.resume(group.id, term);
     let after = since.elapsed();
-    match meant {
-        true => tracing::debug!(group = %group.id, term, ?after, "it is kept; what is due goes out"),
-        false => tracing::warn!(group = %group.id, term, ?after, "the lease is valid again; what is due goes out"),
-    }
+    tracing::warn!(group = %group.id, term, ?after, "the lease is valid again; what is due goes out");
     Ok(())
 }
 

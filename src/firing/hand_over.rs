@@ -3,8 +3,10 @@
 //! Nothing more is dispatched first: the transfer goes past the leases of the followers, so that for a moment two
 //! nodes could take themselves for the leader. What is out is given a moment to come back, because in this term its outcome can be stored
 //! at once. What has not come back by then is named in the log: the next leader waits to be told of it by this node, and delivers
-//! it again, with a larger fence, only if it hears nothing. If there is no next leader in the end, this one goes on and still
-//! knows what is out.
+//! it again, with a larger fence, only if it hears nothing.
+//!
+//! A lead that was given away is never taken back, even if nobody takes it: this replica can store nothing more in its term, and
+//! acting as the leader would only keep the others from electing one.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -127,10 +129,5 @@ pub async fn hand_over(
             server.changed().await.map_err(|_| not_taken())?;
         }
     };
-    let result = timeout(TRANSFER_WITHIN, taken).await.unwrap_or_else(|_| Err(not_taken()));
-    if result.is_err() {
-        group.keep(term);
-        ledger.go_on(group.id, term);
-    }
-    result
+    timeout(TRANSFER_WITHIN, taken).await.unwrap_or_else(|_| Err(not_taken()))
 }

@@ -1047,14 +1047,6 @@ impl Ledger {
         }
     }
 
-    /// It goes on after all.
-    pub(super) fn go_on(&self, group: GroupId, term: u64) {
-        if let Some(leading) = self.shard(group).led(term) {
-            leading.resting = None;
-            self.sleep.wake_at(0);
-        }
-    }
-
     /// Nothing is dispatched from now on, and nobody looks when leading goes on: those who wait for it try by themselves.
     pub(super) fn stop(&self) {
         self.sleep.stopped.store(true, Ordering::SeqCst);

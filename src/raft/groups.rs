@@ -214,11 +214,6 @@ impl Group {
         self.giving_away.load(Ordering::Acquire) == term
     }
 
-    /// It has not worked, and it is too late for it to work still.
-    pub fn keep(&self, term: u64) {
-        let _ = self.giving_away.compare_exchange(term, 0, Ordering::AcqRel, Ordering::Acquire);
-    }
-
     /// Whether this replica has much of its log left to apply.
     pub(super) fn has_backlog(&self) -> bool {
         let receiver = self.raft.metrics();

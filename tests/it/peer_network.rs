@@ -13,6 +13,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use crate::common;
+use boomerang::clock::SystemClock;
+use boomerang::firing::hand_over::{HandOverError, hand_over};
+use boomerang::firing::{FiringSettings, Ledger};
 use boomerang::raft::dial::{Dial, Wire};
 use boomerang::raft::groups::GroupsParts;
 use boomerang::raft::log_kept::LogKept;
@@ -509,6 +512,28 @@ async fn leadership_goes_where_it_is_sent() {
         assert!(begun.elapsed() < Duration::from_millis(800), "that was an election timeout: {:?}", begun.elapsed());
         write_many(&raft, 5, 100).await;
         agree(&all, GROUP).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lead_that_nobody_takes_is_not_taken_back() {
+    bounded(async {
+        let nodes = cluster(3, 1).await;
+        write_many(&nodes[0].raft(GROUP), 5, 100).await;
+        let group = nodes[0].groups.get(GROUP).unwrap();
+        let ledger = Ledger::new(nodes[0].store.clone(), Arc::new(SystemClock::new()), FiringSettings::default(), 1);
+        // They refuse the lead, and ask for no votes.
+        nodes[1..].iter().for_each(|node| node.groups.set_clock_wrong(true));
+        until("node 1 is sure that it leads", || group.leads(LEASE / 2).is_some());
+        let term = nodes[0].vote(GROUP).leader_id.term;
+        let handed = hand_over(&ledger, &group, Some(2), &BTreeSet::new()).await;
+        assert!(matches!(handed, Err(HandOverError::NotTaken { .. })), "{handed:?}");
+        assert!(group.is_given_away(term), "it would bind the others to a leader that stores nothing");
+        nodes[1].groups.set_clock_wrong(false);
+        let raft = nodes[1].raft(GROUP);
+        raft.wait(Some(WITHIN)).leader_with_quorum_acked(None, "node 2 is elected").await.unwrap();
+        write_many(&raft, 5, 100).await;
     })
     .await;
 }
