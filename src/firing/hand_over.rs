@@ -96,7 +96,8 @@ pub(super) async fn name_what_is_out<T, E: Display, F: Future<Output = Result<T,
     }
 }
 
-/// Returns when another replica leads `group`: `to`, or whoever is best prepared and not on an `unfit` node.
+/// Returns when another replica leads `group`: `to`, or whoever is best prepared and not on an `unfit` node. After
+/// [`HandOverError::NotTaken`] this one does not lead in its term either.
 pub async fn hand_over(
     ledger: &Arc<Ledger>,
     group: &Group,

@@ -174,7 +174,7 @@ fn median_ahead_us(mut others_us: Vec<i64>) -> Option<i64> {
 async fn give_away(groups: &Groups) {
     for group in groups.all() {
         if let Some(heir) = group.best_heir(&BTreeSet::new())
-            && let Err(error) = group.raft.trigger().transfer_leader(heir).await
+            && let Err(error) = group.transfer(group.term(), heir).await
         {
             tracing::warn!(group = %group.id, %error, "leadership was not given away");
         }

@@ -71,7 +71,7 @@ impl HandOver for Groups {
     fn hand_over(&self, group: GroupId, to: ReplicaId) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(group) = self.get(group) else { return };
-            if let Err(error) = group.raft.trigger().transfer_leader(to).await {
+            if let Err(error) = group.transfer(group.term(), to).await {
                 tracing::warn!(group = %group.id, to, %error, "leadership was not handed over");
             }
         })

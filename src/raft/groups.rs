@@ -87,7 +87,7 @@ pub struct Group {
     pub life: u64,
     pub(super) promise: Promise,
     pub(super) proof: Proof,
-    /// The term in which leadership is being given to another replica: that one may lead before this one knows.
+    /// The term in which leadership was given to another replica: that one may lead before this one knows.
     giving_away: Arc<AtomicU64>,
     /// Of the node: then it does not act as a leader, whatever the others say.
     clock_wrong: Arc<AtomicBool>,
@@ -204,12 +204,21 @@ impl Group {
     /// Has `to` elected. From now on this replica acts as the leader no more in `term`, whether that works or not: the
     /// transfer goes past the leases, and the other one may lead before it is known here.
     pub async fn transfer(&self, term: u64, to: ReplicaId) -> Result<(), GroupError> {
-        self.giving_away.store(term, Ordering::Release);
         let error = |why: String| GroupError::Raft { group: self.id, verb: "be given away", why };
+        // openraft gives away whichever term it leads in.
+        if self.term() != term {
+            return Err(error(format!("term {term} is over")));
+        }
+        self.giving_away.store(term, Ordering::Release);
         self.raft.trigger().transfer_leader(to).await.map_err(|fatal| error(fatal.to_string()))
     }
 
-    /// Whether it is being given to another replica.
+    /// The latest term that this replica knows of.
+    pub fn term(&self) -> u64 {
+        self.raft.metrics().borrow_watched().current_term
+    }
+
+    /// Whether the lead in `term` was given to another replica, taken or not.
     pub fn is_given_away(&self, term: u64) -> bool {
         self.giving_away.load(Ordering::Acquire) == term
     }

@@ -526,7 +526,8 @@ async fn a_lead_that_nobody_takes_is_not_taken_back() {
         // They refuse the lead, and ask for no votes.
         nodes[1..].iter().for_each(|node| node.groups.set_clock_wrong(true));
         until("node 1 is sure that it leads", || group.leads(LEASE / 2).is_some());
-        let term = nodes[0].vote(GROUP).leader_id.term;
+        let term = group.term();
+        group.transfer(term - 1, 2).await.expect_err("that term is over");
         let handed = hand_over(&ledger, &group, Some(2), &BTreeSet::new()).await;
         assert!(matches!(handed, Err(HandOverError::NotTaken { .. })), "{handed:?}");
         assert!(group.is_given_away(term), "it would bind the others to a leader that stores nothing");
