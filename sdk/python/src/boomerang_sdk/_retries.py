@@ -88,12 +88,12 @@ class Attempts:
     def pause_after(self, error: BoomerangError) -> float:
         """Seconds until the next attempt; raises the error if there is none."""
         self._maybe_done |= isinstance(error, MaybeDone)
-        if not isinstance(error, NOTHING_DONE) and not (self._repeatable and isinstance(error, MaybeDone)):
-            if isinstance(error, MaybeDone):
-                # The node may be frozen: the next call goes to another.
-                self._nodes.leave(self.url)
+        if not isinstance(error, NOTHING_DONE) and not isinstance(error, MaybeDone):
             raise error
+        # Also if this call ends here: the node may be frozen, and the next call goes to another.
         self._nodes.leave(self.url)
+        if isinstance(error, MaybeDone) and not self._repeatable:
+            raise error
         self._failed += 1
         # Another node may reach a leader that this client cannot.
         self._redirects_left = 0
