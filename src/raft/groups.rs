@@ -205,9 +205,14 @@ impl Group {
     /// transfer goes past the leases, and the other one may lead before it is known here.
     pub async fn transfer(&self, term: u64, to: ReplicaId) -> Result<(), GroupError> {
         let error = |why: String| GroupError::Raft { group: self.id, verb: "be given away", why };
-        // openraft gives away whichever term it leads in.
-        if self.term() != term {
-            return Err(error(format!("term {term} is over")));
+        // openraft gives away whichever term it leads in. It ignores a candidate, which could then win a term marked as given away.
+        let leads_in_term = {
+            let receiver = self.raft.metrics();
+            let metrics = receiver.borrow_watched();
+            metrics.state == ServerState::Leader && metrics.current_term == term
+        };
+        if !leads_in_term {
+            return Err(error(format!("this replica does not lead in term {term}")));
         }
         self.giving_away.store(term, Ordering::Release);
         self.raft.trigger().transfer_leader(to).await.map_err(|fatal| error(fatal.to_string()))

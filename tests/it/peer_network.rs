@@ -528,6 +528,8 @@ async fn a_lead_that_nobody_takes_is_not_taken_back() {
         until("node 1 is sure that it leads", || group.leads(LEASE / 2).is_some());
         let term = group.term();
         group.transfer(term - 1, 2).await.expect_err("that term is over");
+        let follower = nodes[1].groups.get(GROUP).unwrap();
+        follower.transfer(follower.term(), 3).await.expect_err("only a leader has a lead to give");
         let handed = hand_over(&ledger, &group, Some(2), &BTreeSet::new()).await;
         assert!(matches!(handed, Err(HandOverError::NotTaken { .. })), "{handed:?}");
         assert!(group.is_given_away(term), "it would bind the others to a leader that stores nothing");
