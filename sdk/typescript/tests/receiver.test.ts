@@ -150,12 +150,16 @@ test("an effect is had once, and a failure tried again", async () => {
 });
 
 test("while one is dealt with, the next is told to come again", async () => {
-  let finish = () => {};
-  const { answer } = receiver(() => new Promise<void>((resolve) => (finish = resolve)));
-  const [first, second] = [1, 2].map((seq) => answer(signed({ headers: { "x-boomerang-fence": `1.${seq}` } })));
-  assert.equal((await second!).status, 503);
+  let begin = (_finish: () => void) => {};
+  const begun = new Promise<() => void>((resolve) => (begin = resolve));
+  const { answer } = receiver(() => new Promise<void>(begin));
+  const deliver = (seq: number) => answer(signed({ headers: { "x-boomerang-fence": `1.${seq}` } }));
+  const first = deliver(1);
+  // Signatures are checked on other threads, where the second could overtake the first.
+  const finish = await begun;
+  assert.equal((await deliver(2)).status, 503);
   finish();
-  assert.equal((await first!).status, 204);
+  assert.equal((await first).status, 204);
 });
 
 test("it stands behind fetch handlers and node:http", async () => {
