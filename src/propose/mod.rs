@@ -500,18 +500,17 @@ async fn run(
         };
         let fits = fitting(&waiting);
         let rest = waiting.split_off(fits);
+        // With their memory, which an idle shard would keep otherwise.
+        let asked = std::mem::replace(&mut waiting, rest).into_iter().map(|waiting| waiting.asked);
         let round = line.begin();
         maker.begin(term, &parts.store);
-        if let Some(entry) =
-            maker.entry(parts.store.formats().written(), waiting.drain(..).map(|waiting| waiting.asked))
-        {
+        if let Some(entry) = maker.entry(parts.store.formats().written(), asked) {
             let armed_ms = entry.armed_ms;
             if propose(&node, term, entry, &parts.dispatches).await {
                 maker.armed_ms = armed_ms;
             }
             drop(round);
         }
-        waiting.extend(rest);
     }
 }
 
