@@ -160,6 +160,7 @@ pub struct Node {
     proposer: Proposer,
     placement: placement::Running,
     firing: Firing,
+    store: Store,
     writer: WriterThreads,
     digests: RunningDigests,
     urgent: Threads,
@@ -384,7 +385,7 @@ impl Node {
             groups: groups.clone(),
             ledger: ledger.clone(),
             callbacks,
-            store,
+            store: store.clone(),
             writer: writer.clone(),
             disk,
             service: service.clone(),
@@ -438,6 +439,7 @@ impl Node {
             proposer,
             placement,
             firing,
+            store,
             writer: writer_threads,
             digests,
             urgent,
@@ -475,11 +477,13 @@ impl Node {
         self.helpers.abort_all();
         self.proposer.end(SETTLED_WITHIN).await;
         self.groups.stop().await?;
-        let (writer, digests) = (self.writer, self.digests);
+        let (store, writer, digests) = (self.store, self.writer, self.digests);
         let threads = [self.front, self.readers, self.departures, self.urgent];
         let ended = tokio::task::spawn_blocking(move || {
             threads.into_iter().for_each(Threads::stop);
             drop((writer, digests));
+            // Handles of it outlive the node, and the process could not end before a merge does.
+            store.stop();
         });
         ended.await.expect("ending threads does not panic");
         Ok(())

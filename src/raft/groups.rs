@@ -56,8 +56,6 @@ const KEPT_FOR_LAGGING: u64 = 4;
 const UNAPPLIED_MAX: u64 = 128;
 
 const LOOK_AFTER_EVERY: Duration = Duration::from_secs(1);
-/// In looks: files come and go by flushes and merges.
-const FIT_CACHE_EVERY: u32 = 5;
 /// State that has not been flushed for this long is.
 const FLUSH_AFTER: Duration = Duration::from_secs(60);
 /// A state machine whose group is gone ends with what it is applying; without a backlog that takes milliseconds.
@@ -649,7 +647,7 @@ impl Groups {
         let mut progress = Progress::default();
         let mut rounds = tokio::time::interval(LOOK_AFTER_EVERY);
         rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut turns = (0..FIT_CACHE_EVERY).cycle();
+        let mut tuned_at = Instant::now();
         loop {
             rounds.tick().await;
             for group in self.all() {
@@ -661,9 +659,8 @@ impl Groups {
                 self.fail(&error.to_string());
             }
             self.purge_logs().await;
-            if turns.next() == Some(0) {
-                self.inner.parts.store.fit_cache();
-            }
+            let passed = std::mem::replace(&mut tuned_at, Instant::now()).elapsed();
+            blocking::in_place(|| self.inner.parts.store.tune(passed));
         }
     }
 

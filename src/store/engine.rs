@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
@@ -25,6 +26,15 @@ pub enum LogWrite {
     Put(Key, Vec<u8>),
     /// From the first key on and before the second.
     DeleteRange(Key, Key),
+}
+
+impl LogWrite {
+    pub(super) fn value_bytes(&self) -> usize {
+        match self {
+            Self::Put(_, value) => value.len(),
+            Self::DeleteRange(..) => 0,
+        }
+    }
 }
 
 /// One of the two sets of rows of a node.
@@ -119,8 +129,11 @@ pub trait Engine: Send + Sync {
         0
     }
 
-    /// To be called when much has been written or removed: fits the memory for what is read again to what is stored.
-    fn fit_cache(&self) {}
+    /// Fits memory and merges to how the state was used in the time `passed` since the last call, about a second.
+    fn tune(&self, _passed: Duration) {}
+
+    /// Gives up merges that are under way, and waits until the engine's threads rest. Nothing may be written after it.
+    fn stop(&self) {}
 
     /// Whether so many files wait to be merged that no new work should be taken on: with many more, writers would have to wait.
     fn merges_behind(&self) -> bool {

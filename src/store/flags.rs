@@ -22,7 +22,7 @@ pub struct StoreFlags {
     /// Space kept back, in MiB, for finishing what was accepted when the disk is full [default: 64]
     #[arg(long, value_name = "MIB", env = "BOOMERANG_DISK_RESERVE")]
     pub disk_reserve: Option<u64>,
-    /// Memory, in MiB, for parts of the store that are read again. It is used as far as what is stored needs it: 16, and
+    /// Memory, in MiB, for parts of the store that are read again. A node uses 4 until it reads much, then 16 and
     /// about 6 for each million tasks; with less, indexes and filters are read from the disk again and again [default: 256]
     #[arg(long, value_name = "MIB", env = "BOOMERANG_CACHE_MAX")]
     pub cache_max: Option<usize>,

@@ -18,7 +18,7 @@
 //! - [`calendar_keys`], [`timetable_rows`]: the same for timetables, zones and date lists
 //! - [`logouts`]: the row that says which logins of a client have ended
 //! - [`overlay`]: the writes of one `apply`, readable before they are stored
-//! - `neighbours`: many rows that lie close together, read in one walk
+//! - `neighbours`: many rows that lie close together, read in one walk; `traffic`: what RocksDB is tuned for at the moment
 //! - [`writer`]: all writes of a node's groups, by one thread; [`syncer`]: one fsync for all of them
 //! - [`format`](mod@format): in which formats a node reads and writes, so that a cluster can be upgraded
 //! - [`folder`]: who may open a data folder; [`space`]: room on the disk; `tombstones`, `freeing`: how it is given back
@@ -52,6 +52,7 @@ mod synced;
 pub mod syncer;
 pub mod timetable_rows;
 mod tombstones;
+mod traffic;
 pub mod wal;
 pub mod work_keys;
 pub mod work_rows;
@@ -60,6 +61,7 @@ pub mod writer;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use engine::{LogWrite, Row};
 pub use error::StoreError;
@@ -78,7 +80,7 @@ use synced::Synced;
 /// What a database may use of its machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Means {
-    /// For blocks that are read again. The cache grows with what is stored, see [`Store::fit_cache`].
+    /// For blocks that are read again. The cache grows with what is stored and read, see [`Store::tune`].
     pub cache_bytes_max: usize,
     /// For what is not flushed yet.
     pub write_buffers_bytes_max: usize,
@@ -275,9 +277,14 @@ impl Store {
         self.engine.cache_bytes()
     }
 
-    /// See [`Engine::fit_cache`].
-    pub fn fit_cache(&self) {
-        self.engine.fit_cache();
+    /// See [`Engine::stop`].
+    pub fn stop(&self) {
+        self.engine.stop();
+    }
+
+    /// See [`Engine::tune`].
+    pub fn tune(&self, passed: Duration) {
+        self.engine.tune(passed);
     }
 
     /// See [`Engine::merges_behind`].

@@ -6,6 +6,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Weak};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -22,9 +23,12 @@ use super::error::StoreError;
 use super::freeing::{Freeing, Reader};
 use super::keys::{self, Key};
 use super::overlay::Write;
+use super::space::DiskSpace;
 use super::tombstones::{self, Sweeper};
+use super::traffic::{Pattern, Traffic};
 use super::{Means, neighbours, wal};
 use crate::task::GroupId;
+use crate::task::locks::Mutex;
 
 const LOG_FAMILY: &str = "log";
 const STATE_FAMILY: &str = "state";
@@ -35,8 +39,9 @@ const MIB: usize = 1024 * 1024;
 /// short writes that delay an fsync beside them little.
 const WRITE_BUFFERS: usize = 4;
 const WRITE_BUFFERS_PER_FAMILY_MAX: i32 = 4;
-/// Room for rows that are read again. What the open files need for their indexes and filters comes on top; see
-/// [`Engine::fit_cache`].
+/// The whole cache, until the state is read often.
+const SMALL_CACHE_BYTES: usize = 4 * MIB;
+/// From then on, the room for rows that are read again. What the open files need for their indexes and filters comes on top.
 const DATA_CACHE_BYTES: usize = 16 * MIB;
 /// What the indexes and filters of a file take for each of its rows, measured: 0.4 to 1.3 bytes by the kind of row.
 const INDEX_BYTES_PER_ROW: usize = 2;
@@ -62,11 +67,9 @@ const RATE_FAIRNESS: i32 = 10;
 /// file holds entries of all groups, so that each merge into a level would copy the whole of it.
 const LOG_FILES_TO_MERGE: i32 = 20;
 const LOG_FILES_MAX: i32 = 60;
-/// With so many files some of the state's are merged.
-const STATE_FILES_TO_MERGE: i32 = 8;
 /// No fewer than this at a time, if they are of about one size: two by two, each row would be written ten times until it rests.
 const MERGED_AT_ONCE_MIN: i32 = 4;
-const STATE_FILES_MAX: i32 = 40;
+const STATE_FILES_MAX: i32 = 60;
 /// When a family has its most files, merges are [behind](Engine::merges_behind) and no new work is taken on. Others may go on
 /// sending it entries; but only at so many times the most does RocksDB slow all writers down, those of the log too, and at twice that it stops them.
 const SLOWED_AT_TIMES: i32 = 3;
@@ -77,8 +80,53 @@ const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// One in so many of the files that may be open is for [`Freeing`]: by default, enough for a merge of 10 GB.
 const FREEING_SHARE: usize = 3;
 
+/// Room for a key and a small value, so that a batch is seldom copied as it grows.
+const BATCH_BYTES_PER_ROW: usize = 96;
+
 /// Bytes of rows that leave an export together, at least.
 const CHUNK_BYTES: usize = 256 * 1024;
+
+/// When the files of the state are merged. A *run* is what one flush or merge wrote; a read may have to look into each.
+struct Merging {
+    /// The size of the state's memtable, in parts of [`WRITE_BUFFERS`].
+    write_buffers: usize,
+    /// The fewest runs of fitting size that are merged.
+    width_min: i32,
+    /// A run fits unless it is larger by more than this many percent.
+    size_ratio: i32,
+    /// What its size is compared with: all newer runs together (`TotalSize`), or its neighbour (`SimilarSize`).
+    compared_with: &'static str,
+    /// With `width_min - 1` more than this, runs are merged whether they fit or not.
+    runs_max: i32,
+    /// All are merged when the others have this many percent of the size of the oldest, as they may hide most of it.
+    growth_max: i32,
+}
+
+/// With fewer runs of the state, none are merged.
+const STATE_FILES_TO_MERGE: i32 = 8;
+
+/// Keeps the runs few.
+const USUAL_MERGING: Merging = Merging {
+    write_buffers: 1,
+    width_min: MERGED_AT_ONCE_MIN,
+    size_ratio: SIZE_RATIO,
+    compared_with: "TotalSize",
+    runs_max: STATE_FILES_TO_MERGE,
+    growth_max: 200,
+};
+
+/// Copies a row once for each sixteenfold growth. Hardly anything is removed, so merging all would free nothing.
+const BULK_MERGING: Merging = Merging {
+    write_buffers: 2,
+    width_min: 16,
+    size_ratio: 200,
+    compared_with: "SimilarSize",
+    runs_max: 33,
+    growth_max: 1_000_000,
+};
+
+// Otherwise merges could count as behind though none is due, and new tasks be refused for ever.
+const _: () = assert!(BULK_MERGING.runs_max + BULK_MERGING.width_min < STATE_FILES_MAX);
 
 type Db = DBWithThreadMode<MultiThreaded>;
 
@@ -88,13 +136,24 @@ pub(super) struct RocksEngine {
     _sweeper: Option<Sweeper>,
     db: Arc<Db>,
     cache: Cache,
-    cache_bytes_max: usize,
+    means: Means,
+    traffic: Traffic,
+    tuned: Mutex<Tuned>,
     /// Where damage is noted that is met; `None` is nowhere.
     damage: Option<PathBuf>,
     /// Of a database that is written.
     _freeing: Option<Freeing>,
     /// Of one that is only read.
     _reader: Option<Reader>,
+}
+
+/// What [`Engine::tune`] has seen and done.
+#[derive(Default)]
+struct Tuned {
+    pattern: Pattern,
+    merges_for_bulk: bool,
+    /// The last change of that reported an error, and may have taken effect or not.
+    is_in_doubt: bool,
 }
 
 /// In the folder of a database: what of it could not be read as it was written, for the next start.
@@ -131,7 +190,9 @@ impl RocksEngine {
     pub fn open(path: &Path, means: Means) -> Result<Self, StoreError> {
         wal::disarm(path)?;
         let Means { cache_bytes_max, tables_open_max, merge_bytes_per_second, .. } = means;
-        let cache = Cache::new_lru_cache(DATA_CACHE_BYTES.min(cache_bytes_max));
+        // Its first size decides for good how many locks it has.
+        let mut cache = Cache::new_lru_cache(DATA_CACHE_BYTES.min(cache_bytes_max));
+        cache.set_capacity(SMALL_CACHE_BYTES.min(cache_bytes_max));
         let mut options = database_options(means);
         let freeing_open_max = tables_open_max / FREEING_SHARE;
         options.set_max_open_files(i32::try_from(tables_open_max - freeing_open_max).unwrap_or(i32::MAX));
@@ -149,12 +210,13 @@ impl RocksEngine {
             _sweeper: Some(sweeper.map_err(StoreError::file("start a thread for", path))?),
             db,
             cache,
-            cache_bytes_max,
+            means,
+            traffic: Traffic::default(),
+            tuned: Mutex::default(),
             damage: Some(path.join(DAMAGE_FILE)),
             _freeing: Some(freeing),
             _reader: None,
         };
-        engine.fit_cache();
         // A persisted read skips the memtables only once a write without WAL has completed since the start.
         engine.write_state(&mut std::iter::once((Key::node_opened(), Write::Put(Vec::new()))))?;
         Ok(engine)
@@ -165,8 +227,7 @@ impl RocksEngine {
         // Named by every database; where there is none, RocksDB would leave an empty folder behind.
         let current = path.join("CURRENT");
         std::fs::metadata(&current).map_err(StoreError::file("read", &current))?;
-        let cache_bytes_max = DATA_CACHE_BYTES;
-        let cache = Cache::new_lru_cache(cache_bytes_max);
+        let cache = Cache::new_lru_cache(DATA_CACHE_BYTES);
         let means = Means::default();
         let mut options = database_options(means);
         // All files are opened at once, and stay readable when a node removes them.
@@ -183,7 +244,9 @@ impl RocksEngine {
             _sweeper: None,
             db: Arc::new(db),
             cache,
-            cache_bytes_max,
+            means,
+            traffic: Traffic::default(),
+            tuned: Mutex::default(),
             damage: None,
             _freeing: None,
             _reader: reader,
@@ -201,6 +264,53 @@ impl RocksEngine {
         }
     }
 
+    /// Makes room for the indexes and filters of all that is stored, as far as memory is granted: one that is not in the
+    /// cache is read from the disk for every row that is looked for.
+    fn fit_cache(&self) {
+        let Ok(files) = self.db.live_files() else { return };
+        let rows = files.iter().map(|file| usize::try_from(file.num_entries).unwrap_or(usize::MAX));
+        let rows = rows.fold(0, usize::saturating_add);
+        let wanted = DATA_CACHE_BYTES.saturating_add(rows.saturating_mul(INDEX_BYTES_PER_ROW));
+        self.cache.clone().set_capacity(wanted.min(self.means.cache_bytes_max));
+    }
+
+    /// Merges that were put off may copy all of the state, and must begin while the disk still has room for that.
+    fn has_room_to_merge_later(&self) -> bool {
+        let stored = self.db.property_int_value_cf(&self.family(Family::State), "rocksdb.live-sst-files-size");
+        let free_bytes = DiskSpace { path: self.db.path().to_owned() }.free_bytes().unwrap_or(0);
+        stored.ok().flatten().is_some_and(|bytes| free_bytes / 3 > bytes)
+    }
+
+    fn merge_for(&self, is_bulk_load: bool) -> Result<(), rocksdb::Error> {
+        tracing::debug!(is_bulk_load, "changing how files are merged");
+        let Merging { write_buffers, width_min, size_ratio, compared_with, runs_max, growth_max } =
+            if is_bulk_load { BULK_MERGING } else { USUAL_MERGING };
+        let buffer_bytes = (self.means.write_buffers_bytes_max / WRITE_BUFFERS * write_buffers).to_string();
+        let by_size = format!(
+            "{{min_merge_width={width_min};size_ratio={size_ratio};stop_style=kCompactionStopStyle{compared_with};\
+             max_read_amp={runs_max};max_size_amplification_percent={growth_max}}}"
+        );
+        let options = [("write_buffer_size", &*buffer_bytes), ("compaction_options_universal", &*by_size)];
+        self.db.set_options_cf(&self.family(Family::State), &options)?;
+        if !is_bulk_load {
+            // Gives the memory back, and a restart has nothing of the load to apply again.
+            let mut soon = FlushOptions::default();
+            soon.set_wait(false);
+            for family in [Family::State, Family::Log] {
+                self.db.flush_cf_opt(&self.family(family), &soon)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The same as [`Self::family`], for so many lookups or seeks.
+    fn family_to_read(&self, family: Family, reads: usize) -> Arc<BoundColumnFamily<'_>> {
+        if family == Family::State {
+            self.traffic.count_reads(reads);
+        }
+        self.family(family)
+    }
+
     fn family(&self, family: Family) -> Arc<BoundColumnFamily<'_>> {
         let name = match family {
             Family::Log => LOG_FAMILY,
@@ -213,7 +323,8 @@ impl RocksEngine {
 impl Engine for RocksEngine {
     fn write_log(&self, changes: Vec<LogWrite>) -> Result<(), StoreError> {
         let log = self.family(Family::Log);
-        let mut batch = WriteBatch::default();
+        let bytes = changes.iter().map(|change| change.value_bytes() + BATCH_BYTES_PER_ROW).sum();
+        let mut batch = WriteBatch::with_capacity_bytes(bytes);
         for change in changes {
             match change {
                 LogWrite::Put(key, value) => batch.put_cf(&log, key, value),
@@ -229,8 +340,10 @@ impl Engine for RocksEngine {
 
     fn write_state(&self, writes: &mut dyn Iterator<Item = (Key, Write)>) -> Result<(), StoreError> {
         let state = self.family(Family::State);
-        let mut batch = WriteBatch::default();
+        let mut batch = WriteBatch::with_capacity_bytes(writes.size_hint().0 * BATCH_BYTES_PER_ROW);
+        let mut puts = 0;
         for (key, write) in writes {
+            puts += u64::from(matches!(write, Write::Put(_) | Write::PutOnce(_)));
             match write {
                 Write::Put(value) | Write::PutOnce(value) => batch.put_cf(&state, key, value),
                 Write::Delete => batch.delete_cf(&state, key),
@@ -242,6 +355,7 @@ impl Engine for RocksEngine {
                 Write::DeleteRange(until) => batch.delete_range_cf(&state, key, until),
             }
         }
+        self.traffic.count_writes(puts, batch.len() as u64 - puts);
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         self.db.write_opt(batch, &options).map_err(self.failed("write", "state"))
@@ -258,11 +372,12 @@ impl Engine for RocksEngine {
     }
 
     fn get(&self, family: Family, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
-        self.db.get_cf(&self.family(family), key).map_err(self.failed("read", family.shown()))
+        self.db.get_cf(&self.family_to_read(family, 1), key).map_err(self.failed("read", family.shown()))
     }
 
     fn get_state_many(&self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
-        neighbours::get_many(&self.db, &self.family(Family::State), keys).map_err(self.failed("read", "state"))
+        neighbours::get_many(&self.db, &self.family_to_read(Family::State, keys.len()), keys)
+            .map_err(self.failed("read", "state"))
     }
 
     fn get_durable_state(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
@@ -275,7 +390,7 @@ impl Engine for RocksEngine {
     fn scan(&self, family: Family, from: &Key, until: &Key, look: Look<'_>) -> Result<(), StoreError> {
         let mut options = scan_options();
         options.set_iterate_upper_bound(until.as_ref());
-        let mut iterator = self.db.raw_iterator_cf_opt(&self.family(family), options);
+        let mut iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(family, 1), options);
         iterator.seek(from);
         while let Some(row) = iterator.item() {
             if look(row).is_break() {
@@ -290,7 +405,7 @@ impl Engine for RocksEngine {
         let mut options = scan_options();
         options.set_iterate_lower_bound(from.as_ref());
         let mut rows = Vec::new();
-        let mut iterator = self.db.raw_iterator_cf_opt(&self.family(family), options);
+        let mut iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(family, 1), options);
         iterator.seek_for_prev(until);
         while rows.len() < limit {
             let Some((key, value)) = iterator.item() else { break };
@@ -311,14 +426,14 @@ impl Engine for RocksEngine {
         // What is read once must not push everything else out of the cache.
         options.fill_cache(false);
         // An iterator sees the database as it was when it was made.
-        let iterator = self.db.raw_iterator_cf_opt(&self.family(family), options);
+        let iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(family, 1), options);
         Box::new(PinnedIterator { engine: self, iterator, family, from: Some(from.clone()) })
     }
 
     fn walk_state(&self, from: &Key, until: &Key) -> Box<dyn PinnedRows + '_> {
         let mut options = scan_options();
         options.set_iterate_upper_bound(until.as_ref());
-        let iterator = self.db.raw_iterator_cf_opt(&self.family(Family::State), options);
+        let iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(Family::State, 1), options);
         Box::new(PinnedIterator { engine: self, iterator, family: Family::State, from: Some(from.clone()) })
     }
 
@@ -351,14 +466,25 @@ impl Engine for RocksEngine {
         self.cache.get_usage() as u64
     }
 
-    /// Makes room for the indexes and filters of all that is stored, as far as memory is granted: one that is not in the
-    /// cache is read from the disk for every row that is looked for.
-    fn fit_cache(&self) {
-        let Ok(files) = self.db.live_files() else { return };
-        let rows = files.iter().map(|file| usize::try_from(file.num_entries).unwrap_or(usize::MAX));
-        let rows = rows.fold(0, usize::saturating_add);
-        let wanted = DATA_CACHE_BYTES.saturating_add(rows.saturating_mul(INDEX_BYTES_PER_ROW));
-        self.cache.clone().set_capacity(wanted.min(self.cache_bytes_max));
+    fn tune(&self, passed: Duration) {
+        let mut tuned = self.tuned.lock();
+        tuned.pattern.update(&self.traffic, passed, self.merges_behind());
+        if tuned.pattern.is_read_often {
+            self.fit_cache();
+        }
+        let for_bulk = tuned.pattern.is_bulk_load() && self.has_room_to_merge_later();
+        if for_bulk != tuned.merges_for_bulk || tuned.is_in_doubt {
+            let changed = self.merge_for(for_bulk);
+            (tuned.merges_for_bulk, tuned.is_in_doubt) = (for_bulk, changed.is_err());
+            if let Err(error) = changed {
+                // A full or slow disk, which others report.
+                tracing::debug!(%error, "cannot change how files are merged; will try again");
+            }
+        }
+    }
+
+    fn stop(&self) {
+        self.db.cancel_all_background_work(true);
     }
 
     fn merges_behind(&self) -> bool {
@@ -693,6 +819,63 @@ mod tests {
             assert!(bytes < 2 * INFO_FILE_BYTES as u64 && n < 10_000, "LOG has {bytes} bytes after {n} flushes");
             before = bytes;
         }
+    }
+
+    #[test]
+    fn merges_wait_during_a_bulk_load_and_are_made_up_for_after_it() {
+        let temp = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let files = || {
+            engine.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
+            engine.db.live_files().unwrap().iter().filter(|file| file.column_family_name == STATE_FAMILY).count()
+        };
+        let add = |numbers: std::ops::Range<u32>| {
+            for n in numbers {
+                write(&engine, n, 1);
+                engine.flush_state(true).unwrap();
+            }
+            files()
+        };
+        // All to one row, so that its file is no larger than the others.
+        engine.write_state(&mut (0..160_000).map(|_| (key(0), Write::Put(Vec::new())))).unwrap();
+        engine.tune(Duration::from_secs(1));
+        let before = add(0..1);
+        assert_eq!(add(1..12), before + 11);
+        assert!(add(12..16) < 8, "sixteen are merged");
+        assert!(add(16..26) > 10);
+        engine.tune(Duration::from_secs(2));
+        assert!(files() <= 10, "{} files are left", files());
+    }
+
+    #[test]
+    fn files_of_unlike_size_are_merged_before_a_bulk_load_is_refused() {
+        let temp = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        engine.merge_for(true).unwrap();
+        for n in 0..STATE_FILES_MAX.unsigned_abs() + 10 {
+            let value = (0..n % 2 * 20_000).map(|_| rand::random()).collect();
+            engine.write_state(&mut std::iter::once((key(n), Write::Put(value)))).unwrap();
+            engine.flush_state(true).unwrap();
+            engine.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
+            assert!(!engine.merges_behind(), "no merge is due after flush {n}");
+        }
+    }
+
+    #[test]
+    fn the_cache_grows_only_when_the_state_is_read_often() {
+        let temp = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let rows = 0..3_000;
+        engine.write_state(&mut rows.clone().map(|n| (key(n), Write::Put(vec![1; 4_000])))).unwrap();
+        engine.flush_state(true).unwrap();
+        let cached_bytes = |passed| {
+            engine.tune(Duration::from_secs(passed));
+            rows.clone().for_each(|n| drop(engine.get(Family::State, &key(n)).unwrap()));
+            engine.cache.get_usage()
+        };
+        assert!(cached_bytes(1) <= SMALL_CACHE_BYTES, "nothing was read before");
+        assert!(cached_bytes(60) <= SMALL_CACHE_BYTES, "all was read within a minute");
+        assert!(cached_bytes(1) > 2 * SMALL_CACHE_BYTES, "all was read within a second");
     }
 
     #[test]

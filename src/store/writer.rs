@@ -312,11 +312,7 @@ fn state_bytes(writes: &[(Key, Write)]) -> usize {
 }
 
 fn log_bytes(changes: &[LogWrite]) -> usize {
-    let bytes = |change: &LogWrite| match change {
-        LogWrite::Put(_, value) => value.len(),
-        LogWrite::DeleteRange(..) => 0,
-    };
-    changes.iter().map(bytes).sum()
+    changes.iter().map(LogWrite::value_bytes).sum()
 }
 
 /// What is written to the state together.
@@ -361,10 +357,14 @@ fn write_log(
 }
 
 fn write_state(store: &Store, parts: Vec<Rows>, _before: LogIsWritten) -> Result<(), Arc<StoreError>> {
-    if parts.iter().all(|part| part.writes.is_empty()) {
+    // In one list, so that the engine knows how much room they need.
+    let mut parts = parts.into_iter().map(|part| part.writes);
+    let mut writes = parts.next().unwrap_or_default();
+    parts.for_each(|more| writes.extend(more));
+    if writes.is_empty() {
         return Ok(());
     }
-    store.write_state(parts.into_iter().flat_map(|part| part.writes)).map_err(|error| {
+    store.write_state(writes).map_err(|error| {
         tracing::error!(%error, "the state cannot be written");
         Arc::new(error)
     })

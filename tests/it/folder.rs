@@ -447,6 +447,8 @@ fn a_node_stops_in_order_and_starts_again_at_once() {
     let stopped = begun.elapsed();
     drop((idle, idle_http));
     assert!(stopped < Duration::from_secs(5), "it took {stopped:?} to stop");
+    let told = std::fs::read_to_string(node.data_dir().join("db/LOG")).unwrap();
+    assert!(told.contains("canceling all background work"), "it would have waited for a merge");
     // A session does not outlive the node; the connection has been closed.
     client.raw.assert_closed();
 
