@@ -500,7 +500,7 @@ async fn run(
         };
         let fits = fitting(&waiting);
         let rest = waiting.split_off(fits);
-        // With their memory, which an idle shard would keep otherwise.
+        // Taken rather than drained, or an idle shard would keep the buffer of its last batch.
         let asked = std::mem::replace(&mut waiting, rest).into_iter().map(|waiting| waiting.asked);
         let round = line.begin();
         maker.begin(term, &parts.store);

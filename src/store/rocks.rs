@@ -36,7 +36,7 @@ const STATE_FAMILY: &str = "state";
 const MIB: usize = 1024 * 1024;
 
 /// Of the memory that all memtables may take together, each may take one part in so many. A small one is flushed often, in
-/// short writes that delay an fsync beside them little.
+/// short writes that delay an fsync beside them little. During a bulk load the state's takes more: see [`BULK_MERGING`].
 const WRITE_BUFFERS: usize = 4;
 const WRITE_BUFFERS_PER_FAMILY_MAX: i32 = 4;
 /// The whole cache, until the state is read often.
@@ -105,7 +105,7 @@ struct Merging {
 /// With fewer runs of the state, none are merged.
 const STATE_FILES_TO_MERGE: i32 = 8;
 
-/// Keeps the runs few.
+/// Keeps the runs few. It restores what [`state_options`] opens the database with, so the two have to change together.
 const USUAL_MERGING: Merging = Merging {
     write_buffers: 1,
     width_min: MERGED_AT_ONCE_MIN,
@@ -303,7 +303,7 @@ impl RocksEngine {
         Ok(())
     }
 
-    /// The same as [`Self::family`], for so many lookups or seeks.
+    /// [`Self::family`], which also counts `reads` lookups or seeks as traffic if it is the state's.
     fn family_to_read(&self, family: Family, reads: usize) -> Arc<BoundColumnFamily<'_>> {
         if family == Family::State {
             self.traffic.count_reads(reads);
