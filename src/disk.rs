@@ -105,6 +105,9 @@ impl DiskGuard {
 
     /// Tells whoever proposes, and `groups`.
     pub async fn watch(mut self, states: watch::Sender<DiskState>, metrics: std::sync::Arc<Metrics>, groups: Groups) {
+        if let DiskState::Low(why) | DiskState::Full(why) = &*states.borrow() {
+            tracing::warn!("{why}");
+        }
         let mut looks = tokio::time::interval(LOOK_EVERY);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

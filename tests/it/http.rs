@@ -52,6 +52,7 @@ fn a_node_without_room_on_its_disk_is_healthy_and_not_ready() {
     assert_eq!(http_get(node.started.http, "/healthz").0, 200, "a node with a full disk is healthy");
     let (status, why) = http_get(node.started.http, "/readyz");
     assert!(status == 503 && why.contains("disk"), "a node with a full disk is not ready, and says so: {status} {why}");
+    common::eventually("the log says why", || node.log().contains("the disk is nearly full").then_some(()));
     // What it says is what it does.
     let mut client = Client::login(node.started.tcp, "orders", &password_of("orders"));
     let refused = client.register(b"x", 0, 0);
