@@ -18,7 +18,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use super::gate::{CoolDowns, Evidence, Gate, Pass};
 use super::shares::Shares;
 use super::{CallbackSettings, Ticket, Waiters};
-use crate::task::locks::Mutex;
+use crate::task::locks::{Mutex, MutexGuard};
 use crate::task::{Callback, ClientNumber, Endpoint, Failure, FailureClass, NamespaceId, Protocol};
 
 /// The ways to a receiver that differ in how many attempts they carry, or in what their success shows.

@@ -60,7 +60,7 @@ pub struct Destination {
     answers: watch::Sender<u64>,
     /// The receiver has been seen to serve several connections side by side.
     side_by_side: AtomicBool,
-    /// The connection to a receiver that numbers its answers.
+    /// The connection to a receiver that numbers its answers. Locked before `idle` where both are needed.
     shared: Mutex<Option<Arc<Shared>>>,
     in_pipeline: Semaphore,
 }
@@ -102,9 +102,9 @@ impl Destination {
 
     /// Closes what has not been used for `limit`. False when nothing is left.
     pub fn close_idle(&self, limit: Duration) -> bool {
+        let mut shared = self.shared.lock();
         let mut idle = self.idle.lock();
         idle.retain(|(_, since)| since.elapsed() < limit);
-        let mut shared = self.shared.lock();
         if shared.as_ref().is_some_and(|shared| shared.is_idle(limit)) {
             *shared = None;
         }

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc, watch};
@@ -35,7 +35,7 @@ use crate::store::keys::Key;
 use crate::store::overlay::get_row;
 use crate::store::rows::ShardMetaRow;
 use crate::store::{Store, StoreError};
-use crate::task::locks::{Condvar, Mutex};
+use crate::task::locks::{Condvar, Mutex, MutexGuard};
 use crate::task::{Failure, Fence, GroupId, InstantMs, SHARDS_MAX, Slot, SlotSet, TaskId};
 use crate::wheel::Wheel;
 

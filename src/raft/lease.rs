@@ -26,13 +26,13 @@
 //! A hand-over goes past all of this: the old leader does not act as one from the moment it asks for it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 use tokio::time::Instant;
 
 use super::LEASE;
 use super::types::ReplicaId;
-use crate::task::locks::Mutex;
+use crate::task::locks::{Mutex, MutexGuard};
 
 /// What one replica has promised; cheap to clone.
 #[derive(Debug, Clone)]

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
@@ -31,7 +31,7 @@ use crate::store::keys::Key;
 use crate::store::rows::Applied;
 use crate::store::writer::Writer;
 use crate::store::{LogWrite, Store, StoreError, codec};
-use crate::task::locks::Mutex;
+use crate::task::locks::{Mutex, MutexGuard};
 use crate::task::{GroupId, InstantMs};
 
 /// What stays in memory per group: enough for entries on their way, little against everything else.

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::path::PathBuf;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -27,7 +27,7 @@ use super::error::StoreError;
 use super::keys::Key;
 use super::overlay::Write;
 use crate::task::GroupId;
-use crate::task::locks::Mutex;
+use crate::task::locks::{Mutex, MutexGuard};
 
 /// Rows that leave an export together: few, as there are few.
 const ROWS_PER_CHUNK: usize = 16;

@@ -16,7 +16,7 @@
 //! after it. So what is applied is never written before the entries it comes from.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use tokio::sync::oneshot;
@@ -25,7 +25,7 @@ use super::keys::Key;
 use super::overlay::{Write, Writes, in_order};
 use super::syncer::{Callback, Rounds, Syncer, SyncerThread};
 use super::{LogWrite, Store, StoreError};
-use crate::task::locks::{Condvar, Mutex};
+use crate::task::locks::{Condvar, Mutex, MutexGuard};
 use crate::vital;
 
 /// More rows of the state are not written in one go, so that the log does not wait longer than some milliseconds.

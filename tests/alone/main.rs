@@ -16,9 +16,7 @@ mod stall;
 mod strangers;
 mod upgrade;
 
-use std::sync::MutexGuard;
-
-use boomerang_task::locks::Mutex;
+use boomerang_task::locks::{Mutex, MutexGuard};
 
 /// Held by the one test that runs.
 #[must_use]

@@ -4,10 +4,10 @@
 //! a reader that is slow slows the sender down.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use boomerang_task::locks::Mutex;
+use boomerang_task::locks::{Mutex, MutexGuard};
 use serde_json::{Map, Value, json};
 use tokio::sync::Notify;
 

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_task::locks::Mutex;
+use boomerang_task::locks::{Mutex, MutexGuard};
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -137,7 +137,7 @@ impl Cluster {
         self.addresses.to_vec()
     }
 
-    fn played(&self) -> std::sync::MutexGuard<'_, Played> {
+    fn played(&self) -> MutexGuard<'_, Played> {
         self.shared.lock()
     }
 

@@ -5,11 +5,11 @@
 //! thousand clients do not fall upon a node the moment it is back.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use boomerang_task::locks::Mutex;
+use boomerang_task::locks::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;

@@ -3,6 +3,9 @@
 //! What is under a lock then may be half changed, and whoever went on with it would make it worse. So whoever comes next
 //! panics as well, up to whoever looks after panics: that is said here once, and not at each lock.
 //!
+//! A build with debug assertions also remembers which lock was taken under which. It panics ("found cycle") when two are taken in
+//! the opposite order, or one under itself. So a test finds a possible deadlock without the threads having to collide.
+//!
 //! ```
 //! use boomerang_task::locks::Mutex;
 //!
@@ -11,8 +14,11 @@
 //! assert_eq!(waiting.into_inner(), [1, 2, 3]);
 //! ```
 
-use std::sync::{self, MutexGuard, PoisonError, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{PoisonError, TryLockError};
 use std::time::Duration;
+
+pub use tracing_mutex::stdsync::MutexGuard;
+use tracing_mutex::stdsync::{self as sync, RwLockReadGuard, RwLockWriteGuard};
 
 const PANICKED: &str = "somebody has panicked under this lock, and what is under it may be half changed";
 
@@ -59,8 +65,8 @@ impl<T: ?Sized> Mutex<T> {
     pub fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
         match self.0.try_lock() {
             Ok(guard) => Some(guard),
-            Err(sync::TryLockError::WouldBlock) => None,
-            Err(sync::TryLockError::Poisoned(_)) => panic!("{PANICKED}"),
+            Err(TryLockError::WouldBlock) => None,
+            Err(TryLockError::Poisoned(_)) => panic!("{PANICKED}"),
         }
     }
 }
@@ -161,10 +167,19 @@ mod tests {
     }
 
     #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic = "cycle"]
+    fn locks_taken_in_both_orders_are_found_without_a_second_thread() {
+        let (first, second) = (Mutex::new(()), RwLock::new(()));
+        drop((first.lock(), second.read()));
+        drop((second.write(), first.lock()));
+    }
+
+    #[test]
     fn who_does_not_wait_is_told() {
         let mutex = Mutex::new(1);
         let held = mutex.lock();
-        assert!(mutex.try_lock().is_none());
+        assert!(std::thread::scope(|scope| scope.spawn(|| mutex.try_lock().is_none()).join().unwrap()));
         drop(held);
         assert_eq!(mutex.try_lock().as_deref(), Some(&1));
     }

@@ -28,10 +28,10 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use boomerang_task::locks::Mutex;
+use boomerang_task::locks::{Mutex, MutexGuard};
 use boomerang_testkit::{Certs, run};
 use futures::future::try_join_all;
 use serde_json::Value;

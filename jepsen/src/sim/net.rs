@@ -14,12 +14,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use boomerang::raft::dial::{Dial, Wire};
-use boomerang_task::locks::Mutex;
+use boomerang_task::locks::{Mutex, MutexGuard};
 use bytes::{Buf, Bytes};
 use futures::FutureExt;
 use futures::future::BoxFuture;

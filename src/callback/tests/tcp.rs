@@ -66,6 +66,16 @@ async fn answer(frames: &mut Frames, request_id: u64, does: Does) -> bool {
     frames.get_mut().write_all(&out).await.is_ok()
 }
 
+/// The locks themselves check their order.
+#[tokio::test]
+async fn closing_idle_connections_cannot_deadlock_with_a_first_answer() {
+    let callbacks = sockets(settings());
+    let to = receiver(|_| Does::Answers(Status::Ok, "")).await;
+    once(&callbacks, &to).await.unwrap();
+    callbacks.inner.keep_house(Duration::ZERO);
+    once(&callbacks, &to).await.unwrap();
+}
+
 #[tokio::test]
 async fn every_end_has_its_class() {
     let (callbacks, impatient) = (sockets(settings()), sockets(impatient()));

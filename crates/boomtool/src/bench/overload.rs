@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use boomerang_task::locks::Mutex;
+use boomerang_task::locks::{Mutex, MutexGuard};
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
@@ -237,11 +237,11 @@ impl Rig {
         })
     }
 
-    pub fn tally(&self, kind: Kind) -> std::sync::MutexGuard<'_, Tally> {
+    pub fn tally(&self, kind: Kind) -> MutexGuard<'_, Tally> {
         self.tallies[kind as usize].lock()
     }
 
-    pub fn books(&self) -> std::sync::MutexGuard<'_, Books> {
+    pub fn books(&self) -> MutexGuard<'_, Books> {
         self.books.lock()
     }
 
