@@ -5,10 +5,11 @@
 #
 # BIN names the folder of the release binaries, PERCENT (100) scales the loads, HZ (99) is the samples a second. Needs perf, the right to
 # use it, and flamegraph.pl: Debian has them in linux-perf and libdevel-nytprof-perl; FLAMEGRAPH names another copy.
+# NODES=3 samples a cluster, as OUT/NAME-3.svg.
 set -euo pipefail
 
 BIN=${BIN:?the folder with boomerang and boomtool}
-: "${OUT:=$(dirname "$0")/../docs/perf}" "${PERCENT:=100}" "${HZ:=99}" "${FLAMEGRAPH:=/usr/share/perl5/Devel/NYTProf/flamegraph.pl}"
+: "${OUT:=$(dirname "$0")/../docs/perf}" "${PERCENT:=100}" "${HZ:=99}" "${NODES:=1}" "${FLAMEGRAPH:=/usr/share/perl5/Devel/NYTProf/flamegraph.pl}"
 BYTES_MAX=150000
 fail() { echo "error: $*" >&2 && exit 1; }
 command -v perf >/dev/null || fail "no perf: install linux-perf"
@@ -19,10 +20,9 @@ trap 'rm -rf "$WORK"' EXIT
 # One line for each sample: program, thread, and the frames from the outside in. Left out are those that only start a thread or poll
 # a future, and all but the innermost of the kernel's.
 fold_stacks() {
-    perl -00 -ne '
+    TOOL=$(cat "$WORK/tool") perl -00 -ne '
         my ($head, @lines) = split /\n/;
         my ($thread, $pid) = $head =~ /^\s*(.*?)\s+(\d+)\s*$/ or next;
-        $tool = $pid if !$tool && $thread eq "boomtool";
         my @frames;
         for (@lines) {
             my ($address, $name) = /^\s*(\w+) (.*)/ or next;
@@ -35,7 +35,7 @@ fold_stacks() {
             $name =~ tr/;/,/;
             unshift @frames, $name unless @frames && $frames[0] eq $name;
         }
-        print join(";", $pid == $tool ? "load" : "node", $thread, @frames), " 1\n";'
+        print join(";", $pid == $ENV{TOOL} ? "load" : "node", $thread, @frames), " 1\n";'
 }
 
 [ $# -gt 0 ] || set -- single bulk drain fire workflow
@@ -49,8 +49,11 @@ for name; do
         workflow) load=(workflow --runs $((200 * PERCENT)) --chain 0 --fan-out 0) ;;
         *) fail "no load is called '$name': single, bulk, drain, fire or workflow" ;;
     esac
+    load+=(--nodes "$NODES")
+    [ "$NODES" = 1 ] || name=$name-$NODES
+    # shellcheck disable=SC2016 # The inner shell notes its process id, and becomes the load.
     perf record --quiet --no-buildid-cache --freq "$HZ" --call-graph dwarf,32768 --output "$WORK/samples" -- \
-        "$BIN/boomtool" bench "${load[@]}" --nodes 1 --quiet >&2
+        sh -c 'echo $$ >"$0" && exec "$@"' "$WORK/tool" "$BIN/boomtool" bench "${load[@]}" --quiet >&2
     perf script --input "$WORK/samples" --no-inline --fields comm,pid,ip,sym | fold_stacks >"$WORK/stacks"
     # Narrow frames are dropped until it fits.
     for pixels in 1 2 3 4 6 9 14 20 40; do
