@@ -847,6 +847,52 @@ mod tests {
         assert!(files() <= 10, "{} files are left", files());
     }
 
+    /// All options of the database in `path`, as RocksDB has last written them down.
+    fn stored_options(path: &Path) -> String {
+        let names = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let newest = names.filter(|name| name.starts_with("OPTIONS-")).max().unwrap();
+        // -1 stands for the number of files from which on they are merged.
+        let spelled_out = format!("max_read_amp={STATE_FILES_TO_MERGE}");
+        std::fs::read_to_string(path.join(newest)).unwrap().replace("max_read_amp=-1", &spelled_out)
+    }
+
+    fn a_second_of_bulk_load(engine: &RocksEngine) {
+        engine.traffic.count_writes(1_000_000, 0);
+        engine.tune(Duration::from_secs(1));
+    }
+
+    #[test]
+    fn after_a_bulk_load_all_options_are_as_before_even_if_the_first_try_fails() {
+        let temp = tempfile::tempdir().unwrap();
+        let (path, away) = (temp.path().join("db"), temp.path().join("away"));
+        let engine = RocksEngine::open(&path, Means::default()).unwrap();
+        let at_first = stored_options(&path);
+        a_second_of_bulk_load(&engine);
+        // RocksDB cannot write its options down.
+        std::fs::rename(&path, &away).unwrap();
+        engine.tune(Duration::from_secs(2));
+        std::fs::rename(&away, &path).unwrap();
+        assert!(stored_options(&path) != at_first, "the load has changed nothing");
+        engine.tune(Duration::from_secs(1));
+        for (now, before) in stored_options(&path).lines().zip(at_first.lines()) {
+            assert_eq!(now, before);
+        }
+    }
+
+    #[test]
+    fn merges_are_not_put_off_unless_the_disk_is_known_to_have_room() {
+        let temp = tempfile::tempdir().unwrap();
+        let (path, away) = (temp.path().join("db"), temp.path().join("away"));
+        let engine = RocksEngine::open(&path, Means::default()).unwrap();
+        // Its free space cannot be read, which counts as none.
+        std::fs::rename(&path, &away).unwrap();
+        a_second_of_bulk_load(&engine);
+        std::fs::rename(&away, &path).unwrap();
+        assert!(!engine.tuned.lock().merges_for_bulk);
+        a_second_of_bulk_load(&engine);
+        assert!(engine.tuned.lock().merges_for_bulk);
+    }
+
     #[test]
     fn files_of_unlike_size_are_merged_before_a_bulk_load_is_refused() {
         let temp = tempfile::tempdir().unwrap();
