@@ -100,6 +100,8 @@ struct Played {
     waiting: Arc<Notify>,
     /// This node keeps its connections and accepts new ones, but does nothing.
     frozen: tokio::sync::watch::Sender<Option<usize>>,
+    /// The next cancellation waits until its node has accepted so many more connections.
+    cancellation_lasts: usize,
     /// Told of each refresh of a session.
     probes: Arc<Notify>,
     /// So many requests are done, and the connection breaks before the answer.
@@ -183,6 +185,11 @@ impl Cluster {
         self.played().frozen.send_replace(None);
     }
 
+    /// The next cancellation, and all behind it on its connection, waits until its node has accepted more `connections`.
+    pub fn hold_up_cancellation(&self, connections: usize) {
+        self.played().cancellation_lasts = connections;
+    }
+
     /// Somebody refreshes a session, or has done so.
     pub async fn probed(&self) {
         let probes = self.played().probes.clone();
@@ -221,9 +228,11 @@ struct Part {
 impl Part {
     async fn play(self, node: Fake) {
         let mut connections = tokio::task::JoinSet::new();
+        let accepted = tokio::sync::watch::Sender::new(0);
         loop {
             let mut peer = node.accept().await;
-            let part = self.clone();
+            accepted.send_modify(|count| *count += 1);
+            let (part, mut accepted) = (self.clone(), accepted.subscribe());
             connections.spawn(async move {
                 if part.shared.lock().starting == Some(part.number) {
                     part.shared.lock().waiting.notify_one();
@@ -237,6 +246,11 @@ impl Part {
                     let payload = request.payload.unwrap();
                     match &payload {
                         Payload::AuthHandshake(handshake) => sends_on = !handshake.redirects,
+                        Payload::CancellationRequest(_) => {
+                            let more = std::mem::take(&mut part.shared.lock().cancellation_lasts);
+                            let enough = *accepted.borrow() + more;
+                            let Ok(_) = accepted.wait_for(|count| *count >= enough).await else { return };
+                        }
                         // There never is a job.
                         Payload::PollRequest(_) => continue,
                         _ => {}

@@ -155,6 +155,15 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_node_that_leads_nothing_is_waited_for_while_it_answers_new_connections() {
+        let (cluster, client) = with_frozen(0, PATIENT).await;
+        cluster.thaw();
+        cluster.lead(2, 2);
+        cluster.hold_up_cancellation(2);
+        assert_eq!(client.cancel(fake::task_id(1)).await.unwrap(), Cancelled::Cancelled);
+    }
+
+    #[tokio::test]
     async fn a_probe_that_times_out_ends_the_connection_whoever_leads() {
         let (_cluster, client) = with_frozen(0, Duration::from_secs(2)).await;
         let connection = client.hub.home().open_connection().unwrap();
