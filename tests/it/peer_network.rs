@@ -542,6 +542,33 @@ async fn a_lead_that_nobody_takes_is_not_taken_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_gets_a_leader_though_its_heir_is_dead_and_the_other_replica_is_behind() {
+    bounded(async {
+        let mut nodes = cluster(3, 1).await;
+        let old = nodes[0].groups.get(GROUP).unwrap();
+        agree(&Vec::from_iter(&nodes), GROUP).await;
+        nodes[2].stop_serving().await;
+        write_many(&old.raft, 50, 100).await;
+        let mut heir = nodes.remove(1);
+        heir.raft(GROUP).shutdown().await.unwrap();
+        heir.stop_serving().await;
+        old.transfer(old.term(), heir.id).await.unwrap();
+        old.raft.client_write(register(0, 100)).await.expect_err("the lead is given away");
+
+        // The old leader does not stand again, and votes for nobody with a shorter log: it has to send the rest first.
+        let stored = |node: &Node| node.raft(GROUP).metrics().borrow_watched().last_log_index;
+        assert!(stored(&nodes[1]) < stored(&nodes[0]), "node 3 is not behind");
+        nodes[1].serve().await;
+        connect(&nodes);
+        let raft = nodes[1].raft(GROUP);
+        raft.wait(Some(WITHIN)).leader_with_quorum_acked(None, "node 3 is elected").await.unwrap();
+        write_many(&raft, 5, 100).await;
+        agree(&Vec::from_iter(&nodes), GROUP).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_far_behind_gets_a_snapshot_while_writes_go_on() {
     bounded(async {
         let mut nodes = cluster(2, 1).await;
