@@ -851,7 +851,7 @@ mod tests {
     fn stored_options(path: &Path) -> String {
         let names = std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
         let newest = names.filter(|name| name.starts_with("OPTIONS-")).max().unwrap();
-        // -1 stands for the number of files from which on they are merged.
+        // At open it is -1, which RocksDB reads as the number of files that triggers a merge.
         let spelled_out = format!("max_read_amp={STATE_FILES_TO_MERGE}");
         std::fs::read_to_string(path.join(newest)).unwrap().replace("max_read_amp=-1", &spelled_out)
     }

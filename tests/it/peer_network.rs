@@ -555,6 +555,7 @@ async fn a_group_gets_a_leader_though_its_heir_is_dead_and_the_other_replica_is_
         old.transfer(old.term(), heir.id).await.unwrap();
         old.raft.client_write(register(0, 100)).await.expect_err("the lead is given away");
 
+        // Node 3 is `nodes[1]` now that the heir is gone.
         // The old leader does not stand again, and votes for nobody with a shorter log: it has to send the rest first.
         let stored = |node: &Node| node.raft(GROUP).metrics().borrow_watched().last_log_index;
         assert!(stored(&nodes[1]) < stored(&nodes[0]), "node 3 is not behind");
