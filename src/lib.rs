@@ -52,6 +52,7 @@ pub mod store;
 pub mod threads;
 pub mod vital;
 
+use boomerang_rocksdb_build as _;
 pub use boomerang_task as task;
 pub use boomerang_wheel as wheel;
 pub use boomerang_wire as wire;

@@ -23,10 +23,6 @@ use jepsen::run::{self, RunSettings};
 use jepsen::sim::{self, Many};
 use tracing_subscriber::EnvFilter;
 
-/// The server's allocator, for the nodes that are simulated in this process.
-#[global_allocator]
-static MEMORY: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 /// Fault tests of Boomerang: a real cluster under faults, or a simulated one, and checkers that say which promise was broken.
 #[derive(Parser)]
 #[command(
