@@ -1,7 +1,6 @@
 //! A real cluster: up, partitioned, healed, gone; and gone as well when the harness is killed.
 //!
-//! What needs namespaces is skipped with a message where they are not permitted. `BIN` names the folder of the server, if it is
-//! not the one of the tests.
+//! `BIN` overrides the directory of the server binaries.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
@@ -34,12 +33,9 @@ fn recorder() -> Recorder {
     Recorder::new(u64::try_from(began_ms).unwrap(), Since(Instant::now()))
 }
 
-fn settings() -> Option<ClusterSettings> {
-    let binaries = find_binaries();
-    if binaries.is_none() {
-        eprintln!("skipped: no boomerang and boomtool to test with; build them with 'make build'");
-    }
-    binaries.map(|binaries| ClusterSettings { nodes: 3, ..ClusterSettings::new(binaries) })
+fn settings() -> ClusterSettings {
+    let binaries = find_binaries().expect("boomerang and boomtool are missing; run `make build`");
+    ClusterSettings { nodes: 3, ..ClusterSettings::new(binaries) }
 }
 
 /// Waits for what is written into the history.
@@ -58,14 +54,11 @@ async fn leader_after(recorder: &Recorder, term: u64, not: u64) -> (u64, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "ci: needs root"]
 async fn a_leader_that_is_cut_off_is_followed_by_another() {
-    let Some(settings) = settings() else { return };
     let recorder = recorder();
-    let cluster = Cluster::start(settings, recorder.clone()).await.unwrap();
-    let Some(wire) = cluster.wire() else {
-        eprintln!("skipped: no namespaces here");
-        return cluster.stop().await;
-    };
+    let cluster = Cluster::start(settings(), recorder.clone()).await.unwrap();
+    let wire = cluster.wire().expect("this test needs root, for network namespaces");
     let (before, before_term) = leader_after(&recorder, 0, 0).await;
     let host = cluster.node(before).unwrap().host;
     let others: Vec<usize> = cluster.places().filter(|other| *other != host).collect();
@@ -86,9 +79,8 @@ async fn a_leader_that_is_cut_off_is_followed_by_another() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn on_loopback_processes_are_broken_and_networks_are_not() {
-    let Some(settings) = settings() else { return };
     let recorder = recorder();
-    let cluster = Cluster::start(ClusterSettings { loopback: true, ..settings }, recorder.clone()).await.unwrap();
+    let cluster = Cluster::start(ClusterSettings { loopback: true, ..settings() }, recorder.clone()).await.unwrap();
     assert!(!cluster.has_network() && !cluster.has_disks());
     let stop = CancellationToken::new();
     let killed = |what: &What| matches!(what, What::Fault(note) if note.stage == Stage::Begin).then_some(());
@@ -129,49 +121,36 @@ async fn a_node_that_ends_at_the_start_is_named_at_once() {
 
 const TASKS: usize = 300;
 
-/// How many of [`TASKS`] acknowledged ones are there after the power was cut on every machine at once; `None` where it
-/// cannot be cut, or the server cannot be broken.
-async fn left_by_a_blackout(sabotage: &[Fault]) -> Option<usize> {
+/// Number of acknowledged tasks that survive a power loss on all machines at once.
+async fn left_by_a_blackout(sabotage: &[Fault]) -> usize {
     let cluster =
-        Cluster::start(ClusterSettings { sabotage: sabotage.to_vec(), ..settings()? }, recorder()).await.unwrap();
-    if !cluster.has_disks() {
-        eprintln!("skipped: no disks of their own here");
-        cluster.stop().await;
-        return None;
-    }
+        Cluster::start(ClusterSettings { sabotage: sabotage.to_vec(), ..settings() }, recorder()).await.unwrap();
+    assert!(cluster.has_disks(), "this test needs root, for loop devices");
     let tasks = TASKS.to_string();
     let register = ["bench", "register", "--keep", "--quiet", "--connections", "1", "--tasks", &tasks];
     let report = cluster.ok(&register).await.unwrap().lines.pop().unwrap();
     assert_eq!(report["acknowledged"], TASKS);
-    if !sabotage.is_empty() && report["debug_assertions"] != true {
-        eprintln!("skipped: a server without assertions cannot be broken");
-        cluster.stop().await;
-        return None;
-    }
+    assert_eq!(report["debug_assertions"], true, "fault injection needs a build with debug assertions");
     let hosts: Vec<usize> = cluster.places().collect();
     cluster.cut_power(&hosts).await.unwrap();
     fault::heal(&cluster).await.unwrap();
     let left = cluster.ok(&["task", "list", "--all"]).await.unwrap().lines.len();
     cluster.stop().await;
-    Some(left)
+    left
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "ci: needs root"]
 async fn a_blackout_takes_nothing_that_was_synced_and_shows_when_it_was_not() {
-    let Some(left) = left_by_a_blackout(&[]).await else { return };
+    let left = left_by_a_blackout(&[]).await;
     assert_eq!(left, TASKS);
-    let Some(left) = left_by_a_blackout(&[Fault::SkipFsync]).await else { return };
+    let left = left_by_a_blackout(&[Fault::SkipFsync]).await;
     assert!(left < TASKS, "all of {left} are there, and nothing was synced");
 }
 
-/// Not a test: what [`nothing_is_left_of_a_harness_that_is_killed`] kills.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by another test"]
+/// Runs in the child process that the test below kills.
 async fn victim() {
-    if std::env::var_os(VICTIM).is_none() {
-        return;
-    }
-    let cluster = Cluster::start(settings().unwrap(), recorder()).await.unwrap();
+    let cluster = Cluster::start(settings(), recorder()).await.unwrap();
     cluster.pause_node(1).unwrap();
     let pids: Vec<String> = cluster.hosts().iter().filter_map(|view| view.pid).map(|pid| pid.to_string()).collect();
     let run = cluster.logs().parent().unwrap().display();
@@ -179,13 +158,16 @@ async fn victim() {
     std::future::pending::<()>().await;
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "ci: needs root"]
 async fn nothing_is_left_of_a_harness_that_is_killed() {
-    if settings().is_none() {
-        return;
+    if std::env::var_os(VICTIM).is_some() {
+        return Box::pin(victim()).await;
     }
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--ignored", "--exact", "victim", "--nocapture"]).env(VICTIM, "1");
+    command
+        .args(["--ignored", "--exact", "nothing_is_left_of_a_harness_that_is_killed", "--nocapture"])
+        .env(VICTIM, "1");
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
     let said = lines.filter_map(|line| line.strip_prefix("victim ").map(str::to_owned)).next();

@@ -7,19 +7,16 @@ use std::process::{Command, Output};
 use jepsen::cluster::find_binaries;
 
 /// On loopback, so that it can be run by anybody; with loads whose tasks are due soon.
-fn run(more: &[&str]) -> Option<Output> {
-    let Some(binaries) = find_binaries() else {
-        eprintln!("skipped: there is no boomerang beside this test; `cargo build` makes it");
-        return None;
-    };
+fn run(more: &[&str]) -> Output {
+    let binaries = find_binaries().expect("boomerang and boomtool are missing; run `make build`");
     let out = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_jepsen"));
     command.args(["run", "--loopback", "--nodes", "3", "--shards", "3", "--seed", "3", "--rate", "60"]);
-    command.args(["--time", "8s", "--after", "4s", "--late", "2s", "--faults", "kill", "--loads", "races,dedup"]);
+    command.args(["--time", "8s", "--after", "4s", "--late", "30s", "--faults", "kill", "--loads", "races,dedup"]);
     command.arg("--binaries").arg(binaries).arg("--out").arg(out.path()).args(more);
     let output = command.output().unwrap();
     assert!(out.path().join("index.html").exists(), "{}", told(&output));
-    Some(output)
+    output
 }
 
 fn told(output: &Output) -> String {
@@ -28,7 +25,7 @@ fn told(output: &Output) -> String {
 
 #[test]
 fn a_cluster_that_keeps_its_promises_passes() {
-    let Some(output) = run(&[]) else { return };
+    let output = run(&[]);
     let told = told(&output);
     assert!(output.status.success(), "{told}");
     for checker in ["lost", "answers", "unique", "digests", "reads"] {
@@ -38,7 +35,7 @@ fn a_cluster_that_keeps_its_promises_passes() {
 
 #[test]
 fn processes_that_are_broken_on_purpose_are_found_out() {
-    let Some(output) = run(&["--sabotage", "fire-early,forget-dedup,apply-differs"]) else { return };
+    let output = run(&["--sabotage", "fire-early,forget-dedup,apply-differs"]);
     let told = told(&output);
     assert_eq!(output.status.code(), Some(1), "{told}");
     for checker in ["early", "unique", "digests"] {

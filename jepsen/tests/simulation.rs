@@ -48,10 +48,6 @@ fn a_seed_gives_the_same_history_again_and_another_gives_another() {
     assert!(Plan::of(1).moves && !Plan::of(6).moves);
     let first = [1, 6].map(|seed| run(seed, &Plan::of(seed)));
     assert_ne!(first[0].hash(), first[1].hash());
-    if !cfg!(tokio_unstable) {
-        // It wakes in an order of its own, see `jepsen::sim`.
-        return eprintln!("SKIPPED: tokio is built without its seed");
-    }
     first.iter().for_each(assert_repeats);
 }
 
@@ -128,9 +124,8 @@ fn timetables_and_workflows_keep_their_promises() {
     for (checker, name) in needed {
         assert!(outcomes.iter().any(|outcome| count(outcome, checker, name) > 0), "{checker} counts no {name}");
     }
-    if cfg!(tokio_unstable) {
-        assert_eq!(run(FLOWS_SEED, &Plan::of(FLOWS_SEED)).hash(), outcomes[0].hash(), "a seed repeats its history");
-    }
+
+    assert_eq!(run(FLOWS_SEED, &Plan::of(FLOWS_SEED)).hash(), outcomes[0].hash(), "a seed repeats its history");
 }
 
 #[test]

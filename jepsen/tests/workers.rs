@@ -39,11 +39,8 @@ struct Trial {
 }
 
 impl Trial {
-    async fn start(fault: Option<Fault>, flags: &[&str]) -> Option<Self> {
-        let Some(binaries) = find_binaries() else {
-            eprintln!("skipped: there is no boomerang beside this test; `cargo build` makes it");
-            return None;
-        };
+    async fn start(fault: Option<Fault>, flags: &[&str]) -> Self {
+        let binaries = find_binaries().expect("boomerang and boomtool are missing; run `make build`");
         let (folder, address) = (tempfile::tempdir().unwrap(), OwnAddress::take().unwrap().keep().to_string());
         let mut command = Command::new(binaries.join("boomerang"));
         without_settings(&mut command);
@@ -60,7 +57,7 @@ impl Trial {
         let settings = LoadSettings { loads: vec![WORKERS.to_owned()], seed: 1, rate: 160 };
         let recorder = jepsen::run::recorder();
         let load = Box::pin(Load::start(&target, &settings, recorder.clone())).await.unwrap();
-        Some(Self { load, recorder, node, command, folder })
+        Self { load, recorder, node, command, folder }
     }
 
     /// Kills the node when a worker has just got the job of a task, and starts it again.
@@ -120,7 +117,7 @@ fn objects(verdict: &Verdict) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sound_node_passes_though_it_is_killed() {
-    let Some(mut trial) = Trial::start(None, &[]).await else { return };
+    let mut trial = Trial::start(None, &[]).await;
     for (checker, count) in
         [("stale", "stale_finishes"), ("leases", "extended"), ("order", "pairs"), ("results", "results_read")]
     {
@@ -137,7 +134,7 @@ async fn a_sound_node_passes_though_it_is_killed() {
 async fn whatever_is_broken_on_purpose_is_found() {
     // Side by side: they mostly wait for leases to run out.
     let trials = BROKEN.into_iter().map(|(fault, checker)| async move {
-        let Some(trial) = Trial::start(Some(fault), &[]).await else { return };
+        let trial = Trial::start(Some(fault), &[]).await;
         trial.until(checker, fault.name(), objects).await;
     });
     join_all(trials).await;
@@ -145,7 +142,7 @@ async fn whatever_is_broken_on_purpose_is_found() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hand_over_that_is_not_recognised_after_a_restart_is_found() {
-    let Some(mut trial) = Trial::start(Some(Fault::ForgetDedup), &[]).await else { return };
+    let mut trial = Trial::start(Some(Fault::ForgetDedup), &[]).await;
     let doubled = async {
         loop {
             trial.restart_during_a_hand_over().await;
@@ -159,7 +156,7 @@ async fn a_hand_over_that_is_not_recognised_after_a_restart_is_found() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_writes_an_older_format_gets_no_jobs() {
-    let Some(mut trial) = Trial::start(None, &["--test-format", "8"]).await else { return };
+    let mut trial = Trial::start(None, &["--test-format", "8"]).await;
     assert_eq!(trial.load.left_out(), ["workers"], "workers were started without queues");
     trial.load.stop().await;
     Box::pin(trial.load.account(WITHIN)).await.unwrap();

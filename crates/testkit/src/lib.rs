@@ -8,6 +8,7 @@
 //! - [`allow_many_files`]: for a test that opens thousands of sockets
 //! - [`page()`]: a look at what a process shows by HTTP
 //! - [`seed`]: where chance comes from in tests
+//! - [`assert_timing!`]: speed limits, enforced by the nightly tier
 
 mod address;
 mod certs;
@@ -17,6 +18,7 @@ mod page;
 mod process;
 mod run;
 pub mod seed;
+mod timing;
 
 pub use address::OwnAddress;
 pub use certs::Certs;
@@ -26,3 +28,4 @@ pub use page::page;
 pub use process::{Cause, Handle, NotReady, Process, Started, all_started, log_end, without_settings};
 pub use run::{Ended, blocking, run};
 pub use rustix::process::Signal;
+pub use timing::timing_enforced;
