@@ -315,6 +315,18 @@ mod tests {
     }
 
     #[test]
+    fn callback_retry_window_sets_attempts() {
+        let with = |window: &str| build(&format!("--callback-retry-window {window}"));
+        for (window, attempts) in [("0s", 1), ("15s", 5), ("16s", 6), ("24h", 36), ("30d", 732)] {
+            assert_eq!(with(window).unwrap().server.callback_retry.attempts_max, attempts, "{window}");
+        }
+        for window in ["31d", "soon"] {
+            let error = with(window).unwrap_err().to_string();
+            assert!(error.starts_with("--callback-retry-window: "), "{error}");
+        }
+    }
+
+    #[test]
     fn flags_win_over_the_file_and_the_file_over_defaults() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("boomerang.toml");

@@ -308,7 +308,10 @@ async fn verdict(place: &str, response: Response<Incoming>, deadline: Instant) -
         let _ = write!(text, ": {said}");
     }
     let mut failure = Failure::new(FailureClass::BadStatus, text);
-    failure.retry_after_ms = retry_after_ms;
+    failure.retry_after_ms = match status {
+        StatusCode::GONE => Some(Failure::RETRY_NEVER),
+        _ => retry_after_ms.map(|delay_ms| delay_ms.min(Failure::RETRY_NEVER - 1)),
+    };
     Err(failure)
 }
 

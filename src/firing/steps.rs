@@ -189,7 +189,7 @@ impl EventsOfAttempt {
         let Self { owner, subject, details, is_last } = self;
         let (what, failure) = match outcome {
             Outcome::Acknowledged | Outcome::Answered(_) => (What::Acknowledged, String::new()),
-            Outcome::Failed(failure) if is_last => (What::Dead, failure.to_string()),
+            Outcome::Failed(failure) if is_last || failure.is_final() => (What::Dead, failure.to_string()),
             Outcome::Failed(failure) => (What::Retried, failure.to_string()),
         };
         events.tell(now_ms, what, owner, subject, Details { failure, ..details });

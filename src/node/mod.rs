@@ -366,6 +366,7 @@ impl Node {
             keyring,
             metrics: metrics.clone(),
             limits: settings.server.limits,
+            callback_retry: settings.server.callback_retry,
             quotas,
             work: queues,
             notices,

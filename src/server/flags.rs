@@ -19,7 +19,7 @@ use super::tls::TlsSettings;
 use crate::certs::files::{PemFile, TlsFiles};
 use crate::flags::{WrongFlag, duration_ms, within, wrong};
 use crate::sealing::Keyring;
-use crate::task::Limits;
+use crate::task::{Limits, Retry};
 
 const SESSION_DEFAULT: Duration = Duration::from_secs(30 * 60);
 /// Sessions of a node at a time.
@@ -27,6 +27,8 @@ const SESSIONS_MAX: usize = 100_000;
 /// A frame must be able to carry what the protocol needs besides a payload.
 const FRAME_BYTES_MIN: usize = 4 * 1024;
 const FRAME_BYTES_MOST: usize = 64 * 1024 * 1024;
+/// Stays below the limit of 1,000 attempts at one attempt per hour.
+const RETRY_WINDOW_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Clients")]
@@ -91,6 +93,10 @@ pub struct ServerFlags {
     /// Shortest interval of a recurring task, unless an administrator has set another for its client [default: 100ms]
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_INTERVAL_MIN")]
     pub interval_min: Option<String>,
+    /// How long to retry a callback that has no retry policy, from 0s (no retries) to 30d. Applies
+    /// to new tasks and workflow runs [default: 24h]
+    #[arg(long, value_name = "DURATION", env = "BOOMERANG_CALLBACK_RETRY_WINDOW")]
+    pub callback_retry_window: Option<String>,
     /// Largest payload, in bytes [default: 524288]
     #[arg(long, value_name = "BYTES", env = "BOOMERANG_PAYLOAD_MAX")]
     pub payload_max: Option<usize>,
@@ -122,6 +128,7 @@ pub struct ServerSettings {
     pub session_lifetime_ms: u64,
     pub sessions_max: usize,
     pub limits: Limits,
+    pub callback_retry: Retry,
     pub tcp: TcpSettings,
     /// Somebody has said how many connections there may be: so many, or none.
     pub connections_are_given: bool,
@@ -208,6 +215,7 @@ impl ServerFlags {
             session_lifetime_ms,
             sessions_max: SESSIONS_MAX,
             limits,
+            callback_retry: callback_retry(self.callback_retry_window.as_deref())?,
             tcp,
             connections_are_given: self.connections_max.is_some(),
             tls,
@@ -224,6 +232,15 @@ impl ServerFlags {
             keyring,
         })
     }
+}
+
+fn callback_retry(window: Option<&str>) -> Result<Retry, WrongFlag> {
+    const FLAG: &str = "--callback-retry-window";
+    let Some(window_ms) = duration_ms(FLAG, window)? else { return Ok(Retry::CALLBACK) };
+    if window_ms > RETRY_WINDOW_MS_MAX {
+        return Err(wrong(FLAG, "is too long; use a duration from 0s (no retries) to 30d"));
+    }
+    Ok(Retry::CALLBACK.spanning(window_ms))
 }
 
 fn origin(text: &str) -> Result<HeaderValue, WrongFlag> {

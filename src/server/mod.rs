@@ -65,7 +65,7 @@ use crate::propose::{Dispatches, Proposer};
 use crate::sealing::Keyring;
 use crate::store::Store;
 use crate::store::format::Format;
-use crate::task::{GroupId, Limits, Policy, Slot, Slots};
+use crate::task::{GroupId, Limits, Policy, Retry, Slot, Slots};
 use crate::wire::convert::policy_over;
 use crate::wire::problems::Code;
 use crate::wire::proto::boomerang_envelope::Payload;
@@ -111,6 +111,8 @@ pub struct Service {
     pub throttle: Throttle,
     pub metrics: Arc<Metrics>,
     pub limits: Limits,
+    /// Default for callbacks. It is copied into proposals, so nodes may have different values.
+    pub callback_retry: Retry,
     pub quotas: Arc<Quotas>,
     pub work: Arc<work::Work>,
     /// What the operators of a namespace are to be told.

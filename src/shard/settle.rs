@@ -35,7 +35,7 @@ impl Shard<'_, '_> {
                 let policy = self.policy(task.policy)?;
                 let random = spread(id, occurrence, attempt.into());
                 let next = policy.retry.next_due(attempt, self.meta.now_ms, failure.retry_after_ms, random);
-                if let Some(due_ms) = next {
+                if let Some(due_ms) = next.filter(|_| !failure.is_final()) {
                     // Strictly later, so that a retry is never due at an instant that has been dispatched.
                     let due_ms =
                         if at.is_paused() { NEVER } else { due_ms.max(at.due_ms.saturating_add(1)).min(NEVER - 1) };

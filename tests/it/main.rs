@@ -33,6 +33,7 @@ mod peer_network;
 mod placement;
 mod quotas;
 mod rest;
+mod retries;
 mod routing;
 mod scenarios;
 mod slots;

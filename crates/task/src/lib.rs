@@ -17,9 +17,9 @@
 //!
 //! let callback = Callback::from_url("http://shop:8080/due").expect("a scheme that is known").unwrap();
 //! assert_eq!(callback.endpoint.as_str(), "http://shop:8080/due");
-//! // Five tries: the pauses after the first four.
-//! let again = (1..=5).map(|attempt| Retry::default().next_due(attempt, 0, None, 0));
-//! assert_eq!(again.collect::<Vec<_>>(), [Some(1_000), Some(2_000), Some(4_000), Some(8_000), None]);
+//! // Delays after the first four attempts, without jitter.
+//! let again = (1..=4).map(|attempt| Retry::CALLBACK.next_due(attempt, 0, None, 0));
+//! assert_eq!(again.collect::<Vec<_>>(), [Some(1_000), Some(2_000), Some(4_000), Some(8_000)]);
 //! ```
 
 #![warn(missing_docs)]

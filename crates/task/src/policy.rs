@@ -15,6 +15,8 @@ use super::{InstantMs, Invalid, QueueName, WorkflowName};
 const ENDPOINT_BYTES_MAX: usize = 2048;
 const ENVELOPE_SUFFIX: &str = "#envelope";
 const ATTEMPTS_MAX: u32 = 1_000;
+/// Lets even a frequently recurring callback survive a short restart of its receiver.
+const RECURRING_ATTEMPTS_MIN: u32 = 5;
 /// No pause between two attempts is longer than this.
 const RETRY_INTERVAL_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
 
@@ -322,6 +324,60 @@ pub struct Retry {
 }
 
 impl Retry {
+    /// The built-in default for callbacks. Jitter only lengthens delays, so the last attempt comes
+    /// at least 24 hours after the first.
+    pub const CALLBACK: Self = Self {
+        attempts_max: 36,
+        backoff: Backoff::Exponential,
+        interval_ms: 1_000,
+        interval_max_ms: 3_600_000,
+        jitter_percent: 20,
+    };
+
+    /// Marks a client, session or step without a retry policy. It is replaced by a default when a
+    /// task or run is created. It fails validation, so no request can contain it.
+    ///
+    /// Do not change it: it is stored with clients and hashed for idempotency keys. Older releases
+    /// execute it like [`Retry::default`].
+    pub const UNSET: Self = Self {
+        attempts_max: 5,
+        backoff: Backoff::Exponential,
+        interval_ms: 1_000,
+        interval_max_ms: u64::MAX,
+        jitter_percent: 0,
+    };
+
+    /// Jitter for a callback policy that omits it. Fixed delays stay exact.
+    pub fn callback_jitter_percent(backoff: Backoff) -> u8 {
+        match backoff {
+            Backoff::Fixed => 0,
+            Backoff::Exponential => Self::CALLBACK.jitter_percent,
+        }
+    }
+
+    /// The same backoff with the fewest attempts (up to 1,000) that span at least `window_ms`.
+    pub fn spanning(self, window_ms: u64) -> Self {
+        let longest = Self { attempts_max: ATTEMPTS_MAX, ..self };
+        Self { attempts_max: (longest.attempts_before(window_ms, 0) + 1).min(ATTEMPTS_MAX), ..self }
+    }
+
+    /// Drops the attempts that could be due `interval_ms` or more after the first one, except for
+    /// the first five.
+    pub fn limited_to_interval(self, interval_ms: u64) -> Self {
+        let attempts = self.attempts_before(interval_ms, u64::MAX).max(RECURRING_ATTEMPTS_MIN);
+        Self { attempts_max: attempts.min(self.attempts_max), ..self }
+    }
+
+    /// Counts the attempts due before `end_ms` if the first is due at 0 and each fails instantly.
+    fn attempts_before(&self, end_ms: u64, random: u64) -> u32 {
+        let (mut attempts, mut next) = (0, Some(0));
+        while let Some(due_ms) = next.filter(|due_ms| *due_ms < end_ms) {
+            attempts += 1;
+            next = self.next_due(attempts, due_ms, None, random);
+        }
+        attempts
+    }
+
     /// Refuses what is out of range, by the name of the field.
     pub fn validate(&self) -> Result<(), Invalid> {
         if self.attempts_max == 0 || self.attempts_max > ATTEMPTS_MAX {
@@ -374,7 +430,8 @@ impl Retry {
 }
 
 impl Default for Retry {
-    /// Five tries over about fifteen seconds: rides out a restart of the receiver.
+    /// Five attempts in 15 seconds, for tasks that target a queue or a workflow. Callbacks use
+    /// [`Retry::CALLBACK`].
     fn default() -> Self {
         Self {
             attempts_max: 5,
@@ -407,6 +464,17 @@ const COPY_RETRY: Retry = Retry {
 };
 
 impl Policy {
+    /// The retry policy, or the default for this kind of target if it is [`Retry::UNSET`].
+    pub fn effective_retry(&self, callback_default: Retry) -> Retry {
+        if self.retry != Retry::UNSET {
+            self.retry
+        } else if self.callback.is_long() {
+            Retry::default()
+        } else {
+            callback_default
+        }
+    }
+
     /// How the copy of a dead letter travels, if its destination is a URL.
     pub fn for_copy(&self) -> Option<Policy> {
         let mut callback = Callback::from_url(self.dead_letter.as_deref()?)?.ok()?;
@@ -523,6 +591,37 @@ mod tests {
         };
         assert_eq!(policy("tcp://h:1").id(), policy("h:1").id());
         assert_ne!(policy("h:2").id(), policy("h:1").id());
+    }
+
+    /// Time from the first attempt to the last.
+    fn span_ms(retry: Retry, random: u64) -> u64 {
+        (1..).map_while(|attempt| retry.next_due(attempt, 0, None, random)).sum()
+    }
+
+    #[test]
+    fn callback_default_spans_a_day_with_any_jitter() {
+        let day_ms = 86_400_000;
+        assert!(span_ms(Retry::CALLBACK, 0) >= day_ms);
+        assert!(span_ms(Retry::CALLBACK, u64::MAX) > span_ms(Retry::CALLBACK, 0));
+        assert_eq!(Retry::CALLBACK.spanning(day_ms), Retry::CALLBACK);
+        assert!(span_ms(Retry::CALLBACK.spanning(30 * day_ms), 0) >= 30 * day_ms);
+    }
+
+    #[test]
+    fn recurring_retries_end_before_the_next_occurrence() {
+        // At 35 s, a sixth attempt would fit only without jitter.
+        for (interval_ms, attempts) in [(35_000, 5), (60_000, 6), (3_600_000, 12), (86_400_000, 31), (u64::MAX, 36)] {
+            let retry = Retry::CALLBACK.limited_to_interval(interval_ms);
+            assert_eq!(retry.attempts_max, attempts);
+            assert!(span_ms(retry, u64::MAX) < interval_ms);
+        }
+        assert_eq!(Retry::CALLBACK.limited_to_interval(100).attempts_max, 5);
+        assert_eq!(Retry::CALLBACK.spanning(0).limited_to_interval(100).attempts_max, 1);
+    }
+
+    #[test]
+    fn unset_retry_cannot_be_requested() {
+        assert!(Retry::UNSET.validate().is_err());
     }
 
     #[test]

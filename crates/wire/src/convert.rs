@@ -276,6 +276,7 @@ pub fn dead_letter_from(message: &proto::DlqPolicy) -> Result<Option<String>, In
 }
 
 /// The settings a message carries, each over the default that was there before it.
+/// The retry policy is [`Retry::UNSET`] if neither has one.
 pub fn policy_over(
     defaults: Option<&Policy>,
     callback: Option<&proto::CallbackConfig>,
@@ -290,7 +291,7 @@ pub fn policy_over(
         // Without a receiver there is nothing the other settings could apply to.
         (None, None) => return Ok(None),
     };
-    let retry = retry.or_else(|| defaults.map(|defaults| defaults.retry)).unwrap_or_default();
+    let retry = retry.or_else(|| defaults.map(|defaults| defaults.retry)).unwrap_or(Retry::UNSET);
     let dead_letter = dead_letter.unwrap_or_else(|| defaults.and_then(|defaults| defaults.dead_letter.clone()));
     Ok(Some(Policy { callback, retry, dead_letter }))
 }

@@ -23,6 +23,7 @@ use boomerang::server::routing::Router;
 use boomerang::server::task_jobs::TaskJobs;
 use boomerang::server::work::Work;
 use boomerang::store::Store;
+use boomerang::task::Retry;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -65,6 +66,7 @@ impl Serving {
             throttle: Default::default(),
             metrics: Arc::new(Metrics::new()),
             limits: Default::default(),
+            callback_retry: Retry::CALLBACK,
             quotas,
             work,
             notices: Arc::default(),

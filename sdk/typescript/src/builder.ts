@@ -23,7 +23,7 @@ export interface Work
   /** `{}`: waits for `completeStep` with the token that another step hands out as `{{steps.ID.token}}`. */
   token?: Record<string, never>;
   approval?: { prompt?: string; approvers?: readonly string[] };
-  /** One attempt unless given. */
+  /** Default: the server's policy (24 hours) for a callback, otherwise a single attempt. */
   retry?: Retry;
   /** Of one attempt, or of the wait. */
   timeout?: Duration;

@@ -35,7 +35,7 @@ export interface Retry {
   interval?: Duration;
   /** No pause is longer; an hour unless it is said. */
   intervalMax?: Duration;
-  /** Lengthens each pause by a random part of it, up to so many percent. */
+  /** Maximum random increase of a delay. Default: 20 for exponential callback retries, else 0. */
   jitterPercent?: number;
 }
 
@@ -100,7 +100,7 @@ export interface ScheduleOptions {
   overlap?: boolean;
   /** Where it goes; needed unless the client is registered with one. */
   callback?: Callback;
-  /** One attempt, unless this or the client's registration says otherwise. */
+  /** Default: the client's policy, else the server's (24 h for a callback, less if it recurs). */
   retry?: Retry;
   /** A URL that gets a copy when every attempt has failed. */
   deadLetters?: string;

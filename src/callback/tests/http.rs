@@ -254,6 +254,20 @@ async fn a_receiver_may_ask_for_a_pause() {
 }
 
 #[tokio::test]
+async fn only_410_is_final() {
+    let callbacks = sockets(settings());
+    let (address, _seen) = receiver(|seen| {
+        let status: StatusCode = seen.path[1..].parse().unwrap();
+        (status, [("retry-after", u64::MAX.to_string())]).into_response()
+    })
+    .await;
+    for path in ["/404", "/410", "/503"] {
+        let failure = assert_failed(once(&callbacks, &hook(address, path)).await, FailureClass::BadStatus, &[]);
+        assert_eq!(failure.is_final(), path == "/410", "{path}");
+    }
+}
+
+#[tokio::test]
 async fn a_redirect_is_followed_only_when_that_is_wanted() {
     let callbacks = sockets(settings());
     let (there, mut arrived) = receiver(|_| StatusCode::OK.into_response()).await;

@@ -31,7 +31,7 @@ fn list(service: &Service, session: &Session, request: &ListClientsRequest) -> R
     let (clients, last) = page(service, (from, until), page_limit(request.limit), |key, value| {
         let row: ClientRow = codec::decode(value)?;
         let is_seen = within.is_none_or(|namespace| !row.grants.roles_in(namespace).is_empty());
-        is_seen.then(|| Ok(shown(name(key)?, &row, shown_grants(&row.grants, &names, within)))).transpose()
+        is_seen.then(|| Ok(shown(service, name(key)?, &row, shown_grants(&row.grants, &names, within)))).transpose()
     })?;
     let next_token = last.map(|key| name(&key)).transpose()?.unwrap_or_default();
     Ok(ListClientsResponse { clients, next_token, ..Default::default() })
@@ -44,7 +44,7 @@ fn name(key: &[u8]) -> Result<String, StoreError> {
     }
 }
 
-fn shown(client_id: String, row: &ClientRow, roles: Vec<String>) -> ClientDetails {
+fn shown(service: &Service, client_id: String, row: &ClientRow, roles: Vec<String>) -> ClientDetails {
     let ClientRow { number, password_hash: _, grants: _, policy, limits, since_ms, api_keys } = row;
     ClientDetails {
         client_id,
@@ -58,7 +58,7 @@ fn shown(client_id: String, row: &ClientRow, roles: Vec<String>) -> ClientDetail
             interval_min_ms: limits.interval_min_ms.unwrap_or_default(),
         }),
         callback: policy.as_ref().map(|policy| callback_shown(&policy.callback)),
-        retry: policy.as_ref().map(|policy| retry_to(&policy.retry)),
+        retry: policy.as_ref().map(|policy| retry_to(&policy.effective_retry(service.callback_retry))),
         dlq: policy.as_ref().and_then(|policy| policy.dead_letter.as_deref()).map(dead_letter_shown),
     }
 }

@@ -55,7 +55,8 @@ async fn put(service: &Service, session: &Session, request: NamespaceRequest) ->
 /// Where operators are told of dead letters and missed occurrences, from now on; `None` is nowhere.
 fn told(service: &Service, notices: &proto::Notices) -> Result<Option<Policy>, Problem> {
     since(service, Format::QUOTAS)?;
-    service.policy_over(None, notices.callback.as_ref(), notices.retry.as_ref(), None)
+    let policy = service.policy_over(None, notices.callback.as_ref(), notices.retry.as_ref(), None)?;
+    Ok(policy.map(|policy| Policy { retry: policy.effective_retry(service.callback_retry), ..policy }))
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use crate::store::codec::write_fields;
 use crate::store::format::Format;
 use crate::store::rows::Schedule;
 use crate::store::timetable_rows::{Timed, Timing};
-use crate::task::{DedupHash, Due, GroupId, Invalid, Limited, PolicyId, SLOTS, Tags};
+use crate::task::{DedupHash, Due, GroupId, Invalid, Limited, PolicyId, Retry, SLOTS, Tags};
 use crate::wire::convert::{headers_from, recurrence_from};
 use crate::wire::problems::Code;
 use crate::wire::proto::{Headers, Origin, RegistrationResponse, Task};
@@ -185,7 +185,7 @@ pub(super) async fn register(
     };
     // Only now is the size of a timetable known, with the schedules that it excludes.
     let mut timetable_room = None;
-    if let (Some((timed, _)), None) = (&planned, &lack) {
+    if let (Some((timed, ..)), None) = (&planned, &lack) {
         match service.quotas.room(service, session.caller.owner, 0, timed.counted_bytes()).boxed().await.whole() {
             Ok(given) => timetable_room = Some(Box::new(given)),
             Err(lacking) if may_be_stored => lack = Some(lacking),
@@ -252,7 +252,7 @@ pub(super) async fn register(
             Err(refused) => Err(refused.into()),
         });
     };
-    let rider = planned.map(|(timed, timing)| Rider::Timetable(timed, timing));
+    let rider = planned.map(|(timed, timing, _)| Rider::Timetable(timed, timing));
     admission.put_new(group, ask.with(rider), Box::new(reply));
 }
 
@@ -262,13 +262,13 @@ fn registration(
     task: &mut Task,
     place: Place,
     without_room: bool,
-    planned: Option<&(Box<Timed>, Timing)>,
+    planned: Option<&(Box<Timed>, Timing, Option<u64>)>,
 ) -> Result<(GroupId, Ask), Problem> {
     let limits = service.limits.with(session.limits);
     limits.check_payload(task.payload.len())?;
     limits.check_interval(task.repeat_interval_ms)?;
     let due = due(service, session, Some(task.delay_ms).filter(|delay| *delay > 0), task.due_ms)?;
-    let due = planned.map(|(_, timing)| Due::At(timing.start_ms())).or(due);
+    let due = planned.map(|(_, timing, _)| Due::At(timing.start_ms())).or(due);
     let recurrence = recurrence_from(task.repeat_interval_ms, task.recurrence.as_ref())?;
     // Or when the one before would have been.
     let goes_on = task.schedule && due.is_none();
@@ -286,7 +286,7 @@ fn registration(
     } else {
         session.policy.clone()
     };
-    let policy = policy.ok_or_else(|| {
+    let mut policy = policy.ok_or_else(|| {
         Invalid::new(
             "callback: neither the task, nor the session, nor the client has one; give it with the task or in the \
              handshake, or register the client with one",
@@ -311,7 +311,7 @@ fn registration(
         let name = DedupHash::of_schedule(session.caller.owner, &task.name)?;
         group = service.slots().group_of(name.slot());
         let mut definition = definition(task, &tags, policy.id());
-        if let Some((timed, _)) = planned {
+        if let Some((timed, ..)) = planned {
             // It is another one when a schedule that it excludes has changed.
             let mut said = definition.to_vec();
             write_fields(&timed.excluded, &mut said);
@@ -335,6 +335,17 @@ fn registration(
         let said = *definition(task, &tags, policy.id()).first_chunk().expect("it is longer");
         dedup = Some((hash, ttl_ms, said));
         group = service.slots().group_of(hash.slot());
+    }
+    // The hashes above exclude the default, so a repeated request matches on a node with another
+    // --callback-retry-window.
+    if policy.retry == Retry::UNSET {
+        let gap_ms = match planned {
+            Some((_, _, gap_ms)) => *gap_ms,
+            None => recurrence.filter(|every| every.count != Some(1)).map(|every| every.interval_ms),
+        };
+        let default = service.callback_retry;
+        let retry = policy.effective_retry(gap_ms.map_or(default, |gap_ms| default.limited_to_interval(gap_ms)));
+        Arc::make_mut(&mut policy).retry = retry;
     }
     let tags = (!tags.is_empty()).then_some(tags);
     let (owner, client) = (session.caller.owner, session.caller.client.clone());

@@ -60,7 +60,7 @@ use crate::store::writer::Writer;
 use crate::task::locks::Mutex;
 use crate::task::{
     ClientId, ClientLimits, ClientNumber, Delivery, Failure, FailureClass, Grants, GroupId, InstantMs, Limits,
-    NamespaceId, Owner, Partition, Role, ShardId, Slot, SlotSet, Slots, TaskId,
+    NamespaceId, Owner, Partition, Retry, Role, ShardId, Slot, SlotSet, Slots, TaskId,
 };
 use crate::wire::convert::policy_over;
 use crate::wire::peer::requests_server::{Requests, RequestsServer};
@@ -367,6 +367,7 @@ impl Rig {
             tokens,
             metrics,
             limits: Limits::default(),
+            callback_retry: Retry::CALLBACK,
             quotas,
             work,
             notices,

@@ -35,12 +35,13 @@ const BACKFILLED_MAX: u32 = 100_000;
 /// Rounds of a few milliseconds each in which the instants of a backfill are counted.
 const COUNTS_MAX: usize = 64;
 
-/// The timetable of a new task, and its first plan.
+/// The timetable of a new task, its first plan, and the shortest gap between its occurrences in
+/// milliseconds (`None` if it has only one).
 pub(super) async fn first_plan(
     service: &Arc<Service>,
     session: &Session,
     task: &Task,
-) -> Result<Option<(Box<Timed>, Timing)>, Problem> {
+) -> Result<Option<(Box<Timed>, Timing, Option<u64>)>, Problem> {
     let Some(timetable) = timetable_of(task)? else { return Ok(None) };
     since(service, Format::TIMETABLES)?;
     // A batch may hold a thousand costly ones.
@@ -62,11 +63,13 @@ pub(super) async fn first_plan(
     let due_ms = service.proposer.calendar().in_turn(is_costly, || compiled.first(now_ms)).await?;
     let least = limits.interval_min_ms;
     limits.check_due(due_ms, now_ms)?;
-    if let Some(apart_ms) = compiled.interval_min_ms(now_ms).filter(|apart_ms| *apart_ms < least) {
+    let gap_ms = compiled.interval_min_ms(now_ms);
+    if let Some(apart_ms) = gap_ms.filter(|apart_ms| *apart_ms < least) {
         return Err(Problem::invalid(format!("timetable: has instants {apart_ms} ms apart, the least is {least} ms")));
     }
     let next = planned(&timed.own.timetable, &compiled, due_ms, now_ms);
-    Ok(Some((Box::new(timed), Timing { next, revision, ..Timing::after(now_ms) })))
+    let gap_ms = gap_ms.filter(|_| timed.left_from(1) > 0);
+    Ok(Some((Box::new(timed), Timing { next, revision, ..Timing::after(now_ms) }, gap_ms)))
 }
 
 fn stored_schedule(service: &Service, owner: Owner, name: &str) -> Result<Option<TaskRow>, Problem> {

@@ -160,8 +160,8 @@ pub(super) async fn put_client(
         client_id: name,
         password: client.password,
         is_admin: false,
+        retry: client.retry.map(|retry| retry.into_message_for(client.callback.as_ref())).transpose()?,
         callback: client.callback.map(Callback::into_message).transpose()?,
-        retry: client.retry.map(Retry::into_message).transpose()?,
         dlq: dead_letters_to(client.dead_letters),
         limits: Some(client.limits.into_message()),
         roles: client.roles,
@@ -422,8 +422,8 @@ struct Notices {
 impl Notices {
     fn into_message(self) -> Result<proto::Notices, Failure> {
         Ok(proto::Notices {
+            retry: self.retry.map(|retry| retry.into_message_for(self.callback.as_ref())).transpose()?,
             callback: self.callback.map(Callback::into_message).transpose()?,
-            retry: self.retry.map(Retry::into_message).transpose()?,
         })
     }
 }

@@ -69,6 +69,7 @@ pub(super) struct NewTask {
     pub until: Option<Instant>,
     /// Where it goes; what the client is registered with, unless it is said
     pub callback: Option<Callback>,
+    /// Default: the client's policy, else the server's (24 hours for a callback, less if it recurs)
     pub retry: Option<Retry>,
     /// A URL that gets a copy when every attempt has failed
     pub dead_letters: Option<String>,
@@ -172,8 +173,8 @@ impl NewTask {
             dedup_ttl_ms: self.idempotency_ttl.map_or(0, |ttl| ttl.0),
             name: self.name.unwrap_or_default(),
             labels: self.labels.into_iter().collect(),
+            retry: self.retry.map(|retry| retry.into_message_for(self.callback.as_ref())).transpose()?,
             callback: self.callback.map(Callback::into_message).transpose()?,
-            retry: self.retry.map(Retry::into_message).transpose()?,
             dlq: dead_letters_to(self.dead_letters),
             origin: None,
             schedule: false,

@@ -54,10 +54,10 @@ pub(super) struct Retry {
     /// No pause is longer; an hour unless it is said
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_max: Option<Span>,
-    /// Lengthens each pause by a random part of it, up to so many percent
-    #[serde(default)]
-    #[schema(maximum = 100)]
-    pub jitter_percent: u32,
+    /// Maximum random increase of each delay. Default: 20 for exponential callback retries, else 0
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(maximum = 100, nullable = false)]
+    pub jitter_percent: Option<u32>,
 }
 
 fn a_second() -> Span {
@@ -119,14 +119,25 @@ impl Retry {
     /// With pauses that grow from a second on.
     pub fn growing(attempts: u32) -> Self {
         let (backoff, interval) = (Backoff::default(), a_second());
-        Self { attempts, backoff, interval, interval_max: None, jitter_percent: 0 }
+        Self { attempts, backoff, interval, interval_max: None, jitter_percent: None }
+    }
+
+    /// Like [`Retry::into_message`], with the default jitter of callbacks unless `target` is a
+    /// queue or a workflow.
+    pub fn into_message_for(mut self, target: Option<&Callback>) -> Result<RetryPolicy, Failure> {
+        let target = target.and_then(|target| task::Callback::from_url(&target.url)?.ok());
+        if matches!(self.backoff, Backoff::Exponential) && target.is_none_or(|target| !target.is_long()) {
+            self.jitter_percent.get_or_insert(task::Retry::CALLBACK.jitter_percent.into());
+        }
+        self.into_message()
     }
 
     pub fn into_message(self) -> Result<RetryPolicy, Failure> {
         if self.attempts == 0 {
             return Err(Failure::invalid("retry.attempts: must be at least 1"));
         }
-        if self.jitter_percent > 100 {
+        let jitter_percent = self.jitter_percent.unwrap_or(0);
+        if jitter_percent > 100 {
             return Err(Failure::invalid("retry.jitter_percent: must be 100 at most"));
         }
         Ok(RetryPolicy {
@@ -138,7 +149,7 @@ impl Retry {
             .into(),
             interval_ms: self.interval.0,
             max_interval_ms: self.interval_max.map_or(0, |span| span.0),
-            jitter_percent: self.jitter_percent,
+            jitter_percent,
         })
     }
 
@@ -151,7 +162,7 @@ impl Retry {
             },
             interval: Span(message.interval_ms),
             interval_max: Some(Span(message.max_interval_ms)),
-            jitter_percent: message.jitter_percent,
+            jitter_percent: Some(message.jitter_percent),
         }
     }
 }

@@ -356,8 +356,8 @@ pub(super) async fn change(
         due_ms: change.due.map(|due| due.0),
         delay_ms: change.delay.map(|delay| delay.0),
         payload: has_payload.then_some(payload),
+        retry: change.retry.map(|retry| retry.into_message_for(change.callback.as_ref())).transpose()?,
         callback: change.callback.map(Callback::into_message).transpose()?,
-        retry: change.retry.map(Retry::into_message).transpose()?,
         dlq: dead_letters_to(change.dead_letters),
         headers: said,
     };

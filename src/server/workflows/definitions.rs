@@ -65,7 +65,7 @@ fn compiled(
     let is_same = kept(service, namespace, name, wanted.version)?.0 == wanted;
     let row = row.filter(|_| is_same).ok_or(RunRefusal::Busy)?;
     let graph = Document::from_json(&row.document)?.compile(name, row.secret.as_ref())?;
-    Ok((row, graph))
+    Ok((row, graph.with_callback_retry(service.callback_retry)))
 }
 
 /// A version as runs take it, and what is noted of it.

@@ -176,7 +176,7 @@ async fn a_cancel_names_the_steps_and_reaches_jobs_and_child_runs() {
 async fn a_run_larger_than_one_command_fails_and_is_retried() {
     let rig = rig().await;
     rig.set_receivers(Receivers::Refuse);
-    let first = std::iter::once(json!({"id": "a", "callback": URL}));
+    let first = std::iter::once(json!({"id": "a", "callback": URL, "retry": {"attempts": 1}}));
     let all: Value =
         first.chain((0..300).map(|n| json!({"id": format!("s{n}"), "after": ["a"], "callback": URL}))).collect();
     let run_id = run(&rig, json!({"steps": all})).await;

@@ -37,7 +37,11 @@ impl Shard<'_, '_> {
         let result = match outcome {
             Outcome::Acknowledged => Ok(Bytes::new()),
             Outcome::Answered(output) => Ok(output.clone()),
-            Outcome::Failed(_) if cursor.attempt < self.policy(task.policy)?.retry.attempts_max => return Ok(false),
+            Outcome::Failed(failure)
+                if !failure.is_final() && cursor.attempt < self.policy(task.policy)?.retry.attempts_max =>
+            {
+                return Ok(false);
+            }
             Outcome::Failed(failure) => Err(failure.to_string()),
         };
         self.remove(id, task, cursor)?;

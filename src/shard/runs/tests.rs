@@ -22,7 +22,7 @@ use crate::store::run_keys::Part;
 use crate::store::run_rows::{Duty, Gate, Phase, Progress, RunRow, StepRow, Summary, ValueRow};
 use crate::task::workflow::Document;
 use crate::task::workflow::StepState::{Cancelled, Failed, Omitted, Ready, Skipped, Succeeded};
-use crate::task::{ClientNumber, Failure, FailureClass, GroupId, Outcome, Quota, ShardId, Slots};
+use crate::task::{ClientNumber, Failure, FailureClass, GroupId, Outcome, Quota, Retry, ShardId, Slots};
 
 const GROUP: GroupId = GroupId(1);
 const OWNER: Owner = Owner { client: ClientNumber(2), namespace: NamespaceId(3) };
@@ -99,6 +99,7 @@ impl World {
     fn parts(&self, definition: &Value, change: impl Fn(&mut NewRun)) -> Vec<RunRequest> {
         let workflow: WorkflowName = "w".parse().unwrap();
         let graph = Document::from_json(&definition.to_string()).unwrap().compile(&workflow, None).unwrap();
+        let graph = graph.with_callback_retry(Retry { attempts_max: 1, ..Retry::CALLBACK });
         let Blueprint { head, mut parts, .. } = graph.into();
         let spec = RunSpec {
             owner: OWNER,

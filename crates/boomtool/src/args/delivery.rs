@@ -44,7 +44,10 @@ pub struct PolicyArgs {
 pub struct RetryArgs {
     /// How often it is tried, the first time included
     ///
-    /// When one of the five retry flags is given, the others have these defaults: 5 attempts, exponential, 1s, 1m, 0.
+    /// Without retry flags, a callback uses the client's policy or the server's default (24 hours).
+    /// For a callback, the other retry flags require this one and default to exponential backoff
+    /// from 1s to 1h with 20% jitter. For jobs and workflows, omitted flags default to 5 attempts
+    /// with exponential backoff from 1s to 1m if any retry flag is given.
     #[arg(long, value_name = "N")]
     pub attempts: Option<u32>,
     /// How the pause between attempts grows
@@ -92,17 +95,35 @@ impl PolicyArgs {
 
     /// All of them, as a task's own.
     pub fn settings(&self) -> Result<OwnSettings, Invalid> {
+        let is_callback = self.callback.as_ref().is_none_or(|target| !target.is_long());
         Ok(OwnSettings {
             callback: self.callback()?,
-            retry: self.retry.retry()?,
+            retry: if is_callback { self.retry.callback_retry()? } else { self.retry.retry()? },
             dead_letters: self.dead_letters.clone(),
         })
     }
 }
 
 impl RetryArgs {
-    /// The retry settings, when any of them was given.
+    /// The policy for a job or workflow. `None` if no retry flag was given.
     pub fn retry(&self) -> Result<Option<Retry>, Invalid> {
+        self.with_defaults(Retry::default())
+    }
+
+    fn callback_retry(&self) -> Result<Option<Retry>, Invalid> {
+        let backoff = if self.backoff == Some(BackoffArg::Fixed) { Backoff::Fixed } else { Backoff::Exponential };
+        let jitter_percent = Retry::callback_jitter_percent(backoff);
+        let retry = self.with_defaults(Retry { jitter_percent, ..Retry::CALLBACK })?;
+        // Only the server knows the default number of attempts.
+        if retry.is_some() && self.attempts.is_none() {
+            return Err(Invalid::new(
+                "--attempts: is required with other retry flags; add it, or omit them to use the default policy",
+            ));
+        }
+        Ok(retry)
+    }
+
+    fn with_defaults(&self, defaults: Retry) -> Result<Option<Retry>, Invalid> {
         let Self { attempts, backoff, retry_interval, retry_max_interval, jitter } = self;
         if attempts.is_none()
             && backoff.is_none()
@@ -112,7 +133,6 @@ impl RetryArgs {
         {
             return Ok(None);
         }
-        let defaults = Retry::default();
         let interval_ms = retry_interval.map_or(defaults.interval_ms, millis);
         let retry = Retry {
             attempts_max: attempts.unwrap_or(defaults.attempts_max),
@@ -200,6 +220,19 @@ mod tests {
         assert_eq!(args.retry().unwrap().unwrap().interval_max_ms, 3_600_000, "the cap follows a longer pause");
         let args = RetryArgs { retry_max_interval: Some(Duration::from_millis(1)), ..Default::default() };
         assert!(args.retry().unwrap_err().to_string().contains("max_interval_ms"));
+    }
+
+    #[test]
+    fn retry_defaults_depend_on_the_target() {
+        let settings = |url: &str, retry: RetryArgs| {
+            PolicyArgs { callback: Some(parse_callback(url).unwrap()), retry, ..Default::default() }.settings()
+        };
+        for (url, defaults) in [("http://h/", Retry::CALLBACK), ("queue://q", Retry::default())] {
+            let retry = settings(url, RetryArgs { attempts: Some(9), ..Default::default() }).unwrap().retry;
+            assert_eq!(retry, Some(Retry { attempts_max: 9, ..defaults }));
+        }
+        let error = settings("http://h/", RetryArgs { jitter: Some(9), ..Default::default() }).unwrap_err();
+        assert!(error.to_string().starts_with("--attempts: "));
     }
 
     #[test]

@@ -45,7 +45,7 @@ const KINDS: [(&str, &[&[&str]]); 11] = [
 /// The work of a step or of a child.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Work {
-    /// One attempt unless the definition says more.
+    /// If the definition has none: [`Retry::UNSET`] for a callback, otherwise one attempt.
     pub retry: Retry,
     /// Longest time of one attempt of a callback or a job, otherwise of the whole step, in milliseconds.
     pub timeout_ms: Option<u64>,
@@ -151,8 +151,10 @@ impl Work {
         if names.item.is_some() && matches!(action, Action::Signal(_) | Action::Token) {
             return Err(given.invalid("cannot fan out; let each child run a workflow that waits"));
         }
+        let is_callback = kind == "callback";
+        let retry = step.read("retry", |given| read_retry(given, is_callback))?;
         Ok(Self {
-            retry: step.read("retry", read_retry)?.unwrap_or(ONCE),
+            retry: retry.unwrap_or(if is_callback { Retry::UNSET } else { ONCE }),
             timeout_ms,
             action,
             payload: step.read(if kind == "workflow" { "input" } else { "payload" }, |given| names.template(given))?,
@@ -263,16 +265,18 @@ fn read_time(
     Ok(time)
 }
 
-fn read_retry(given: &Reader<'_>) -> Result<Retry, Invalid> {
+fn read_retry(given: &Reader<'_>, is_callback: bool) -> Result<Retry, Invalid> {
     let fields = given.object(&["attempts", "backoff", "interval", "interval_max", "jitter_percent"])?;
     let backoffs = [("fixed", Backoff::Fixed), ("exponential", Backoff::Exponential)];
     let pause = |key, least| fields.read(key, |pause| pause.duration(least..=7 * DAY_MS));
     let interval_ms = pause("interval", 0)?.unwrap_or(ONCE.interval_ms);
+    let backoff = fields.read("backoff", |backoff| backoff.one_of(&backoffs))?.unwrap_or(ONCE.backoff);
+    let default_jitter = if is_callback { Retry::callback_jitter_percent(backoff) } else { 0 };
     Ok(Retry {
         attempts_max: fields.need("attempts")?.number(1..=1_000)?,
-        backoff: fields.read("backoff", |backoff| backoff.one_of(&backoffs))?.unwrap_or(ONCE.backoff),
+        backoff,
         interval_ms,
         interval_max_ms: pause("interval_max", interval_ms)?.unwrap_or(interval_ms.max(ONCE.interval_max_ms)),
-        jitter_percent: fields.or_default("jitter_percent", |jitter| jitter.number(0..=100))?,
+        jitter_percent: fields.read("jitter_percent", |jitter| jitter.number(0..=100))?.unwrap_or(default_jitter),
     })
 }

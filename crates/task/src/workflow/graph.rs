@@ -12,7 +12,7 @@ use super::rules::{OnFailure, When};
 use super::schema::Schema;
 use super::template::{Scope, Template, Text};
 use super::{CHILDREN_MAX, StepNumber};
-use crate::Invalid;
+use crate::{Invalid, Retry};
 
 const KEY_BYTES_MAX: usize = 256;
 
@@ -25,6 +25,18 @@ pub struct Graph {
     pub steps: Vec<Step>,
     /// By the same numbers. Apart from the steps, since one may have thousands.
     pub edges: Vec<Edges>,
+}
+
+impl Graph {
+    /// Sets the retry policy of the callback steps that have none. Call it before starting a run.
+    pub fn with_callback_retry(mut self, retry: Retry) -> Self {
+        for work in self.steps.iter_mut().flat_map(|step| &mut step.work) {
+            if work.retry == Retry::UNSET {
+                work.retry = retry;
+            }
+        }
+        self
+    }
 }
 
 /// The neighbours of a step, in ascending order. `finally` has none.

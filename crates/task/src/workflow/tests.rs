@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{Invalid, Secret};
+use crate::{Invalid, Retry, Secret};
 
 fn compile(definition: &Value) -> Result<Graph, Invalid> {
     Document::from_json(&definition.to_string())?.compile(&"w".parse()?, None)
@@ -359,4 +359,19 @@ fn a_condition_compares_only_so_much() {
     };
     assert_eq!(holds(2), Ok(true));
     assert_refused(holds(3), "if: the values that it compares");
+}
+
+#[test]
+fn retry_defaults_apply_only_to_callback_steps() {
+    for (step, expected) in [
+        (json!({"id": "s", "callback": "http://h/"}), (36, 20)),
+        (json!({"id": "s", "callback": "http://h/", "retry": {"attempts": 2}}), (2, 20)),
+        (json!({"id": "s", "queue": "q"}), (1, 0)),
+        (json!({"id": "s", "queue": "q", "retry": {"attempts": 2}}), (2, 0)),
+        (json!({"id": "s", "workflow": "child"}), (1, 0)),
+    ] {
+        let graph = compile(&json!({"steps": [step]})).unwrap().with_callback_retry(Retry::CALLBACK);
+        let retry = graph.steps[0].work[0].retry;
+        assert_eq!((retry.attempts_max, retry.jitter_percent), expected, "{step}");
+    }
 }

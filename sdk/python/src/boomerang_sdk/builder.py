@@ -43,7 +43,7 @@ class Work(TypedDict, total=False):
     approval: Mapping[str, Any]
     """`prompt`, and perhaps `approvers`."""
     retry: Retry
-    """One attempt unless given."""
+    """Default: the server's policy (24 hours) for a callback, otherwise a single attempt."""
     timeout: Duration
     """Of one attempt, or of the wait."""
     output: Mapping[str, Any]

@@ -57,7 +57,7 @@ class Retry(_RetryAttempts, total=False):
     interval_max: Duration
     """No pause is longer; an hour unless it is said."""
     jitter_percent: int
-    """Lengthens each pause by a random part of it, up to so many percent."""
+    """Maximum random increase of a delay. Default: 20 for exponential callback retries, else 0."""
 
 
 class Timetable(TypedDict, total=False):
@@ -122,7 +122,7 @@ class ScheduleOptions(TypedDict, total=False):
     callback: Optional[Callback]
     """Where it goes; needed unless the client is registered with one."""
     retry: Optional[Retry]
-    """One attempt, unless this or the client's registration says otherwise."""
+    """Default: the client's policy, else the server's (24 h for a callback, less if it recurs)."""
     dead_letters: Optional[str]
     """A URL that gets a copy when every attempt has failed."""
     labels: Optional[Mapping[str, str]]
