@@ -313,7 +313,10 @@ pub(super) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
     let routes = routes.route("/v1/openapi.json", get(shown)).route("/docs/errors/{code}", get(error_page));
     let routes = layers::open_to(routes, &origins).merge(reader::routes());
     let routes = if original_web { routes.merge(original_web::routes()) } else { routes };
-    let routes = routes.merge(compat_jobs_timeout_ms.map(compat_jobs::routes).unwrap_or_default());
+    let routes = match compat_jobs_timeout_ms {
+        Some(timeout_ms) => routes.merge(layers::open_to(compat_jobs::routes(timeout_ms), &origins)),
+        None => routes,
+    };
     let routes = if panel.is_off { routes } else { routes.merge(panel::routes(&panel)) };
     let provider = panel.oidc.clone().map(|settings| Arc::new(Provider::new(settings)));
     let rest = Rest(Arc::new(RestParts {

@@ -3,7 +3,7 @@
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::{Nodes, answer, answer_when, list, read, send, text, with_json};
+use super::{Nodes, PANEL, answer, answer_when, list, read, send, text, with_json};
 use crate::common::node::NodeProcess;
 use crate::common::until;
 use crate::rest::client;
@@ -14,7 +14,8 @@ async fn create(nodes: &Nodes<'_>) -> u64 {
 }
 
 async fn claim(nodes: &Nodes<'_>, worker: &str, id: u64) {
-    answer_when(nodes.request(Method::GET, &format!("/workers/{worker}/next")), |_, job| job["id"] == id).await;
+    answer_when(nodes.request(Method::GET, &format!("/workers/{worker}/next")), |_, next| next["job"]["id"] == id)
+        .await;
 }
 
 pub async fn a_simple_worker_runs_a_job(nodes: &Nodes<'_>) {
@@ -24,18 +25,23 @@ pub async fn a_simple_worker_runs_a_job(nodes: &Nodes<'_>) {
     let url = |path: &str| nodes.url(path).replace("://", "://runner:runners-own@");
     let post = |path: &str, body: Value| nodes.client.post(url(path)).body(body.to_string());
     assert_eq!(nodes.get("/jobs").await, Value::Null);
-    answer(post("/workers/register", json!({"worker_id": "w"})), 200).await;
+    let worker = answer(post("/workers/register", json!({"worker_id": "w"})), 200).await;
+    let now = text(&worker["last_seen"]);
+    assert_eq!(worker, json!({"worker_id": "w", "status": "active", "last_seen": now, "registered_at": now}));
     assert_eq!(answer(nodes.client.get(url("/workers/w/next")), 200).await, json!({"job": null}));
 
     let id = create(nodes).await;
     let (job, log) = (format!("/jobs/{id}"), format!("/jobs/{id}/log"));
-    assert_eq!(nodes.get(&job).await.get("last_run"), None);
-    let next = answer_when(nodes.client.get(url("/workers/w/next")), |_, next| next["id"] == id).await;
-    assert_eq!(next["command"], "echo hello", "{next}");
+    let pending = nodes.get(&job).await;
+    let created_at = text(&pending["created_at"]);
+    assert_eq!(pending["updated_at"], created_at);
+    assert_eq!(pending.get("last_run"), None);
+    let next = answer_when(nodes.client.get(url("/workers/w/next")), |_, next| next["job"]["id"] == id).await;
+    assert_eq!(next["job"]["command"], "echo hello", "{next}");
     let ours = nodes.get("/v1/jobs").await["jobs"][0].clone();
     let path = format!("/v1/jobs/{}", text(&ours["id"]));
     Box::pin(until("the worker's heartbeat extends the lease", || async {
-        answer(post("/workers/heartbeat", json!({"worker_id": "w"})), 200).await;
+        assert_eq!(answer(post("/workers/heartbeat", json!({"worker_id": "w"})), 200).await, json!({"status": "ok"}));
         (nodes.get(&path).await["last_run"]["lease_until"] != ours["last_run"]["lease_until"]).then_some(())
     }))
     .await;
@@ -45,6 +51,8 @@ pub async fn a_simple_worker_runs_a_job(nodes: &Nodes<'_>) {
     let report = json!({"worker_id": "w", "status": "completed", "logs": "hello\n", "exit_code": 0});
     let answered = answer(post(&log, report.clone()), 200).await;
     let runs = nodes.get(&format!("{job}/runs?status=success")).await;
+    assert!(answered["run_id"] == 1 && answered["created_at"] == created_at, "{answered}");
+    assert!(answered["start_time"].is_string() && answered["end_time"].is_string(), "{answered}");
     for (field, value) in report.as_object().unwrap() {
         assert_eq!((&answered[field], &runs[0][field]), (value, value), "{answered}, {runs}");
     }
@@ -56,6 +64,16 @@ pub async fn a_simple_worker_runs_a_job(nodes: &Nodes<'_>) {
         let page = nodes.get(&format!("/jobs?{query}")).await;
         assert!(list(&page).len() == 1 && page[0]["id"] == id, "newest first, with {query}: {page}");
     }
+    for query in ["limit=many&offset=-1", "limit=0&offset=", "limit=2&limit=1"] {
+        assert_eq!(list(&nodes.get(&format!("/jobs?{query}")).await).len(), 2, "{query}");
+    }
+
+    claim(nodes, "w", newer).await;
+    let report = json!({"worker_id": "w", "status": "cancelled"});
+    assert_eq!(nodes.post(&format!("/jobs/{newer}/log"), report, 200).await["status"], "cancelled");
+    assert_eq!(nodes.post("/jobs", json!({"Name": "n", "Command": "c"}), 201).await["command"], "c");
+    let response = send(nodes.request(Method::GET, "/jobs").header("origin", PANEL)).await;
+    assert_eq!(response.headers()["access-control-allow-origin"], PANEL);
 }
 
 pub async fn a_job_with_a_schedule_recurs(nodes: &Nodes<'_>) {
@@ -66,7 +84,10 @@ pub async fn a_job_with_a_schedule_recurs(nodes: &Nodes<'_>) {
         nodes.post(&format!("/jobs/{id}/log"), json!({"worker_id": "w", "status": status, "logs": status}), 200).await;
     }
     let runs = nodes.get(&format!("/jobs/{id}/runs")).await;
-    assert!(runs[0]["logs"] == "success" && runs[1]["logs"] == "failed" && runs[0]["id"] != runs[1]["id"], "{runs}");
+    assert!(
+        runs[0]["logs"] == "success" && runs[1]["logs"] == "failed" && runs[0]["run_id"] != runs[1]["run_id"],
+        "{runs}"
+    );
     assert_eq!(nodes.get(&format!("/jobs/{id}")).await["last_run"], runs[0]);
     assert_eq!(nodes.get("/jobs").await, json!([made]), "it is listed once, however often it has run");
     let task = &nodes.get(&format!("/v1/tasks?label=compat-job={id}&recurring=true")).await["tasks"][0];
@@ -79,6 +100,8 @@ pub async fn the_job_of_a_lost_worker_reaches_another(nodes: &Nodes<'_>) {
     let id = create(nodes).await;
     claim(nodes, "restarted", id).await;
     nodes.post("/workers/register", json!({"worker_id": "restarted"}), 200).await;
+    let job = nodes.get(&format!("/jobs/{id}")).await;
+    assert_eq!(job["last_run"]["status"], "pending", "a job awaiting a retry has not failed: {job}");
     claim(nodes, "heir", id).await;
     nodes.post(&format!("/jobs/{id}/log"), json!({"worker_id": "heir", "status": "failed"}), 200).await;
     assert_eq!(nodes.get(&format!("/jobs/{id}")).await["status"], "failed", "a reported failure is final");
@@ -93,23 +116,22 @@ pub async fn the_job_of_a_lost_worker_reaches_another(nodes: &Nodes<'_>) {
 
 pub async fn simple_clients_get_simple_errors(nodes: &Nodes<'_>) {
     let mut wrong = Vec::new();
-    for (method, path, body, expected) in [
-        (Method::POST, "/jobs", json!({"name": "n"}), 400),
-        (Method::POST, "/jobs", json!({"name": "", "command": "c"}), 400),
-        (Method::POST, "/jobs", json!({"name": "n", "command": "c", "schedule": "often"}), 400),
-        (Method::POST, "/jobs", json!("text"), 400),
-        (Method::GET, "/jobs?limit=many", json!({}), 400),
-        (Method::GET, "/jobs/seven", json!({}), 400),
-        (Method::GET, "/jobs/7", json!({}), 404),
-        (Method::GET, "/jobs/7/runs", json!({}), 404),
-        (Method::POST, "/jobs/7/log", json!({"worker_id": "w", "status": "failed"}), 404),
-        (Method::POST, "/jobs/7/log", json!({"worker_id": "w", "status": "purple"}), 400),
-        (Method::POST, "/workers/heartbeat", json!({"worker_id": ""}), 400),
-        (Method::DELETE, "/jobs", json!({}), 405),
-        (Method::GET, "/workers/register", json!({}), 405),
+    for (method, path, body, expected, prefix) in [
+        (Method::POST, "/jobs", json!({"name": "n"}), 400, "Name and command are required"),
+        (Method::POST, "/jobs", json!({"name": "", "command": "c"}), 400, "Name and command are required"),
+        (Method::POST, "/jobs", json!({"name": "n", "command": "c", "schedule": "often"}), 400, ""),
+        (Method::POST, "/jobs", json!("text"), 400, "Invalid request body"),
+        (Method::GET, "/jobs/seven", json!({}), 400, "Invalid job ID"),
+        (Method::GET, "/jobs/7", json!({}), 404, "Job not found"),
+        (Method::GET, "/jobs/7/runs", json!({}), 404, "Job not found"),
+        (Method::POST, "/jobs/7/log", json!({"worker_id": "w", "status": "failed"}), 404, "Job run not found"),
+        (Method::POST, "/jobs/7/log", json!({"worker_id": "w", "status": "purple"}), 400, "status: "),
+        (Method::POST, "/workers/heartbeat", json!({"worker_id": ""}), 400, "Worker ID is required"),
+        (Method::DELETE, "/jobs", json!({}), 405, "Method not allowed"),
+        (Method::GET, "/workers/register", json!({}), 405, "Method not allowed"),
     ] {
         let (status, told) = read(send(with_json(nodes.request(method, path), &body)).await).await;
-        if status != expected || !told["error"].is_string() {
+        if status != expected || !told["error"].as_str().is_some_and(|error| error.starts_with(prefix)) {
             wrong.push(format!("{expected}: {path} with {body} gets {status}, {told}"));
         }
     }
@@ -125,10 +147,10 @@ async fn heartbeats_do_not_hold_a_job_whose_report_was_lost() {
     let settings = json!({"lease": "500ms", "retry": {"attempts": 9, "interval": "10ms"}});
     answer_when(with_json(client.put(url("/v1/queues/compat-jobs")), &settings), |status, _| status == 200).await;
     let made = answer(with_json(client.post(url("/jobs")), &json!({"name": "n", "command": "true"})), 201).await;
-    answer_when(client.get(url("/workers/w/next")), |_, job| job["id"] == made["id"]).await;
+    answer_when(client.get(url("/workers/w/next")), |_, next| next["job"]["id"] == made["id"]).await;
     until("another worker gets the job", || async {
         answer(with_json(client.post(url("/workers/heartbeat")), &json!({"worker_id": "w"})), 200).await;
-        (answer(client.get(url("/workers/heir/next")), 200).await["id"] == made["id"]).then_some(())
+        (answer(client.get(url("/workers/heir/next")), 200).await["job"]["id"] == made["id"]).then_some(())
     })
     .await;
 }
@@ -152,8 +174,8 @@ async fn an_odd_or_large_report_ends_its_job() {
     ] {
         let create = client.post(url("/jobs")).header("traceparent", trace);
         let made = answer(with_json(create, &json!({"name": "n", "command": "true"})), 201).await;
-        let next = answer_when(client.get(url("/workers/w/next")), |_, job| job["id"] == made["id"]).await;
-        assert_eq!(next["traceparent"], trace);
+        let next = answer_when(client.get(url("/workers/w/next")), |_, next| next["job"]["id"] == made["id"]).await;
+        assert_eq!(next["job"]["traceparent"], trace);
         let job = url(&format!("/jobs/{}", made["id"]));
         answer(client.post(format!("{job}/log")).body(body), status).await;
         assert_eq!(answer(client.get(job), 200).await["status"], end);

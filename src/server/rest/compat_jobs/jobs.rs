@@ -2,7 +2,7 @@
 
 use axum::Extension;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 
@@ -37,10 +37,14 @@ const OCCURRENCES_MAX: usize = 50;
 #[derive(Clone, Copy)]
 pub(super) struct RunTimeout(pub u64);
 
+/// Upstream ignores the case of keys. The aliases cover untagged Go structs and PowerShell objects.
 #[derive(Deserialize)]
 pub(super) struct NewJob {
+    #[serde(alias = "Name")]
     name: Option<String>,
+    #[serde(alias = "Command")]
     command: Option<String>,
+    #[serde(alias = "Schedule")]
     schedule: Option<String>,
 }
 
@@ -61,8 +65,9 @@ pub(super) async fn create(
     headers: HeaderMap,
     Body(given): Body<NewJob>,
 ) -> Result<Response, Wrong> {
-    let name = required("name", given.name)?;
-    let command = proto::Command { shell: required("command", given.command)?, ..Default::default() };
+    let missing = "Name and command are required";
+    let name = required(given.name, missing)?;
+    let command = proto::Command { shell: required(given.command, missing)?, ..Default::default() };
     let schedule = given.schedule.filter(|text| !text.is_empty()).map(|text| (SCHEDULE.to_owned(), text));
     let mut job = proto::NewJob {
         name,
@@ -109,15 +114,15 @@ fn listed<T: Serialize>(items: impl Iterator<Item = T>) -> Response {
     ok(&(!items.is_empty()).then_some(items))
 }
 
-#[derive(Deserialize)]
-pub(super) struct Paging {
-    limit: Option<usize>,
-    offset: Option<usize>,
+/// The first value of a query parameter. Malformed and negative values are ignored, as upstream.
+fn query_number(uri: &Uri, name: &str) -> Option<usize> {
+    let (_, value) = url::form_urlencoded::parse(uri.query()?.as_bytes()).find(|(key, _)| key == name)?;
+    value.parse().ok()
 }
 
-pub(super) async fn list(caller: Caller, paging: Result<Query<Paging>, Failure>) -> Result<Response, Wrong> {
-    let Query(Paging { limit, offset }) = paging?;
-    let (limit, offset) = (limit.filter(|limit| *limit > 0).unwrap_or(LIMIT_DEFAULT), offset.unwrap_or(0));
+pub(super) async fn list(caller: Caller, uri: Uri) -> Result<Response, Wrong> {
+    let limit = query_number(&uri, "limit").filter(|limit| *limit > 0).unwrap_or(LIMIT_DEFAULT);
+    let offset = query_number(&uri, "offset").unwrap_or(0);
     if offset > OFFSET_MAX {
         return Err(Failure::invalid(format!("offset: must be {OFFSET_MAX} at most; /v1/jobs goes further")).into());
     }
@@ -132,17 +137,19 @@ pub(super) async fn list(caller: Caller, paging: Result<Query<Paging>, Failure>)
 
 pub(super) async fn show(caller: Caller, Id(id): Id) -> Result<Response, Wrong> {
     let mut job = recurring::or_single(&caller, id).await?;
+    let mut occurrence = None;
     if job.task_id.is_empty() {
         job = fetch(&caller, job.job_id, false).await?;
     } else {
         // The newest may still wait for a worker.
         let latest = recurring::occurrences(&caller, &job.task_id, 2).await?;
         if let Some(taken) = latest.iter().find(|one| !one.runs.is_empty()) {
-            let proto::Job { runs, progress, dedup_key, .. } = fetch(&caller, taken.job_id.clone(), false).await?;
-            job = proto::Job { state: latest[0].state, runs, progress, dedup_key, ..job };
+            occurrence = Some(fetch(&caller, taken.job_id.clone(), false).await?);
+            job.state = latest[0].state;
         }
     }
-    Ok(ok(&Job::with_last_run(&job).ok_or_else(|| not_found(id))?))
+    let run = Run::current(id, occurrence.as_ref().unwrap_or(&job));
+    Ok(ok(&Job::of(&job).ok_or_else(not_found)?.with_last_run(run)))
 }
 
 #[derive(Deserialize)]
@@ -160,11 +167,11 @@ pub(super) async fn runs(
     let (job, mut all) = (recurring::or_single(&caller, id).await?, Vec::<Run>::new());
     if job.task_id.is_empty() {
         let job = fetch(&caller, job.job_id, true).await?;
-        all.extend(job.runs.iter().map(|run| Run::of(id, run, &job.progress)));
+        all.extend(job.runs.iter().map(|run| Run::of(id, run, &job)));
     } else {
         for occurrence in recurring::occurrences(&caller, &job.task_id, OCCURRENCES_MAX).await? {
             match fetch(&caller, occurrence.job_id, false).await {
-                Ok(job) => all.extend(last_run(&job).map(|run| Run::of(id, &run, &job.progress))),
+                Ok(job) => all.extend(last_run(&job).map(|run| Run::of(id, &run, &job))),
                 // It has expired since it was listed.
                 Err(failure) if failure.code() == Code::NotFound => {}
                 Err(failure) => return Err(failure.into()),

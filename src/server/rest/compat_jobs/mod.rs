@@ -1,5 +1,6 @@
 //! The API of a simple job scheduler, under `/jobs` and `/workers`, so that its clients and workers run against a node as they are.
 //! Only with `--compat-jobs`; `docs/COMPAT-JOBS.md` describes it.
+//! Field names and error messages match the upstream project named there; do not reword them.
 //!
 //! The node remembers nothing between requests. The jobs are ordinary ones in a queue of their own, the integer id of each is its
 //! deduplication key, and the token that a worker never sees is looked up among the running jobs.
@@ -22,7 +23,7 @@ use super::failure::Failure;
 use requests::Wrong;
 
 async fn wrong_method() -> Wrong {
-    Failure::invalid("method not allowed").with_status(StatusCode::METHOD_NOT_ALLOWED).into()
+    Failure::invalid("Method not allowed").with_status(StatusCode::METHOD_NOT_ALLOWED).into()
 }
 
 /// `timeout_ms`: the longest time of one run.

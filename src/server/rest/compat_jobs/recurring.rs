@@ -73,7 +73,7 @@ pub(super) async fn or_single(caller: &Caller, id: i64) -> Result<Job, Failure> 
     if let Some(job) = caller.jobs(filter, 0, 1).await?.pop() {
         return Ok(job);
     }
-    list(caller, &id.to_string()).await?.pop().ok_or_else(|| not_found(id))
+    list(caller, &id.to_string()).await?.pop().ok_or_else(not_found)
 }
 
 /// The latest jobs that a task has submitted, newest first, as lists show them.

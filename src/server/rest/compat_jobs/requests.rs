@@ -16,7 +16,7 @@ use crate::server::problem::Problem;
 use crate::server::rest::Rest;
 use crate::server::rest::asker::Asker;
 use crate::server::rest::failure::Failure;
-use crate::server::rest::json::{Json, Path};
+use crate::server::rest::json::{Object, Path, Raw};
 use crate::wire::problems::Code;
 use crate::wire::proto::{Job, ListJobsRequest, job::State};
 
@@ -55,10 +55,15 @@ pub(super) struct Body<T>(pub T);
 impl<T: DeserializeOwned> FromRequest<Rest> for Body<T> {
     type Rejection = Wrong;
 
-    async fn from_request(mut request: Request, rest: &Rest) -> Result<Self, Wrong> {
-        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
-        Ok(Self(Json::<T>::from_request(request, rest).await?.0))
+    async fn from_request(request: Request, rest: &Rest) -> Result<Self, Wrong> {
+        let Raw(bytes) = Raw::from_request(request, rest).await?;
+        Ok(Self(parse_body(&bytes)?))
     }
+}
+
+pub(super) fn parse_body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
+    let parsed = serde_json::from_slice::<Object<T>>(bytes);
+    parsed.map(|Object(value)| value).map_err(|_| Failure::invalid("Invalid request body"))
 }
 
 /// The id of the job that a path names.
@@ -69,12 +74,13 @@ impl FromRequestParts<Rest> for Id {
 
     async fn from_request_parts(parts: &mut Parts, rest: &Rest) -> Result<Self, Wrong> {
         let Path(text) = Path::<String>::from_request_parts(parts, rest).await?;
-        Ok(Self(text.parse().map_err(|_| Failure::invalid("id: must be an integer"))?))
+        Ok(Self(text.parse().map_err(|_| Failure::invalid("Invalid job ID"))?))
     }
 }
 
-pub(super) fn required(field: &str, given: Option<String>) -> Result<String, Failure> {
-    given.filter(|text| !text.trim().is_empty()).ok_or_else(|| Failure::invalid(format!("{field}: is required")))
+/// Rejects a missing or blank field with `message`.
+pub(super) fn required(given: Option<String>, message: &str) -> Result<String, Failure> {
+    given.filter(|text| !text.trim().is_empty()).ok_or_else(|| Failure::invalid(message))
 }
 
 /// A client or a worker, known as it is under `/v1`.
@@ -127,6 +133,6 @@ impl Caller {
     }
 }
 
-pub(super) fn not_found(id: i64) -> Failure {
-    Problem::new(Code::NotFound, format!("job {id} not found")).into()
+pub(super) fn not_found() -> Failure {
+    Problem::new(Code::NotFound, "Job not found").into()
 }

@@ -49,8 +49,18 @@ pub(super) fn meaning(status: &str) -> Option<run::State> {
     match status.to_ascii_lowercase().as_str() {
         "running" | "started" => Some(run::State::Running),
         "success" | "succeeded" | "completed" | "done" => Some(run::State::Succeeded),
-        "failed" | "failure" | "error" | "timeout" => Some(run::State::Failed),
+        "failed" | "failure" | "error" | "timeout" | "cancelled" => Some(run::State::Failed),
         _ => None,
+    }
+}
+
+fn job_status(job: &proto::Job) -> &'static str {
+    match job.state() {
+        job::State::Any | job::State::Waiting => "pending",
+        job::State::Running => "running",
+        job::State::Succeeded => "success",
+        job::State::Failed => "failed",
+        job::State::Cancelled => "cancelled",
     }
 }
 
@@ -63,6 +73,8 @@ pub(super) struct Job {
     schedule: Option<String>,
     status: &'static str,
     created_at: Instant,
+    /// Equals `created_at`, because this API cannot edit a job.
+    updated_at: Instant,
     correlation_id: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     traceparent: String,
@@ -81,65 +93,77 @@ impl Job {
             name: job.name.clone(),
             command: command.shell.clone(),
             schedule,
-            status: match job.state() {
-                job::State::Any | job::State::Waiting => "pending",
-                job::State::Running => "running",
-                job::State::Succeeded => "success",
-                job::State::Failed | job::State::Cancelled => "failed",
-            },
+            status: job_status(job),
             created_at: Instant(job.submitted_ms),
+            updated_at: Instant(job.submitted_ms),
             correlation_id,
             traceparent,
             last_run: None,
         })
     }
 
-    pub fn with_last_run(job: &proto::Job) -> Option<Self> {
-        let shown = Self::of(job)?;
-        Some(Self { last_run: last_run(job).map(|run| Run::of(shown.id, &run, &job.progress)), ..shown })
+    pub fn with_last_run(self, last_run: Option<Run>) -> Self {
+        Self { last_run, ..self }
     }
 }
 
 #[derive(Serialize)]
 pub(super) struct Run {
     /// Counted from 1 within its job.
-    id: u32,
+    run_id: u32,
     job_id: i64,
+    #[serde(skip_serializing_if = "String::is_empty")]
     worker_id: String,
     pub status: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
     logs: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     exit_code: Option<i32>,
     #[serde(skip_serializing_if = "String::is_empty")]
     error: String,
-    started_at: Instant,
     #[serde(skip_serializing_if = "Option::is_none")]
-    finished_at: Option<Instant>,
+    start_time: Option<Instant>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    end_time: Option<Instant>,
+    /// Submission time of the job or occurrence.
+    created_at: Instant,
 }
 
 impl Run {
-    /// `progress`: that of the job.
-    pub fn of(job_id: i64, run: &proto::Run, progress: &[u8]) -> Self {
+    /// The latest run, or a `pending` placeholder while the job waits for a retry, because clients
+    /// treat `failed` as final. `None` before the first claim.
+    pub fn current(job_id: i64, job: &proto::Job) -> Option<Self> {
+        let run = last_run(job)?;
+        if job.state() != job::State::Waiting {
+            return Some(Self::of(job_id, &run, job));
+        }
+        let next = proto::Run { number: run.number.saturating_add(1), ..Default::default() };
+        Some(Self { status: job_status(job).to_owned(), ..Self::of(job_id, &next, job) })
+    }
+
+    pub fn of(job_id: i64, run: &proto::Run, job: &proto::Job) -> Self {
         let status = match run.state() {
             run::State::Running => "running",
             run::State::Succeeded => "success",
+            run::State::Cancelled => "cancelled",
             _ => "failed",
         };
         let log_tail = String::from_utf8_lossy(&run.log_tail);
-        let so_far = unpacked(progress).filter(|(token, _)| *token == run.token).map(|(_, logs)| logs);
+        let so_far = unpacked(&job.progress).filter(|(token, _)| *token == run.token).map(|(_, logs)| logs);
         let reported = unpacked(&run.result).filter(|(word, _)| meaning(word) == meaning(status));
         let (status, logs) = reported.unwrap_or((status, &*log_tail));
         let logs = if logs.is_empty() { so_far.unwrap_or_default() } else { logs };
         Self {
-            id: run.number,
+            run_id: run.number,
             job_id,
             worker_id: run.worker_id.clone(),
             status: status.to_owned(),
             logs: logs.to_owned(),
             exit_code: run.exit_code,
             error: run.error.clone(),
-            started_at: Instant(run.started_ms),
-            finished_at: Instant::unless_zero(run.ended_ms),
+            start_time: Instant::unless_zero(run.started_ms),
+            end_time: Instant::unless_zero(run.ended_ms),
+            created_at: Instant(job.submitted_ms),
         }
     }
 }

@@ -17,12 +17,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::recurring;
-use super::requests::{Body, Caller, Id, QUEUE, Wrong, required};
+use super::requests::{Body, Caller, Id, QUEUE, Wrong, parse_body, required};
 use super::shown::{Job, RECURRING_ID, Run, id_of, last_run, meaning, packed, tail, was_handed_out};
 use crate::server::problem::Problem;
 use crate::server::rest::Rest;
 use crate::server::rest::failure::Failure;
-use crate::server::rest::json::{Object, Path, ok};
+use crate::server::rest::json::{Path, ok};
+use crate::server::rest::times::Instant;
 use crate::task::WorkerId;
 use crate::wire::problems::Code;
 use crate::wire::proto::finish_job_request::Outcome;
@@ -50,8 +51,8 @@ const REPORT_WITHIN: Duration = Duration::from_secs(60);
 const HANDED_OUT_WITHIN_MS: u64 = 15_000;
 
 /// Checked here, because in a filter an empty id would name the jobs of all workers.
-fn worker_id(given: Option<String>) -> Result<String, Failure> {
-    Ok(required("worker_id", given)?.parse::<WorkerId>().map_err(Problem::from)?.to_string())
+fn worker_id(given: Option<String>, missing: &str) -> Result<String, Failure> {
+    Ok(required(given, missing)?.parse::<WorkerId>().map_err(Problem::from)?.to_string())
 }
 
 /// The jobs that a worker has, each with its open run.
@@ -90,11 +91,16 @@ impl Member {
     fn registration(self) -> Result<WorkerBeatRequest, Failure> {
         let (host, queues) = (self.hostname.unwrap_or_default(), vec![QUEUE.to_owned()]);
         let profile = Some(proto::WorkerProfile { host, queues, slots: 1, ..Default::default() });
-        Ok(WorkerBeatRequest { worker_id: worker_id(self.worker_id.or(self.id))?, profile, ..Default::default() })
+        let worker_id = worker_id(self.worker_id.or(self.id), "Worker ID is required")?;
+        Ok(WorkerBeatRequest { worker_id, profile, ..Default::default() })
     }
 }
 
-pub(super) async fn register(caller: Caller, Body(member): Body<Member>) -> Result<Response, Wrong> {
+pub(super) async fn register(
+    caller: Caller,
+    State(rest): State<Rest>,
+    Body(member): Body<Member>,
+) -> Result<Response, Wrong> {
     let registration = member.registration()?;
     let worker_id = registration.worker_id.clone();
     caller.insist(registration).await?;
@@ -102,7 +108,8 @@ pub(super) async fn register(caller: Caller, Body(member): Body<Member>) -> Resu
     for (run, job) in open_runs(&caller, &worker_id).await? {
         unless_stale(caller.insist(failing(job.job_id, run.token, "the worker has started anew")).await)?;
     }
-    Ok(ok(&json!({"status": "registered", "worker_id": worker_id})))
+    let now = Instant(rest.service.clock.now_ms());
+    Ok(ok(&json!({"worker_id": worker_id, "status": "active", "last_seen": now, "registered_at": now})))
 }
 
 pub(super) async fn heartbeat(
@@ -130,7 +137,7 @@ pub(super) async fn heartbeat(
         Err(failure) if failure.code() == Code::NotFound => caller.insist(registration).await?,
         beaten => beaten?,
     };
-    Ok(ok(&json!({"status": "ok", "worker_id": worker_id})))
+    Ok(ok(&json!({"status": "ok"})))
 }
 
 pub(super) async fn next(
@@ -152,7 +159,7 @@ pub(super) async fn next(
                 let progress = Some(packed(&token, "", PROGRESS_BYTES_MAX));
                 let mark = HeartbeatRequest { job_id: job.job_id.clone(), token: token.clone(), progress };
                 if caller.insist(mark).await.is_ok() {
-                    shown = json!(claimed);
+                    shown = json!({"job": claimed});
                 } else {
                     unless_stale(caller.insist(releasing(job.job_id, token)).await)?;
                 }
@@ -224,9 +231,7 @@ async fn read_report(
         }
         bytes.extend_from_slice(&chunk);
     }
-    let Object(report) = serde_json::from_slice::<Object<Report>>(&bytes)
-        .map_err(|error| Failure::invalid(format!("the body: {error}")))?;
-    Ok((report, permit))
+    Ok((parse_body(&bytes)?, permit))
 }
 
 /// The open run that a report is about, and its job.
@@ -235,8 +240,11 @@ async fn reported_run(caller: &Caller, id: i64, worker_id: &str) -> Result<(prot
     if let Some(found) = found {
         return Ok(found);
     }
-    Box::pin(recurring::or_single(caller, id)).await?;
-    Err(Problem::stale_lease(format!("worker '{worker_id}' has no open run of job {id}")).into())
+    Err(match Box::pin(recurring::or_single(caller, id)).await {
+        Ok(_) => Problem::stale_lease(format!("worker '{worker_id}' has no open run of job {id}")).into(),
+        Err(failure) if failure.code() == Code::NotFound => Problem::new(Code::NotFound, "Job run not found").into(),
+        Err(failure) => failure,
+    })
 }
 
 async fn append_log(caller: &Caller, job_id: &str, token: &str, logs: &str) -> Result<(), Failure> {
@@ -259,20 +267,22 @@ pub(super) async fn report(
         timeout(REPORT_WITHIN, Box::pin(read_report(&caller, id, body, rest.service.frame_bytes_max, room))).await;
     let (report, _permit) =
         read.map_err(|_| Failure::invalid(format!("the body did not come within {REPORT_WITHIN:?}")))??;
-    let (worker_id, status) = (worker_id(report.worker_id)?, required("status", report.status)?);
+    let missing = "Worker ID and status are required";
+    let (worker_id, status) = (worker_id(report.worker_id, missing)?, required(report.status, missing)?);
     let (state, status) = match (meaning(&status), report.exit_code) {
         (Some(state), _) => (state, status),
         (None, Some(0)) => (run::State::Succeeded, "success".to_owned()),
         (None, Some(_)) => (run::State::Failed, "failed".to_owned()),
-        (None, None) => return Err(Failure::invalid("status: must be running, success or failed").into()),
+        (None, None) => return Err(Failure::invalid("status: must be running, success, failed or cancelled").into()),
     };
     let (logs, exit_code) = (report.logs.unwrap_or_default(), report.exit_code);
-    let (run, job) = reported_run(&caller, id, &worker_id).await?;
-    let (job_id, token) = (job.job_id, run.token.clone());
+    let (run, mut job) = reported_run(&caller, id, &worker_id).await?;
+    let (job_id, token) = (job.job_id.clone(), run.token.clone());
     if state == run::State::Running {
         let progress = (!logs.is_empty()).then(|| packed(&token, &logs, PROGRESS_BYTES_MAX));
         caller.insist(HeartbeatRequest { job_id, token, progress: progress.clone() }).await?;
-        return Ok(ok(&Run::of(id, &run, &progress.unwrap_or(job.progress))));
+        job.progress = progress.unwrap_or(job.progress);
+        return Ok(ok(&Run::of(id, &run, &job)));
     }
     // The report matters more than the whole log, whose end it carries anyway.
     let appended = timeout(APPEND_WITHIN, append_log(&caller, &job_id, &token, &logs)).await;
@@ -296,5 +306,5 @@ pub(super) async fn report(
     let succeeded = caller.insist(request).await?.state() == job::State::Succeeded;
     let state = if succeeded { run::State::Succeeded } else { run::State::Failed };
     let ended = proto::Run { state: state.into(), ended_ms: rest.service.clock.now_ms(), exit_code, result, ..run };
-    Ok(ok(&Run::of(id, &ended, &job.progress)))
+    Ok(ok(&Run::of(id, &ended, &job)))
 }
