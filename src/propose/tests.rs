@@ -255,6 +255,20 @@ impl Life {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn restarted_single_voter_skips_election_timeout() {
+    let disk = MemoryDisk::default();
+    let first = Life::start(&disk, DAY_MS).await;
+    first.register("before").await;
+    first.groups.get(GROUP).unwrap().raft.shutdown().await.unwrap();
+    drop(first);
+    disk.crash(0);
+
+    let restarted = tokio::time::Instant::now();
+    let _second = Life::start(&disk, DAY_MS).await;
+    assert!(restarted.elapsed() < crate::raft::LEASE, "election took {:?}", restarted.elapsed());
+}
+
 /// Or a key would have expired when it is stored, and a delay would be over.
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_whose_clock_is_behind_goes_on_from_the_time_in_its_log() {

@@ -63,6 +63,12 @@ impl Readers {
         Self { threads: handle, line: Arc::new(Line::new(threads)), waited_max: WAITED_MAX }
     }
 
+    /// Keeps a busy test machine from causing rejected reads.
+    #[cfg(test)]
+    fn with_long_timeout(self) -> Self {
+        Self { waited_max: Duration::from_secs(60), ..self }
+    }
+
     /// Why no page is read now, if none is.
     pub(super) fn busy(&self) -> Option<Problem> {
         self.line.busy()
@@ -184,7 +190,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_page_whose_turn_comes_late_is_not_read() {
         let threads = crate::threads::Threads::readers().unwrap();
-        let readers = Readers::new(threads.handle().clone(), 2);
+        let readers = Readers::new(threads.handle().clone(), 2).with_long_timeout();
         let hasty = Readers { waited_max: Duration::from_millis(1), ..readers.clone() };
         let (on, both) = (Arc::new(Barrier::new(3)), Arc::new(Barrier::new(3)));
         // Both threads have a page, until they are released.
@@ -217,7 +223,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn pages_are_read_elsewhere_and_leave_the_line() {
         let threads = crate::threads::Threads::readers().unwrap();
-        let readers = Readers::new(threads.handle().clone(), 2);
+        let readers = Readers::new(threads.handle().clone(), 2).with_long_timeout();
         let name = || Ok(std::thread::current().name().unwrap().to_owned());
         assert_eq!(readers.read(name).await.unwrap(), "readers");
         let refusal = readers.read(|| Err::<(), _>(Problem::new(Code::InvalidRequest, "no"))).await.unwrap_err();

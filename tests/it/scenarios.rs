@@ -354,7 +354,11 @@ fn registration(arguments: &Value, schedule: bool) -> Result<Registration, Value
     });
     let recurrence = arguments["every"].as_str().map(|every| Recurrence {
         count: arguments["count"].as_u64(),
-        missed: if arguments["missed"] == "skip" { Missed::Skip } else { Missed::Once },
+        missed: match arguments["missed"].as_str() {
+            Some("skip") => Missed::Skip,
+            Some("all") => Missed::All,
+            _ => Missed::Once,
+        },
         ..Recurrence::every(millis(every))
     });
     let labels = arguments["labels"].as_object().into_iter().flatten();

@@ -264,8 +264,9 @@ mod tests {
         assert_eq!(first.await.unwrap().due_ms, 7);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn what_was_not_done_waits_for_its_turn_no_longer_than_its_deadline() {
+        boomerang_testkit::step_paused_clock();
         let fake = Fake::start().await;
         let request_timeout = Duration::from_millis(200);
         let (client, mut peer) = fake.connect(Options { inflight_max: 1, request_timeout, ..fake.options() }).await;
@@ -409,8 +410,9 @@ mod tests {
         assert!(matches!(error, ClientError::Connect { .. }), "{error}");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_request_without_a_node_gives_up_at_its_deadline() {
+        boomerang_testkit::step_paused_clock();
         let fake = Fake::start().await;
         let options = Options { request_timeout: Duration::from_millis(200), ..fake.options() };
         let (client, peer) = fake.connect(options).await;
@@ -425,10 +427,11 @@ mod tests {
         assert!(started.elapsed() < Duration::from_secs(5));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_slow_answer_is_a_timeout_and_its_late_arrival_harmless() {
+        boomerang_testkit::step_paused_clock();
         let fake = Fake::start().await;
-        let options = Options { request_timeout: Duration::from_millis(50), ..fake.options() };
+        let options = Options { request_timeout: Duration::from_millis(200), ..fake.options() };
         let (client, mut peer) = fake.connect(options).await;
         let error = client.register(in_a_second()).await.unwrap_err();
         assert!(matches!(error, ClientError::Timeout { .. }), "{error}");

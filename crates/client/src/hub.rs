@@ -906,8 +906,9 @@ mod tests {
         assert_eq!(worth_more(refused(), None).unwrap(), refused().unwrap());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_leader_that_is_starting_again_is_not_waited_for() {
+        boomerang_testkit::step_paused_clock();
         let cluster = Cluster::start(3).await;
         let client = Client::connect(cluster.options()).await.unwrap();
         for (leader, term) in [(2, 1), (0, 2)] {
@@ -963,8 +964,9 @@ mod tests {
         options
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_busy_node_is_asked_again() {
+        boomerang_testkit::step_paused_clock();
         let client = async |refused, retry_after_ms, change: fn(&mut Options)| {
             let mut options = busy_node(refused, retry_after_ms).await;
             change(&mut options);
@@ -981,13 +983,15 @@ mod tests {
         assert_eq!(client_of_busy.register(Registration::default()).await.unwrap().due_ms, 2);
         let later = client(usize::MAX, 2_001, |_| {}).await;
         assert_eq!(refused(later).await, Some(Status::Overloaded), "too long to wait");
-        let never = client(usize::MAX, 20, |options| options.request_timeout = Duration::from_millis(100)).await;
+        // Exactly one retry fits, after 200 to 300 ms, so no request is in flight at the deadline.
+        let never = client(usize::MAX, 200, |options| options.request_timeout = Duration::from_millis(400)).await;
         assert_eq!(refused(never).await, Some(Status::Overloaded), "what it said at last");
     }
 
     /// What was refused long ago goes out at once when somebody looks, and the next one waits for nothing either.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn whoever_takes_answers_one_by_one_waits_for_room_once() {
+        boomerang_testkit::step_paused_clock();
         const REFUSED: usize = 300;
         let client = Client::connect(busy_node(REFUSED, 100).await).await.unwrap();
         let mut pending = Vec::new();

@@ -154,8 +154,9 @@ mod tests {
         assert_eq!((cancelled.unwrap(), asked), (Cancelled::Cancelled, Ok(())));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_node_that_leads_nothing_is_waited_for_while_it_answers_new_connections() {
+        boomerang_testkit::step_paused_clock();
         let (cluster, client) = with_frozen(0, PATIENT).await;
         cluster.thaw();
         cluster.lead(2, 2);
@@ -163,8 +164,9 @@ mod tests {
         assert_eq!(client.cancel(fake::task_id(1)).await.unwrap(), Cancelled::Cancelled);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_probe_that_times_out_ends_the_connection_whoever_leads() {
+        boomerang_testkit::step_paused_clock();
         let (_cluster, client) = with_frozen(0, Duration::from_secs(2)).await;
         let connection = client.hub.home().open_connection().unwrap();
         client.cancel(fake::task_id(1)).await.unwrap_err();

@@ -30,8 +30,9 @@ mod tests {
         proto::PollRequest { wait_ms: WAIT_MS_MAX, ..Default::default() }.into()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_long_wait_outlasts_the_timeout_and_delays_no_other_timeout() {
+        boomerang_testkit::step_paused_clock();
         let fake = Fake::start().await;
         let request_timeout = Duration::from_secs(1);
         let (client, mut peer) = fake.connect(Options { request_timeout, ..fake.options() }).await;

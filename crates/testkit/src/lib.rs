@@ -2,6 +2,7 @@
 //!
 //! - [`Process`]: the one launcher of nodes, and of whatever else runs until it is told to end; [`run()`]: a command that ends
 //!   by itself
+//! - [`step_paused_clock`]: paused Tokio time for tests that use real sockets
 //! - [`Etcd`]: where the etcd of a cluster runs
 //! - [`Certs`]: by what the nodes of a cluster know each other
 //! - [`OwnAddress`]: an address for a process that is yet to begin
@@ -12,6 +13,7 @@
 
 mod address;
 mod certs;
+mod clock;
 mod etcd;
 mod files;
 mod page;
@@ -22,6 +24,7 @@ mod timing;
 
 pub use address::OwnAddress;
 pub use certs::Certs;
+pub use clock::step_paused_clock;
 pub use etcd::Etcd;
 pub use files::allow_many_files;
 pub use page::page;

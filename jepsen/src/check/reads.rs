@@ -623,6 +623,6 @@ mod tests {
         let began = std::time::Instant::now();
         let verdict = history.passes(check);
         assert!(verdict.counts.contains(&("moves", 100_001)), "{:?}", verdict.counts);
-        assert!(began.elapsed().as_secs() < 10, "{:?}", began.elapsed());
+        boomerang_testkit::assert_timing!(began.elapsed().as_secs() < 10, "{:?}", began.elapsed());
     }
 }

@@ -193,7 +193,7 @@ fn an_hour_is_no_larger_than_a_picture() {
     let (page, ..) = written(&history, &verdicts);
     can_be_drawn(&well_formed(&page));
     assert!(page.len() < 300_000, "{} bytes", page.len());
-    assert!(began.elapsed().as_secs() < 30, "{:?}", began.elapsed());
+    boomerang_testkit::assert_timing!(began.elapsed().as_secs() < 30, "{:?}", began.elapsed());
 }
 
 #[test]

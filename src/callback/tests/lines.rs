@@ -450,7 +450,8 @@ async fn deliver_all(callbacks: &Callbacks, to: &Callback, count: u64) -> usize 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_receiver_that_hangs_takes_its_limit_and_nothing_from_the_others() {
-    let callbacks = sockets(settings());
+    // The hanging attempts never time out, so a delivery that waited for one would hang too.
+    let callbacks = sockets(CallbackSettings { answer_timeout: Duration::from_secs(3_600), ..settings() });
     let mut told = listen(&callbacks);
     let router = axum::Router::new().fallback(|| async { "" });
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -467,11 +468,12 @@ async fn a_receiver_that_hangs_takes_its_limit_and_nothing_from_the_others() {
         tokio::task::yield_now().await;
     }
     let options = CallbackOptions { http2: true, ..CallbackOptions::default() };
+    let responsive = with(&format!("http://{quick}/"), options);
     let began = Instant::now();
-    assert_eq!(deliver_all(&callbacks, &with(&format!("http://{quick}/"), options), 1_000).await, 1_000);
+    assert_eq!(timeout(3 * PATIENCE, deliver_all(&callbacks, &responsive, 1_000)).await, Ok(1_000));
     let took = began.elapsed();
     println!("1,000 deliveries beside a receiver that hangs: {took:?}");
-    assert!(took < PATIENCE / 4, "{took:?}");
+    boomerang_testkit::assert_timing!(took < PATIENCE / 4, "{took:?}");
     assert_eq!(callbacks.counts().waiting, 3 * limit as usize);
     assert!(!hanging.is_finished() && told.try_recv().is_err());
     hanging.abort();

@@ -6,8 +6,9 @@ use axum::response::IntoResponse;
 use super::http::receiver;
 use super::*;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn connections_that_are_only_kept_take_few_places() {
+    boomerang_testkit::step_paused_clock();
     let few = CallbackSettings { sockets_max: 4, in_flight_of_all_max: 3, ..settings() };
     let callbacks = sockets(CallbackSettings { connect_timeout: 10 * SHORT, answer_timeout: 10 * SHORT, ..few });
     for number in 0..10 {
@@ -29,8 +30,9 @@ async fn connections_that_are_only_kept_take_few_places() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn who_gets_no_socket_is_told_so_and_its_receiver_is_not_held_to_be_down() {
+    boomerang_testkit::step_paused_clock();
     let callbacks = sockets(CallbackSettings { sockets_max: 2, connect_timeout: SHORT, ..settings() });
     let hangs = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = callback(&format!("tcp://{}", hangs.local_addr().unwrap()));

@@ -114,7 +114,7 @@ async fn every_end_has_its_class() {
 
 #[tokio::test]
 async fn a_connection_for_many_that_has_died_silently_is_not_used_for_long() {
-    let callbacks = sockets(CallbackSettings { answer_timeout: Duration::from_millis(1_100), ..settings() });
+    let callbacks = sockets(settings());
     let asked = Arc::new(AtomicUsize::new(0));
     let to = receiver({
         let asked = asked.clone();
@@ -125,7 +125,8 @@ async fn a_connection_for_many_that_has_died_silently_is_not_used_for_long() {
     })
     .await;
     once(&callbacks, &to).await.unwrap();
-    assert_failed(once(&callbacks, &to).await, FailureClass::Timeout, &[]);
+    let short_timeout = CallbackOptions { timeout_ms: Some(1_100), ..CallbackOptions::default() };
+    assert_failed(once(&callbacks, &to.clone().with(short_timeout).unwrap()).await, FailureClass::Timeout, &[]);
     once(&callbacks, &to).await.unwrap();
     assert_eq!(asked.load(Ordering::Relaxed), 3);
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use boomerang_testkit::seed;
+use boomerang_testkit::{assert_timing, seed};
 use futures::future::{FutureExt as _, join_all};
 use openraft::rt::WatchReceiver as _;
 use openraft::storage::RaftLogStorage;
@@ -24,10 +24,8 @@ use crate::store::keys::Key;
 use crate::store::writer::{Writer, WriterThreads};
 use crate::task::GroupId;
 
-/// Of one replica: an own majority needs no timeout. Less than a lease, and seen once of several times: a disk may be busy, and
-/// whoever waits for a lease waits each time.
+/// Shorter than a lease: a single voter does not wait for an election timeout.
 const LEADS_WITHIN: Duration = Duration::from_millis(400);
-const STARTS_MAX: usize = 8;
 /// Nothing here takes this long, on any machine.
 const NEVER: Duration = Duration::from_secs(30);
 
@@ -125,14 +123,27 @@ async fn one_fsync_serves_all_groups() {
     let node = Node::start(temp.path(), 16).await;
     let mut worlds = worlds(*seed, 16);
     join_all(node.groups.all().iter().map(leads)).await;
-    let before = node.writer.counts();
-    let since = Instant::now();
-    write(&node, &mut worlds, 50).await;
-    let (syncs, requests) = node.writer.counts();
-    let (syncs, requests) = (syncs - before.0, requests - before.1);
-    println!("16 groups, 800 proposals: {syncs} syncs for {requests} requests in {:?}", since.elapsed());
-    assert!(requests >= 800, "every proposal is synced");
-    assert!(syncs * 4 < requests * 3, "{syncs} syncs for {requests} requests");
+
+    // Block the sync thread in a callback until every group has appended an entry.
+    let (blocked_tx, blocked_rx) = tokio::sync::oneshot::channel();
+    let (release_tx, release_rx) = std::sync::mpsc::channel::<()>();
+    node.writer.append(Vec::new(), move |_| {
+        let _ = blocked_tx.send(());
+        let _ = release_rx.recv();
+    });
+    blocked_rx.await.unwrap();
+    let (syncs, appends) = node.writer.counts();
+    let release = async {
+        while node.writer.counts().1 < appends + 16 {
+            tokio::task::yield_now().await;
+        }
+        // An append is counted just before it is queued for the sync thread.
+        node.writer.settled().await.unwrap();
+        drop(release_tx);
+    };
+    let proposals = futures::future::join(write(&node, &mut worlds, 1), release);
+    tokio::time::timeout(NEVER, proposals).await.expect("proposals timed out");
+    assert_eq!(node.writer.counts(), (syncs + 1, appends + 16));
     node.stop().await;
 }
 
@@ -142,18 +153,14 @@ async fn groups_lead_again_soon_after_a_restart_in_a_larger_term_with_the_same_s
     let temp = tempfile::tempdir().unwrap();
     let mut worlds = worlds(*seed, 4);
     let mut before: Option<(Vec<u64>, Vec<Digest>)> = None;
-    let mut quickest = NEVER;
-    for round in 0..STARTS_MAX {
-        if round >= 3 && quickest < LEADS_WITHIN {
-            break;
-        }
+    for round in 0..3 {
         let node = Node::start(temp.path(), 4).await;
         let since = Instant::now();
         let terms = join_all(node.groups.all().iter().map(leads)).await;
         let took = since.elapsed();
         println!("start {round}: all lead after {took:?}");
         if let Some((terms_before, digests)) = before {
-            quickest = quickest.min(took);
+            assert_timing!(took < LEADS_WITHIN, "elections took {took:?}");
             assert!(terms.iter().zip(&terms_before).all(|(now, before)| now > before), "{terms:?} {terms_before:?}");
             for (now, before) in node.digests().iter().zip(&digests) {
                 assert_eq!((now.hash, now.rows), (before.hash, before.rows), "{}", node.dump());
@@ -166,7 +173,6 @@ async fn groups_lead_again_soon_after_a_restart_in_a_larger_term_with_the_same_s
         assert!(!text.contains(" ? ") && text.contains("g1 membership "), "{text}");
         node.stop().await;
     }
-    assert!(quickest < LEADS_WITHIN, "all lead after {quickest:?}");
 }
 
 #[tokio::test]
@@ -216,11 +222,7 @@ pub async fn serve_until_killed(folder: &Path, seed: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_kill_groups_lead_again_with_everything_that_was_acknowledged() {
     let seed = seed::one();
-    let mut quickest = NEVER;
-    for (round, enough) in [40, 400].into_iter().cycle().take(STARTS_MAX).enumerate() {
-        if round >= 2 && quickest < LEADS_WITHIN {
-            break;
-        }
+    for enough in [40, 400] {
         let temp = tempfile::tempdir().unwrap();
         let mut child = Child::start("groups", temp.path(), *seed);
         let mut told: Vec<String> = std::iter::from_fn(|| child.next()).take(enough).collect();
@@ -232,8 +234,8 @@ async fn after_a_kill_groups_lead_again_with_everything_that_was_acknowledged() 
         let node = Node::start(temp.path(), KILLED_SHARDS).await;
         let since = Instant::now();
         let terms = join_all(node.groups.all().iter().map(leads)).await;
-        println!("killed after {enough}: all lead after {:?}", since.elapsed());
-        quickest = quickest.min(since.elapsed());
+        let took = since.elapsed();
+        assert_timing!(took < LEADS_WITHIN, "elections took {took:?}");
         for (group, term) in node.groups.all().iter().zip(terms) {
             assert!(term > promise("term", group.id), "{} {term}", group.id);
             if group.id == GroupId::CLUSTER {
@@ -254,7 +256,6 @@ async fn after_a_kill_groups_lead_again_with_everything_that_was_acknowledged() 
         }
         node.stop().await;
     }
-    assert!(quickest < LEADS_WITHIN, "all lead after {quickest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

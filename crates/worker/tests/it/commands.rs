@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use boomerang_testkit::{Handle, Process, Signal};
+use boomerang_testkit::{Handle, Process, Signal, assert_timing};
 use boomerang_wire::proto::{self, finish_job_request::Outcome};
 
 use crate::stage::{PATIENCE, Stage, all_end, command, shell};
@@ -102,20 +102,16 @@ async fn a_job_that_is_stopped_may_clean_up_and_has_not_succeeded() {
     assert!(report.outcome() == Outcome::Fail && report.log_tail.ends_with(b"bye\n"), "{report:?}");
 }
 
-/// A busy machine may use up the margin of a short lease, so longer ones are tried then. The grace outlasts them all.
+/// The grace period and the job both outlast `PATIENCE`, so only a forced kill ends the tree.
 async fn dead_by_the_promised_end(fault: fn(&Stage, &Process)) {
-    for lease_ms in [2_000, 8_000, 25_000] {
-        let stage = Stage::new().await;
-        let agent = stage.agent(&["--allow-shell", "--grace=1m"]);
-        stage.submit(proto::Job { lease_ms, ..shell(STUBBORN) });
-        let tree = stage.processes(3).await;
-        fault(&stage, &agent);
-        assert!(all_end(tree, PATIENCE).await, "the tree lives on");
-        if Some(Instant::now()) <= stage.played.borrow().promised {
-            return;
-        }
-    }
-    panic!("the tree has outlived its lease each time");
+    let stage = Stage::new().await;
+    let agent = stage.agent(&["--allow-shell", "--grace=1m"]);
+    stage.submit(proto::Job { lease_ms: 5_000, ..shell(STUBBORN) });
+    let tree = stage.processes(3).await;
+    fault(&stage, &agent);
+    assert!(all_end(tree, PATIENCE).await, "the tree lives on");
+    let lease_end = stage.played.borrow().promised.unwrap();
+    assert_timing!(Instant::now() <= lease_end, "the process tree outlived its lease by {:?}", lease_end.elapsed());
 }
 
 #[tokio::test]
@@ -131,13 +127,8 @@ async fn the_tree_is_dead_by_the_promised_end_when_the_agent_is_killed_frozen_or
 async fn heartbeats_carry_a_job_beyond_its_first_lease() {
     let stage = Stage::new().await;
     let _agent = stage.agent(&["--allow-shell"]);
-    for seconds in [1, 4, 16] {
-        let report = stage.run(proto::Job { lease_ms: seconds * 1_000, ..shell(&format!("sleep {seconds}")) }).await;
-        if report.outcome() == Outcome::Complete {
-            return;
-        }
-    }
-    panic!("the job was stopped each time: {}", stage.read("log"));
+    let report = stage.run(proto::Job { lease_ms: 5_000, ..shell("sleep 5") }).await;
+    assert_eq!(report.outcome(), Outcome::Complete, "{}", stage.read("log"));
 }
 
 #[tokio::test]

@@ -84,7 +84,10 @@ async fn a_real_engine_runs_a_container_and_kills_it_with_the_lease() {
     let pid = ask(&["inspect", "--format={{.State.Pid}}", listed().trim()]).trim().parse().unwrap();
     agent.signal(Signal::STOP);
     assert!(all_end(vec![boomerang_testkit::Handle::of(pid).unwrap()], PATIENCE).await);
-    assert!(Some(std::time::Instant::now()) <= stage.played.borrow().promised, "it has outlived its lease");
+    boomerang_testkit::assert_timing!(
+        Some(std::time::Instant::now()) <= stage.played.borrow().promised,
+        "it has outlived its lease"
+    );
     agent.signal(Signal::CONT);
     stage.finished().await;
     assert_eq!(listed(), "");

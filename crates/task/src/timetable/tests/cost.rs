@@ -86,6 +86,6 @@ fn a_next_instant_takes_less_than_a_millisecond() {
         // The work is the same each time; whatever comes on top is the machine's.
         let took = (0..50).map(once).min().unwrap();
         println!("{name}: {took:?}");
-        assert!(took < Duration::from_millis(1), "{name} takes {took:?}");
+        boomerang_testkit::assert_timing!(took < Duration::from_millis(1), "{name} takes {took:?}");
     }
 }

@@ -1,0 +1,20 @@
+//! Paused Tokio time for tests that use real sockets.
+
+use std::time::Duration;
+
+const STEP: Duration = Duration::from_millis(1);
+
+/// Makes the clock of a `#[tokio::test(start_paused = true)]` advance in steps of 1 ms.
+///
+/// A paused clock normally jumps to the next timeout as soon as all tasks wait for I/O. With this,
+/// sockets are polled between steps, and slow code or a descheduled thread uses up no timeout.
+/// Both ends of each connection must run on the test's runtime.
+pub fn step_paused_clock() {
+    tokio::spawn(async {
+        loop {
+            tokio::time::sleep(STEP).await;
+            // Kernel timers, such as delayed ACKs, use real time. Do not run ahead of them.
+            std::thread::sleep(STEP);
+        }
+    });
+}
