@@ -15,7 +15,7 @@ export APPENDFSYNC=${APPENDFSYNC:-always} WORKERS=${WORKERS:-100} SLOTS=${SLOTS:
 command -v redis-server >/dev/null || { echo "redis-server is not installed: apt-get install redis-server" >&2; exit 1; }
 BULLMQ=6.9.0
 IOREDIS=6.2.0
-PACKAGES=${CARGO_TARGET_DIR:-$HOME/.cache/boomerang/target}/bench/bullmq-$BULLMQ-$IOREDIS
+PACKAGES=$(realpath -m "${CARGO_TARGET_DIR:-$(dirname "$0")/../target}")/bench/bullmq-$BULLMQ-$IOREDIS
 if [ ! -e "$PACKAGES/installed" ]; then
     mkdir -p "$PACKAGES"
     npm install --prefix "$PACKAGES" --ignore-scripts --no-audit --no-fund "bullmq@$BULLMQ" "ioredis@$IOREDIS" >&2

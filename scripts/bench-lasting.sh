@@ -11,7 +11,7 @@
 set -euo pipefail
 export LC_ALL=C
 
-BIN=${BIN:?the folder with boomerang and boomtool}
+BIN=$(realpath "${BIN:-${CARGO_TARGET_DIR:-target}/release}")
 MERGE_GB=${MERGE_GB:-8}
 WORK=$(mktemp -d)
 stop_all() {

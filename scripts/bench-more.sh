@@ -2,11 +2,11 @@
 # The figures that are not in the table of bench.sh, one JSON object a line: what idling, memory and starting cost, lateness by
 # protocol, registration pipelined, by TLS, in batches and with keys, a larger drain, lists, fairness, jobs, workflows, cron; and on
 # three nodes batches, lateness, ten failovers and the cost of idling. HTTP against TCP is in bench-rest.sh, BullMQ in bench-bullmq.sh.
-# Each measurement has nodes of its own. Needs the release build (`make bench-more` makes it) and nothing else to do on the machine.
+# Each measurement has nodes of its own. Needs the release build (`make release`) and nothing else to do on the machine.
 # BIN names the folder of the binaries; RUNS repeats what varies.
 set -euo pipefail
 
-BIN=${BIN:?the folder with boomerang and boomtool}
+BIN=$(realpath "${BIN:-${CARGO_TARGET_DIR:-target}/release}")
 RUNS=${RUNS:-3}
 WORK=$(mktemp -d)
 trap 'rm -rf "$WORK"' EXIT

@@ -6,7 +6,7 @@
 set -euo pipefail
 export LC_ALL=C
 
-BIN=${BIN:?the folder with boomerang and boomtool}
+BIN=$(realpath "${BIN:-${CARGO_TARGET_DIR:-target}/release}")
 RUNS=${RUNS:-3}
 command -v wrk >/dev/null || { echo "wrk is not installed: apt-get install wrk" >&2; exit 1; }
 WORK=$(mktemp -d)

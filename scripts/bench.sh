@@ -4,7 +4,7 @@
 # the program of src/wheel/benches/wheel.rs: unset, it is built; empty, the wheel is left out.
 set -euo pipefail
 
-BIN=${BIN:?the folder with boomerang and boomtool}
+BIN=$(realpath "${BIN:-${CARGO_TARGET_DIR:-target}/release}")
 OUT=${OUT:-$BIN}
 if [ -z "${WHEEL+set}" ]; then
     WHEEL=$(cargo bench -p boomerang-wheel --bench wheel --no-run --message-format=json-render-diagnostics |

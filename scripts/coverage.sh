@@ -3,7 +3,7 @@
 # Only the crates of this workspace are compiled anew for it, with counters in them: what they build on stays as it is.
 set -eu
 cd "$(dirname "$0")/.."
-export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$HOME/.cache/boomerang/target}"
+export CARGO_TARGET_DIR="$(realpath -m "${CARGO_TARGET_DIR:-target}")"
 folder="$CARGO_TARGET_DIR/coverage"
 tools="$folder/tools"
 profiles="$folder/profiles"

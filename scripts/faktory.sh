@@ -4,7 +4,7 @@
 # the one that 'make build' fills. With 'install' it only installs the clients.
 set -eu
 cd "$(dirname "$0")/.."
-TARGET=${CARGO_TARGET_DIR:-$HOME/.cache/boomerang/target}
+TARGET=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 BIN=${BIN:-$TARGET/debug}
 CLIENTS=$TARGET/faktory
 # With their versions, so that another one is installed anew.
@@ -23,7 +23,7 @@ if ! "$PYTHON/bin/python" -c 'import pyfaktory' 2>/dev/null; then
 fi
 export GEM_HOME="$RUBY"
 has_gem() { ruby -e 'require "faktory"' 2>/dev/null; }
-has_gem || gem install --no-document --silent faktory_worker_ruby --version "${RUBY##*-}" || true
+has_gem || gem install --no-document --silent faktory_worker_ruby --version "${RUBY##*-}"
 cat >"$RUST/Cargo.toml" <<END
 [package]
 name = "check"
@@ -43,9 +43,8 @@ nice cargo build --quiet --jobs 1 --manifest-path "$RUST/Cargo.toml" --target-di
 cp scripts/faktory/check.go "$GO/main.go"
 rm -f "$GO/check"
 [ -f "$GO/go.mod" ] || printf 'module check\n\ngo 1.21\n' >"$GO/go.mod"
-if go -C "$GO" get "github.com/contribsys/faktory_worker_go@v${GO##*-}"; then
-    nice go -C "$GO" build -buildvcs=false -o check .
-fi
+go -C "$GO" get "github.com/contribsys/faktory_worker_go@v${GO##*-}"
+nice go -C "$GO" build -buildvcs=false -o check .
 [ "${1:-}" != install ] || exit 0
 
 data=$(mktemp -d)
@@ -75,15 +74,7 @@ check() {
 }
 check "$NODE" node scripts/faktory/check.cjs
 check "$PYTHON" "$PYTHON/bin/python" scripts/faktory/check.py
-if has_gem; then
-    check "$RUBY" ruby scripts/faktory/check.rb
-else
-    echo "SKIPPED: Ruby, because it or the gem faktory_worker_ruby is not to be had; RUBYLIB may name the gem's lib folder" >&2
-fi
-if [ -x "$GO/check" ]; then
-    check "$GO" "$GO/check"
-else
-    echo "SKIPPED: Go, because it or the module faktory_worker_go is not to be had" >&2
-fi
+check "$RUBY" ruby scripts/faktory/check.rb
+check "$GO" "$GO/check"
 # Last, because it has no FLUSH to clear the totals with.
 check "$RUST" "$RUST/target/debug/check"

@@ -1,25 +1,19 @@
 #!/bin/sh
-# Whether the README's commands work on a machine that has nothing. `make fresh` runs it.
+# Tests the README's commands on a bare Debian root, created with debootstrap.
 #
-# Makes a bare root of Debian with debootstrap: the smallest base, ca-certificates and make. Puts the work tree there as it
-# is, binds this machine's Rust toolchain and the sources of the crates in, and runs `make setup`, which must have nothing
-# left to do afterwards, and then the build scripts of all dependencies. RocksDB's own sources are not compiled: that takes
-# fourteen minutes and needs nothing but the C++ compiler, which is tried by itself. FULL=1 goes on without a network:
-# `make run` up to its first callback, and `make test`.
+# Copies the working tree into the root, mounts the Rust toolchain and the crate sources, and runs
+# `make setup`. Then, without a network and with empty caches, it runs `make run` up to the first
+# callback and `make test`, and prints how long each took.
 #
-# Needs root, for mounts and chroot; namespaces; git; cargo as rustup installs it; 3 GB of disk, with FULL=1 20 GB; and a
-# mirror of Debian, the one that apt uses unless MIRROR names another. debootstrap is installed if it is missing.
-#
-# What it leaves behind: debootstrap, sources of crates in cargo's registry, and a copy of the bare root, as debootstrap made
-# it, which is made anew after KEPT_DAYS. All else is in a folder beside that copy, deleted at the end, and in namespaces of
-# its own, so that no mount and no process outlives it. The set-up always begins in a fresh root and results of build
-# scripts are never carried over, or it would hide what it is for.
+# Needs root, git, a rustup toolchain, 20 GB of disk and a Debian mirror (apt's, or MIRROR).
+# Installs debootstrap if it is missing, and caches the bare root for KEPT_DAYS. Everything else is
+# in a temporary directory and in private namespaces, so no mount or process outlives the script.
 set -eu
 cd "$(dirname "$0")/.."
 SUITE=bookworm
 KEPT_DAYS=14
-case ${FULL:-0} in 0) FULL="" DISK_GB=3 ;; *) FULL=yes DISK_GB=20 ;; esac
-READY_SECONDS=60
+DISK_GB=20
+READY_SECONDS=3600
 CALLBACK_SECONDS=30
 
 fail() { # fail <what> [more lines]
@@ -89,7 +83,7 @@ keep_bare() {
     if ! apart env ${proxy:+"$proxy"} debootstrap --variant=minbase --include=ca-certificates,make "$SUITE" "$folder/bare" \
         "$mirror" >"$folder/log" 2>&1; then
         tail -n 20 "$folder/log" >&2
-        fail "debootstrap cannot make a bare root from $mirror" "MIRROR=http://... make fresh takes another mirror"
+        fail "debootstrap cannot make a bare root from $mirror" "MIRROR=http://... scripts/fresh.sh takes another mirror"
     fi
     rm -f "$folder"/bare/var/cache/apt/archives/*.deb
     tar --one-file-system -C "$folder/bare" -cf "$folder/bare.tar" .
@@ -98,7 +92,7 @@ keep_bare() {
 }
 
 outside() {
-    as_root='sudo env "PATH=$PATH" "HOME=$HOME" make fresh'
+    as_root='sudo env "PATH=$PATH" "HOME=$HOME" scripts/fresh.sh'
     [ "$(id -u)" = 0 ] || fail "a bare root is made by root only:" "$as_root"
     PATH=$PATH:/usr/sbin:/sbin
     umask 022
@@ -109,7 +103,7 @@ outside() {
     TOOLCHAIN=$(rustc --print sysroot)
     [ -x "$TOOLCHAIN/bin/cargo" ] || fail "no cargo in $TOOLCHAIN: a whole toolchain is needed, as rustup installs it"
     CARGO_HOME=${CARGO_HOME:-$HOME/.cargo}
-    export TOOLCHAIN CARGO_HOME FULL
+    export TOOLCHAIN CARGO_HOME
 
     cache=${XDG_CACHE_HOME:-$HOME/.cache}/boomerang
     mkdir -p "$cache"
@@ -119,11 +113,11 @@ outside() {
     # Whatever is started inherits the lock, so it is free when the last process of a run is gone. One that was killed
     # could not clear up.
     exec 9<"$cache"
-    flock -n 9 || fail "another make fresh is running"
+    flock -n 9 || fail "another scripts/fresh.sh is running"
     rm -rf --one-file-system "$cache"/fresh.*
     free=$(df -Pk "$cache" | awk 'NR == 2 { print int($4 / 1048576) }')
     [ "$free" -ge "$DISK_GB" ] || fail "no space: $DISK_GB GB are needed in $cache, $free GB are free" \
-        "XDG_CACHE_HOME=... make fresh takes another folder"
+        "XDG_CACHE_HOME=... scripts/fresh.sh takes another folder"
 
     folder=$(mktemp -d "$cache/fresh.XXXXXX")
     trap end EXIT
@@ -196,25 +190,11 @@ inside() {
     again=$(in_it make --silent setup 2>&1) || fail "make setup fails where it has just been run" "$again"
     [ -z "$again" ] || fail "make setup has something left to do where it has just been run" "$again"
 
-    echo "Running the build scripts of all dependencies"
-    echo '#include <compare>
-        #include <iostream>
-        int main() { std::cout << (1 <=> 2 < 0); }' >"$root/root/try.cc"
-    logged "what make setup installs does not compile C++20, as RocksDB needs it" c++ -std=c++20 -o /root/try /root/try.cc
-    logged "what make setup installs does not run C++" /root/try
-    # As if RocksDB were in the system: cargo check links nothing, so it need not be. Nothing made here is used: unoptimised.
-    # The server's own code needs nothing of the system, and checking it takes minutes.
-    [ -n "$FULL" ] || : >"$root/root/boomerang/src/lib.rs"
-    logged "a build script fails with what make setup installs" \
-        env ROCKSDB_LIB_DIR=/usr/lib CARGO_TARGET_DIR=/root/check \
-        cargo check --locked --quiet -p boomerang --lib --config 'profile.dev.package."*".opt-level=0'
-    [ -n "$FULL" ] || return 0
-
     # A network of its own with nothing but loopback: what is tried must need no other, and find its ports free.
     exec unshare --net -- scripts/fresh.sh --offline "$root"
 }
 
-# ---- With FULL=1: what the set-up was for
+# ---- Offline: build, run and test
 
 # The two lines that `make run` prints, and what comes of them three seconds later.
 first_callback() {
@@ -239,18 +219,20 @@ first_callback() {
 
 offline() {
     in_it ip link set lo up
-    in_it make build
+    started=$(date +%s)
     first_callback
+    echo "First callback $(($(date +%s) - started)) s after a cold start"
     in_it make test
+    echo "Tests passed $(($(date +%s) - started)) s after a cold start"
 }
 
 case ${1:-} in
     "") outside ;;
     --inside | --offline)
         # Elsewhere, its mounts would stay.
-        [ $$ = 1 ] || fail "only make fresh calls this"
+        [ $$ = 1 ] || fail "$1 is for internal use"
         root=$2
         "${1#--}"
         ;;
-    *) fail "usage: make fresh, or make fresh FULL=1" ;;
+    *) fail "usage: scripts/fresh.sh" ;;
 esac

@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 RECORD=${RECORD:-benches/instructions.txt}
 fail() { echo "error: $*" >&2; exit 1; }
 command -v valgrind >/dev/null || fail "valgrind is missing: apt-get install valgrind"
-[ -s "$RECORD" ] || [ "${UPDATE:-}" = 1 ] || fail "nothing is recorded in $RECORD: UPDATE=1 make instructions"
+[ -s "$RECORD" ] || [ "${UPDATE:-}" = 1 ] || fail "nothing is recorded in $RECORD: UPDATE=1 scripts/instructions.sh"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
@@ -49,4 +49,4 @@ awk -v bound=3 '
         if (growth > bound) failed = 1
     }
     END { exit failed }
-' "$RECORD" "$work/now" || fail "a count has grown too much; if that is meant, UPDATE=1 make instructions, and say why in the commit"
+' "$RECORD" "$work/now" || fail "a count has grown too much; if that is meant, UPDATE=1 scripts/instructions.sh, and say why in the commit"

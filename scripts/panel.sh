@@ -1,8 +1,11 @@
 #!/bin/sh
 # The panel in web/. 'build' writes web/dist, which is committed so that building the node needs no Node.js. 'check' changes nothing:
 # generated types, format, types, tests, and whether web/dist is what the sources give. 'install' only installs the tools.
+# 'e2e' drives the panel in Chromium against a cluster, after `make build release`.
 set -eu
-cd "$(dirname "$0")/../web"
+cd "$(dirname "$0")/.."
+TARGET=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+cd web
 PATH=$PWD/node_modules/.bin:$PATH
 unset NODE_ENV
 BYTES_MAX=600000
@@ -24,6 +27,10 @@ build)
     vite build
     node pack.mjs
     ;;
+e2e)
+    cd ..
+    BIN=${PANEL_BIN:-$TARGET/release} LAUNCHER=${PANEL_BIN:-$TARGET/debug}/cluster node --test-reporter=spec web/e2e/all.mjs
+    ;;
 check)
     openapi-typescript ../docs/openapi.json --output ../sdk/typescript/src/openapi.ts --check
     prettier --check --log-level warn .
@@ -37,7 +44,7 @@ check)
     cp -R dist "$work/committed"
     rm "$work/committed/files.rs"
     gunzip -r "$work/committed"
-    diff -rq "$work/built" "$work/committed" || fail "web/dist is not what the sources give: run 'make panel' and commit it."
+    diff -rq "$work/built" "$work/committed" || fail "web/dist is not what the sources give: run 'scripts/panel.sh build' and commit it."
     # The namespaces of XML are names, which nobody fetches.
     if grep -rEoh 'https?://[A-Za-z0-9.-]+' "$work/built" | grep -vx 'http://www.w3.org'; then
         fail "The panel names another host."
@@ -46,5 +53,5 @@ check)
     [ "$bytes" -le $BYTES_MAX ] || fail "The panel has $bytes bytes compressed, more than $BYTES_MAX."
     echo "The panel has $bytes bytes compressed."
     ;;
-*) fail "Usage: $0 build|check|install" ;;
+*) fail "Usage: $0 build|check|e2e|install" ;;
 esac

@@ -8,7 +8,7 @@
 # NODES=3 samples a cluster, as OUT/NAME-3.svg.
 set -euo pipefail
 
-BIN=${BIN:?the folder with boomerang and boomtool}
+BIN=$(realpath "${BIN:-${CARGO_TARGET_DIR:-target}/release}")
 : "${OUT:=$(dirname "$0")/../docs/perf}" "${PERCENT:=100}" "${HZ:=99}" "${NODES:=1}" "${FLAMEGRAPH:=/usr/share/perl5/Devel/NYTProf/flamegraph.pl}"
 BYTES_MAX=150000
 fail() { echo "error: $*" >&2 && exit 1; }

@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 METHODS = {"get", "put", "post", "delete", "patch", "head", "options", "trace"}
-# These need a browser's Origin, a cluster on etcd, or are too costly here; `server::rest::tests` and `make panel-e2e` reach them.
+# These need a browser's Origin, a cluster on etcd, or are too costly here; `server::rest::tests` and `scripts/panel.sh e2e` reach them.
 ELSEWHERE = re.compile(r"POST /v1/(session|cluster/rebalance|nodes/.*|groups/.*/move)")
 
 document, har = (json.loads(Path(name).read_text()) for name in sys.argv[1:])

@@ -1,12 +1,12 @@
 #!/bin/sh
-# Asks a node of its own, over HTTP, whatever docs/openapi.json allows and much that it does not, and looks whether each answer is one that
-# is described there. What it tries follows from the seed, which is the same each time unless SEED says otherwise. With 'install' it only
-# installs the tool. It also fails if the run takes more than ten minutes, if an operation was not reached, or if promtool, where it
-# is installed, finds fault with /metrics.
+# Fuzzes the REST API of a temporary node with Schemathesis and checks each response against
+# docs/openapi.json. Also fails if an operation is never reached or promtool rejects /metrics.
+# SEED changes the generated requests. With 'install', only installs Schemathesis.
 set -eu
 cd "$(dirname "$0")/.."
-BIN=${CARGO_TARGET_DIR:-$HOME/.cache/boomerang/target}/debug
-TOOLS=${CARGO_TARGET_DIR:-$HOME/.cache/boomerang/target}/schemathesis
+TARGET=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+BIN=$TARGET/debug
+TOOLS=$TARGET/schemathesis
 EXAMPLES=${EXAMPLES:-25}
 SECONDS_MAX=${SECONDS_MAX:-600}
 ROOT=$PWD
@@ -16,6 +16,7 @@ if [ ! -x "$TOOLS/bin/schemathesis" ]; then
     "$TOOLS/bin/pip" install --quiet 'schemathesis==4.32.5'
 fi
 [ "${1:-}" != install ] || exit 0
+command -v promtool >/dev/null || { echo "error: promtool is missing; it is in Debian's prometheus package" >&2; exit 1; }
 data=$(mktemp -d)
 mkfifo "$data/started"
 "$BIN/boomerang" serve --data-dir "$data/node" --admin-password "$data" --tcp-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 \
@@ -60,10 +61,5 @@ kill -0 $node || { cat "$data/log" >&2; exit 1; }
 "$TOOLS/bin/python" "$ROOT/scripts/rest-reached.py" "$ROOT/docs/openapi.json" report.json
 
 # After the run, when the series that only appear with use are there too.
-if command -v promtool >/dev/null; then
-    curl -sSf --max-time 60 --header 'Accept: text/plain' "http://$address/metrics" >metrics
-    promtool check metrics <metrics
-    echo "promtool finds no fault with /metrics"
-else
-    echo "SKIPPED: promtool check metrics, because promtool is not installed (Debian's package prometheus has it)" >&2
-fi
+curl -sSf --max-time 60 --header 'Accept: text/plain' "http://$address/metrics" >metrics
+promtool check metrics <metrics

@@ -2,8 +2,9 @@
 # Checks both SDKs: what is generated from docs/openapi.json, types, unit tests, and, against nodes of their own, the scenarios and the
 # README's Python program. BOOMERANG_BIN names another node than the one that 'make build' has made. With 'install' it only installs the tools.
 set -eu
-cd "$(dirname "$0")/../sdk"
-TARGET=${CARGO_TARGET_DIR:-$HOME/.cache/boomerang/target}
+cd "$(dirname "$0")/.."
+TARGET=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+cd sdk
 export BOOMERANG_BIN="${BOOMERANG_BIN:-$TARGET/debug/boomerang}" PYTHONDONTWRITEBYTECODE=1
 PYTHON=$TARGET/sdk/python
 NODE=$TARGET/sdk/typescript

@@ -19,6 +19,11 @@ need etcd-server 'command -v etcd'
 need iproute2 'command -v ip'
 # The guides use it, and they run as tests.
 need curl 'command -v curl'
+if [ "${1:-}" = --ci ]; then
+    need python3-venv 'python3 -c "import ensurepip, venv"'
+    need npm 'command -v npm'
+    need valgrind 'command -v valgrind'
+fi
 
 if ! command -v cargo >/dev/null 2>&1; then
     echo "error: Rust is missing; install it with rustup (https://rustup.rs) and run this again" >&2

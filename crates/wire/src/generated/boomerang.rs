@@ -2635,6 +2635,9 @@ pub mod callback_config {
         }
     }
 }
+/// If the task, session and client have no policy, callbacks use the server's default: exponential
+/// backoff from 1 s to 1 h with 20% jitter, for at least 24 hours (less for a recurring task).
+/// A policy that is present replaces the default entirely. An HTTP 410 response is never retried.
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetryPolicy {

@@ -1,0 +1,69 @@
+#!/bin/sh
+# The third test tier. Usage: scripts/nightly.sh [STEP]...
+# Runs the given steps, or all of them, and lists the failures at the end. Needs root and an idle
+# machine. CONTRIBUTING.md lists the tools that some steps need.
+set -eu
+cd "$(dirname "$0")/.."
+STEPS="timing random simulation upgrade faults load soak fuzz faktory panel advisories fresh"
+TARGET=${CARGO_TARGET_DIR:-target}
+
+jepsen() {
+    cargo build --profile nightly --bins --test make_cluster
+    "$TARGET/nightly/jepsen" "$@"
+}
+
+step() {
+    case $1 in
+    timing)
+        BOOMERANG_TIMING=1 cargo test --profile nightly --no-fail-fast --tests -- \
+            --include-ignored --skip manual_ --test-threads 1
+        ;;
+    random) scripts/test-random.sh ;;
+    simulation) jepsen sim --schedules 10000 ;;
+    upgrade) scripts/upgrade-test.sh ;;
+    faults)
+        make release
+        jepsen run --time 1h --binaries "$(realpath "$TARGET/release")"
+        ;;
+    load)
+        make release
+        "$TARGET/release/boomtool" bench overload
+        "$TARGET/release/boomtool" bench logins
+        ;;
+    soak)
+        make release
+        "$TARGET/release/boomtool" bench soak
+        ;;
+    fuzz)
+        BOOMERANG_DAMAGED=1000000 cargo test --profile nightly --test it damaged_frames -- --include-ignored
+        (cd fuzz && cargo +nightly fuzz run frames -- -max_len=40000 -max_total_time=600)
+        ;;
+    faktory)
+        make build
+        scripts/faktory.sh
+        ;;
+    panel)
+        make build release
+        scripts/panel.sh e2e
+        ;;
+    advisories) scripts/deny.sh advisories ;;
+    fresh) scripts/fresh.sh ;;
+    esac
+}
+
+for name in "$@"; do
+    case " $STEPS " in
+    *" $name "*) ;;
+    *) echo "error: unknown step '$name'; choose from: $STEPS" >&2 && exit 2 ;;
+    esac
+done
+failed=
+for name in ${*:-$STEPS}; do
+    echo "== $name"
+    # Not `step || ...`, which would disable `set -e` inside the step.
+    set +e
+    (set -e && step "$name")
+    [ $? = 0 ] || failed="$failed $name"
+    set -e
+done
+[ -z "$failed" ] || { echo "error: failed steps:$failed" >&2 && exit 1; }
