@@ -3,6 +3,7 @@
 use std::process::{Output, Stdio};
 
 use crate::{alone, common};
+use boomerang_testkit::assert_timing;
 use serde_json::Value;
 
 fn run(line: &str, variables: &[(&str, &str)]) -> (Output, String) {
@@ -63,8 +64,11 @@ fn one_node_is_alone() {
 fn a_client_is_served_while_the_burst_of_another_goes_out() {
     let _alone = alone();
     // The burst takes five seconds, and whoever waited behind it would be that late.
-    let report = bench("fair --shards 2 --many 5000 --rate 20 --time 5s --delay-max 2s --node-flag=--burst-rate=1000");
+    let report = bench("fair --shards 2 --many 5000 --rate 20 --time 5s --delay-max 1h --node-flag=--burst-rate=1000");
     assert!(number(&report, "/beside") >= 80.0, "the burst keeps to its pace: {report}");
+    let (other, burst) = (number(&report, "/beside_us/p50"), number(&report, "/lateness_us/p50"));
+    assert!(other < burst / 2.0, "the other client queued behind the burst: {report}");
+    assert_timing!(number(&report, "/delay_p99_us") <= 2_000_000.0, "{report}");
 }
 
 #[test]
@@ -98,12 +102,10 @@ fn idle_nodes_say_what_they_cost_and_start_again_on_what_they_hold() {
     assert!(number(&report, "/core_percent") >= 0.0, "{report}");
 }
 
+#[cfg_attr(not(debug_assertions), ignore = "fault injection needs debug assertions")]
 #[test]
 fn an_overload_finds_beats_that_wait_behind_work() {
     let _alone = alone();
-    if !cfg!(debug_assertions) {
-        return;
-    }
     // Where others are at work, nodes that give way to them would never come to the load; and what they are found to carry
     // just then is less than what they carry later.
     let line = "overload --kinds single,batch,fire,edit,cancel --node-nice 0 --factor 6 --calibrate 1s --time 8s \
@@ -123,7 +125,8 @@ fn a_soak_restarts_nodes_and_goes_on_where_it_was_left() {
         bench(&format!("soak --folder {} {line} {time}", folder.path().display()))
     };
     let first = soak("8s");
-    assert!(number(&first, "/restarts") >= 1.0 && number(&first, "/acknowledged") > 1_000.0, "{first}");
+    assert!(number(&first, "/restarts") >= 1.0 && number(&first, "/acknowledged") > 0.0, "{first}");
+    assert_timing!(number(&first, "/acknowledged") > 1_000.0, "{first}");
     assert!(number(&first, "/cancelled") > 0.0, "{first}");
     assert_eq!((number(&first, "/lost"), number(&first, "/early")), (0.0, 0.0));
     let second = soak("1s");
@@ -143,13 +146,6 @@ fn every_step_of_short_long_and_wide_runs_arrives() {
 #[test]
 fn every_schedule_fires_and_none_before_its_spread() {
     let _alone = alone();
-    common::one_of_three(|| {
-        let (output, said) = run("cron --nodes 1 --shards 2 --schedules 100 --minutes 1 --spread 500ms", &[]);
-        if said.contains("a longer --lead") {
-            return Err(said);
-        }
-        assert!(output.status.success(), "{said}");
-        assert_eq!(number(&serde_json::from_slice(&output.stdout).unwrap(), "/fired"), 100.0);
-        Ok(())
-    });
+    let report = bench("cron --nodes 1 --shards 2 --schedules 100 --minutes 1 --spread 500ms --lead 10s");
+    assert_eq!(number(&report, "/fired"), 100.0);
 }

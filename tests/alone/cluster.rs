@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use boomerang_testkit::assert_timing;
 use serde_json::Value;
 
 use crate::alone;
 use crate::common::cluster::Cluster;
 use crate::common::etcd::Etcd;
-use crate::common::{eventually, eventually_within, http_get, one_of_three};
+use crate::common::{eventually, eventually_within, http_get};
 
 /// 400 tasks a second for ten seconds, each registered before the first is due.
 const STEADY: [&str; 6] = ["--tasks", "4000", "--spread", "10s", "--lead", "3s"];
@@ -50,7 +51,7 @@ fn a_killed_leader_is_replaced_and_nothing_is_lost() {
     account.assert_all_acknowledged();
     // A lease, an election and the overdue ones: well below what a machine with other work makes of it.
     let latest = account.latest();
-    assert!(
+    assert_timing!(
         latest < Duration::from_secs(4),
         "the latest task came {latest:?} late, which is more than a failover takes"
     );
@@ -132,21 +133,19 @@ fn without_a_majority_nothing_is_promised_and_nothing_is_forgotten() {
 fn nodes_are_restarted_one_after_the_other_and_nobody_notices() {
     let _alone = alone();
     let mut cluster = Cluster::with_peers(3, &[]);
-    one_of_three(|| {
-        let before = cluster.count(FIRED);
-        let load = cluster.load(&["--tasks", "6000", "--spread", "20s", "--lead", "3s"]);
-        cluster.wait_for_count(FIRED, before + 200);
-        for node in 0..3 {
-            let code = cluster.nodes[node].terminate();
-            assert_eq!(code, Some(0), "node {} stops in order", node + 1);
-            cluster.nodes[node].restart();
-            eventually("it is ready again", || is_ready(&cluster, node).then_some(()));
-        }
-        let account = load.finish();
-        account.assert_promises();
-        account.assert_all_acknowledged();
-        if account.latest() < ROLLED_LATEST { Ok(()) } else { Err(format!("{:?}", account.latest())) }
-    });
+
+    let load = cluster.load(&["--tasks", "6000", "--spread", "20s", "--lead", "3s"]);
+    cluster.wait_for_count(FIRED, 200);
+    for node in 0..3 {
+        let code = cluster.nodes[node].terminate();
+        assert_eq!(code, Some(0), "node {} stops in order", node + 1);
+        cluster.nodes[node].restart();
+        eventually("it is ready again", || is_ready(&cluster, node).then_some(()));
+    }
+    let account = load.finish();
+    account.assert_promises();
+    account.assert_all_acknowledged();
+    assert_timing!(account.latest() < ROLLED_LATEST, "a task was {:?} late", account.latest());
     cluster.assert_replicas_agree();
 }
 

@@ -6,16 +6,12 @@ use std::time::{Duration, Instant};
 use crate::alone;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::tasks::register_all;
-use crate::common::{self, PATIENCE, one_of_three};
+use crate::common::{self, PATIENCE};
 use boomerang_client::{Client, Credentials, Due, Options, OwnSettings, Registration, TaskFilter};
 use boomerang_receiver::Receiver;
 use boomerang_task::{Backoff, Callback, Protocol, Retry, TaskId};
+use boomerang_testkit::assert_timing;
 use tokio::sync::mpsc;
-
-/// In a test with two threads.
-fn block_on<T>(what: impl Future<Output = T>) -> T {
-    tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(what))
-}
 
 async fn admin(node: &NodeProcess) -> Client {
     let credentials =
@@ -67,10 +63,6 @@ fn at(late: &[f64], part: f64) -> f64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_receiver_that_hangs_delays_nobody_else() {
     let _alone = alone();
-    one_of_three(|| block_on(beside_one_that_hangs()));
-}
-
-async fn beside_one_that_hangs() -> Result<(), String> {
     const SECONDS: u64 = 4;
     let node = NodeProcess::start(&["--callback-timeout", "2s"]);
     let client = admin(&node).await;
@@ -105,14 +97,16 @@ async fn beside_one_that_hangs() -> Result<(), String> {
     assert!(pending + dead >= all as f64, "{pending} pending and {dead} dead of {all} tasks for the one that hangs");
     // A few milliseconds, also while all who waited are settled.
     let quick = at(&beside, 0.5) < at(&alone, 0.5) + 5.0 && at(&beside, 0.99) < at(&alone, 0.99) + 10.0;
-    if quick { Ok(()) } else { Err(seen) }
+    assert_timing!(quick, "{seen}");
 }
 
 /// Not even a dozen of them have all of a node between them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_receivers_that_hang_delay_nobody_else() {
     let _alone = alone();
-    let node = NodeProcess::start(&["--in-flight-max", "1000", "--destination-in-flight-max", "400"]);
+    // The callback timeout far exceeds `PATIENCE`, so waiting for a hung attempt fails the test.
+    let flags = ["--in-flight-max", "1000", "--destination-in-flight-max", "400", "--callback-timeout", "2m"];
+    let node = NodeProcess::start(&flags);
     let client = admin(&node).await;
     let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 100_000).await.unwrap();
     let works = Callback::new(Protocol::Tcp, &receiver.local_addr().to_string()).unwrap();
@@ -129,20 +123,18 @@ async fn many_receivers_that_hang_delay_nobody_else() {
         hanging.push(listener);
     }
     common::eventually("they take what they can", || (node.metric("boomerang_waiting") > 9_000.0).then_some(()));
-    one_of_three(|| {
-        let beside = block_on(register_many(&client, &works, (0..2_000).map(|n| 500 + n)));
-        let beside = block_on(lateness_ms(beside, &mut deliveries));
-        let seen = format!(
-            "beside twelve that hang p50 {:.2} p99 {:.2} max {:.2} ms; out {}",
-            at(&beside, 0.5),
-            at(&beside, 0.99),
-            at(&beside, 1.0),
-            node.metric("boomerang_in_flight"),
-        );
-        println!("{seen}");
-        // A few milliseconds, also beside other work.
-        if at(&beside, 0.5) < 10.0 && at(&beside, 0.99) < 60.0 { Ok(()) } else { Err(seen) }
-    });
+    let beside = register_many(&client, &works, (0..2_000).map(|n| 500 + n)).await;
+    let beside = lateness_ms(beside, &mut deliveries).await;
+    let seen = format!(
+        "beside twelve that hang p50 {:.2} p99 {:.2} max {:.2} ms; out {}",
+        at(&beside, 0.5),
+        at(&beside, 0.99),
+        at(&beside, 1.0),
+        node.metric("boomerang_in_flight"),
+    );
+    println!("{seen}");
+    // A few milliseconds, also beside other work.
+    assert_timing!(at(&beside, 0.5) < 10.0 && at(&beside, 0.99) < 60.0, "{seen}");
 }
 
 /// Nobody listens. 5,000 tasks use up their attempts at the pace of their settings, and the node does not knock 15,000
@@ -150,10 +142,6 @@ async fn many_receivers_that_hang_delay_nobody_else() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_receiver_uses_up_attempts_and_nothing_else() {
     let _alone = alone();
-    one_of_three(|| block_on(attempts_used_up()));
-}
-
-async fn attempts_used_up() -> Result<(), String> {
     const TASKS: usize = 5_000;
     let node = NodeProcess::start(&[]);
     let client = admin(&node).await;
@@ -173,7 +161,7 @@ async fn attempts_used_up() -> Result<(), String> {
     assert_eq!((node.metric("boomerang_waiting"), node.metric("boomerang_in_flight")), (0.0, 0.0));
     let left = client.list(TaskFilter::default()).await.unwrap().tasks;
     assert!(left.is_empty(), "tasks that are dead letters are no tasks any more: {left:?}");
-    if took < Duration::from_secs(30) { Ok(()) } else { Err(format!("{took:?}")) }
+    assert_timing!(took < Duration::from_secs(30), "exhausting all attempts took {took:?}");
 }
 
 /// A receiver that comes up again is served again, those that waited included.

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use boomerang_testkit::{allow_many_files, blocking};
+use boomerang_testkit::{allow_many_files, assert_timing, blocking};
 use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
 use boomerang_wire::{FRAME_BYTES_MAX, PROTOCOL, decode_envelope, frame_codec};
 use bytes::Bytes;
@@ -15,7 +15,6 @@ use tokio_util::codec::FramedRead;
 
 use crate::alone;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
-use crate::common::one_of_three;
 use crate::common::raw::{Raw, frame};
 
 /// From the start of a node until all sessions are open that its clients had before.
@@ -58,16 +57,14 @@ fn all_who_were_in_are_back_within_seconds_after_a_restart() {
         Payload::AuthResponse(answer) => answer.ticket,
         other => panic!("not an answer to a handshake: {other:?}"),
     };
-    one_of_three(|| {
-        node.kill();
-        node.restart();
-        let begun = Instant::now();
-        let all = (0..u32::try_from(sessions).unwrap()).map(|n| come_back(node.started.tcp, n, ticket.clone()));
-        let back = blocking(join_all(all));
-        let took = begun.elapsed();
-        let refused = back.iter().filter(|(_, status)| *status != Status::Ok).count();
-        assert_eq!(refused, 0, "sessions of {sessions} that are not back");
-        eprintln!("{sessions} sessions are back after {took:?}");
-        if took < BACK_WITHIN { Ok(()) } else { Err(format!("{sessions} sessions took {took:?}")) }
-    });
+    node.kill();
+    node.restart();
+    let begun = Instant::now();
+    let all = (0..u32::try_from(sessions).unwrap()).map(|n| come_back(node.started.tcp, n, ticket.clone()));
+    let back = blocking(join_all(all));
+    let took = begun.elapsed();
+    let refused = back.iter().filter(|(_, status)| *status != Status::Ok).count();
+    assert_eq!(refused, 0, "sessions of {sessions} that are not back");
+    eprintln!("{sessions} sessions are back after {took:?}");
+    assert_timing!(took < BACK_WITHIN, "{sessions} sessions took {took:?}");
 }

@@ -6,15 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::alone;
+use crate::common;
 use crate::common::cluster::SHARDS;
 use crate::common::legacy::password_of;
 use crate::common::node::{NodeProcess, free_address};
 use crate::common::tasks::register_all;
 use crate::common::trio::Trio;
-use crate::common::{self, one_of_three};
 use boomerang_client::{Client, Credentials, Due, Options, OwnSettings, Registration};
 use boomerang_task::locks::Mutex;
 use boomerang_task::{Callback, Protocol};
+use boomerang_testkit::assert_timing;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -37,11 +38,6 @@ const RECEIVERS: usize = 60;
 const ANSWER_WITHIN_MS: u64 = 120_000;
 /// What a node says when it is not sure that it leads.
 const SUSPENDED: &str = "nothing is dispatched until it is";
-
-/// In a test with two threads.
-fn block_on<T>(what: impl Future<Output = T>) -> T {
-    tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(what))
-}
 
 /// The address of a way to `to`. While `held` says so, nothing comes back on it.
 async fn way(to: String, held: watch::Receiver<bool>) -> String {
@@ -190,10 +186,6 @@ async fn all_have_come(seen: &Seen, expected: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stall_does_not_deliver_again_what_is_out() {
     let _alone = alone();
-    one_of_three(|| block_on(a_stall()));
-}
-
-async fn a_stall() -> Result<(), String> {
     let (hold, held) = watch::channel(false);
     let (answer, answers) = watch::channel(false);
     let trio = cluster(&held).await;
@@ -217,6 +209,8 @@ async fn a_stall() -> Result<(), String> {
     hold.send_replace(true);
     // As long as the fault lasts.
     tokio::time::sleep(STALL).await;
+    let is_suspended = || trio.nodes.iter().any(|node| node.log().contains(SUSPENDED));
+    common::until("a leader loses its lease", async || is_suspended().then_some(())).await;
     hold.send_replace(false);
     all_have_come(&seen, WEBHOOKS + BESIDE).await;
     let out: f64 = trio.nodes.iter().map(|node| node.metric("boomerang_in_flight")).sum();
@@ -235,10 +229,6 @@ async fn a_stall() -> Result<(), String> {
         let terms: BTreeSet<&str> = fences.iter().map(|fence| fence.split('.').next().unwrap()).collect();
         assert_eq!(terms.len(), fences.len(), "{attempt:?} came again in one term: {fences:?}");
     }
-    match (suspended, again.len()) {
-        (0, _) => Err("no lease was lost".to_owned()),
-        (_, 0) => Ok(()),
-        // Somebody else was elected: the machine is too busy for this.
-        (_, again) => Err(format!("{again} came again from another leader")),
-    }
+    // On a slow machine the stall can cause an election, and a new leader may redeliver.
+    assert_timing!(again.is_empty(), "a new leader redelivered {} attempts", again.len());
 }

@@ -15,7 +15,7 @@ use boomerang::server::access::caller::Caller;
 use boomerang::store::codec;
 use boomerang::store::format::Format;
 use boomerang_task::{ClientId, ClientLimits, Grants, Owner, Policy};
-use boomerang_testkit::{Certs, Signal};
+use boomerang_testkit::{Certs, Signal, assert_timing};
 use boomerang_wire::peer::nodes_client::NodesClient;
 use boomerang_wire::peer::requests_client::RequestsClient;
 use boomerang_wire::peer::{ForwardRequest, IdentifyRequest, StatusRequest, forward_response, identify_request};
@@ -245,7 +245,8 @@ fn roll(cluster: &mut Cluster, change: impl Fn(&mut Vec<String>)) {
         let begun = Instant::now();
         assert_eq!(cluster.nodes[node].terminate(), Some(0), "node {} stops in order", node + 1);
         let took = begun.elapsed();
-        assert!(took < STOPS_WITHIN, "node {} stops after {took:?}: it waits for answers that do not come", node + 1);
+        assert!(!cluster.nodes[node].drain_timed_out(), "node {} hit the drain timeout", node + 1);
+        assert_timing!(took < STOPS_WITHIN, "node {} took {took:?} to stop", node + 1);
         cluster.nodes[node].restart_changed(&change);
         eventually("a node is ready", || {
             (http_get(cluster.nodes[node].started.http, "/readyz").0 == 200).then_some(())

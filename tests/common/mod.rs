@@ -25,7 +25,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Longer than anything takes that works, even on a machine with other work.
 pub const PATIENCE: Duration = Duration::from_secs(20);
-/// How late a callback may be on such a machine. Too early is a matter of nothing.
+/// Maximum callback lateness. Use only in `assert_timing!`.
 pub const LATENESS_MAX_MS: u64 = 2_000;
 
 /// Flips a bit in the middle of the write-ahead log of a node that does not run.
@@ -68,18 +68,6 @@ pub fn eventually_within<T, W: Display>(within: Duration, what: &str, mut look: 
         }
         std::thread::sleep(POLL_EVERY);
     }
-}
-
-/// For what is judged by how long it takes, where others may be at work: what is slow by itself is so each time, and what
-/// was disturbed is not. `look` asserts what holds at any time; its error is what took too long.
-pub fn one_of_three(mut look: impl FnMut() -> Result<(), String>) {
-    let mut slow = Vec::new();
-    while slow.len() < 3 {
-        let Err(why) = look() else { return };
-        eprintln!("slow: {why}");
-        slow.push(why);
-    }
-    panic!("slow each time: {slow:?}");
 }
 
 /// The same as [`eventually`], for what is asked with `await`.

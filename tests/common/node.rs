@@ -248,6 +248,11 @@ impl NodeProcess {
         1024 * kib.map_or(0, |kib: u64| kib)
     }
 
+    /// Whether a graceful shutdown gave up waiting for callbacks or client connections.
+    pub fn drain_timed_out(&self) -> bool {
+        self.log().contains("did not come back in time")
+    }
+
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.home.log_path()).unwrap_or_default()
     }

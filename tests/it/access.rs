@@ -17,6 +17,7 @@ use boomerang_client::{
 };
 use boomerang_receiver::{Received, Receiver, Reply};
 use boomerang_task::{Callback, CallbackOptions, ClientId, Protocol, Secret};
+use boomerang_testkit::assert_timing;
 use boomerang_wire::PROTOCOL;
 use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
 use data_encoding::BASE64URL_NOPAD;
@@ -119,21 +120,14 @@ async fn what_is_taken_away_ends_sessions_on_every_node() {
         protocol: PROTOCOL,
         ..Default::default()
     };
-    for round in 0..3 {
-        put(&admin, "orders", &["producer", "viewer"]).await;
-        let made = admin.create_api_key(&orders, "a test", None).await.unwrap();
-        let by_key = proto::AuthHandshake { token: made.key, protocol: PROTOCOL, ..Default::default() };
-        let (with_key, with_password) = (sessions(&trio, &by_key), sessions(&trio, &by_password));
-        admin.revoke_api_key(&made.key_id).await.unwrap();
-        let mut late = ended_within(with_key, "a revoked key").err();
-        put(&admin, "orders", &["producer"]).await;
-        late = late.or(ended_within(with_password, "a role that was taken away").err());
-        match late {
-            None => return,
-            Some(late) => eprintln!("round {round}: {late}"),
-        }
-    }
-    panic!("sessions were open for too long each time");
+    put(&admin, "orders", &["producer", "viewer"]).await;
+    let made = admin.create_api_key(&orders, "a test", None).await.unwrap();
+    let by_key = proto::AuthHandshake { token: made.key, protocol: PROTOCOL, ..Default::default() };
+    let (with_key, with_password) = (sessions(&trio, &by_key), sessions(&trio, &by_password));
+    admin.revoke_api_key(&made.key_id).await.unwrap();
+    assert_sessions_end(with_key, "a revoked key");
+    put(&admin, "orders", &["producer"]).await;
+    assert_sessions_end(with_password, "a role that was taken away");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -157,13 +151,13 @@ async fn a_client_is_removed_with_its_tasks_on_all_nodes() {
     }
 }
 
-fn ended_within(sessions: Vec<(Raw, String)>, why: &str) -> Result<(), String> {
+fn assert_sessions_end(sessions: Vec<(Raw, String)>, why: &str) {
     let began = Instant::now();
     for (mut raw, session_id) in sessions {
         common::eventually(why, || has_ended(&mut raw, &session_id).then_some(()));
     }
     let took = began.elapsed();
-    if took <= ENDS_WITHIN { Ok(()) } else { Err(format!("{why} let somebody in for {took:?}")) }
+    assert_timing!(took <= ENDS_WITHIN, "sessions outlived {why} by {took:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -172,7 +166,7 @@ async fn a_session_ends_with_the_key_it_was_opened_with() {
     let admin = login(&node, "admin", None).await.unwrap();
     put(&admin, "orders", &[]).await;
     let orders: ClientId = "orders".parse().unwrap();
-    let made = admin.create_api_key(&orders, "for a moment", Some(Duration::from_millis(500))).await.unwrap();
+    let made = admin.create_api_key(&orders, "for a moment", Some(Duration::from_secs(3))).await.unwrap();
     let with_key = Client::connect(options(&node, Credentials::Token(made.key))).await.unwrap();
     with_key.register(in_an_hour()).await.unwrap();
     let error = until("the key ends", async || with_key.register(in_an_hour()).await.err()).await;
@@ -374,8 +368,9 @@ async fn whoever_an_issuer_vouches_for_is_in_until_its_token_ends() {
     ] {
         is_unauthorized(what, connect(token).await);
     }
-    let brief = connect(signed(SHARED, &claims(now_s + 3, &["viewer"]))).await.unwrap();
+    let expires_s = common::now_ms() / 1000 + 4;
+    let brief = connect(signed(SHARED, &claims(expires_s, &["viewer"]))).await.unwrap();
     let error = until("its token ends", async || brief.list(TaskFilter::default()).await.err()).await;
     assert_eq!(error.status(), Some(Status::Unauthorized), "a new session is not opened with it either: {error}");
-    assert!(common::now_ms() / 1000 >= now_s + 3, "it was in until then");
+    assert!(common::now_ms() / 1000 >= expires_s, "it was in until then");
 }

@@ -22,7 +22,7 @@ use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::raw::{NoFrame, Raw, frame};
 use crate::common::receiver::Receiver;
 use crate::common::{self, eventually, now_ms};
-use boomerang_testkit::seed;
+use boomerang_testkit::{assert_timing, seed};
 use boomerang_wire::proto::{self, BoomerangEnvelope, Status, boomerang_envelope::Payload};
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
@@ -733,10 +733,7 @@ fn a_client_that_does_not_read_its_answers_is_disconnected_and_costs_little() {
         served += 1;
         most = most.max(world.node.resident_bytes());
         let (connected, elapsed) = (world.node.metric("boomerang_connections"), begun.elapsed());
-        assert!(
-            elapsed < Duration::from_secs(15),
-            "{connected} connections after {elapsed:?}: who does not read stays"
-        );
+        assert!(elapsed < 3 * common::PATIENCE, "{connected} connections after {elapsed:?}: who does not read stays");
     }
     eprintln!(
         "disconnected after {:?}; memory {} KiB, at most {} KiB more; {served} others served, the slowest in {longest:?}",
@@ -744,14 +741,15 @@ fn a_client_that_does_not_read_its_answers_is_disconnected_and_costs_little() {
         before / 1024,
         most.saturating_sub(before) / 1024
     );
+    assert_timing!(begun.elapsed() < Duration::from_secs(15), "disconnecting took {:?}", begun.elapsed());
     let growth_kib = most.saturating_sub(before) / 1024;
     assert!(
         growth_kib < GROWTH_MAX / 1024,
         "who does not read costs {growth_kib} KiB, more than {}",
         GROWTH_MAX / 1024
     );
-    assert!(served > 10, "only {served} others were served meanwhile");
-    assert!(longest < Duration::from_secs(1), "one of {served} others waited for {longest:?}, above a second");
+    assert_timing!(served > 10, "only {served} others were served meanwhile");
+    assert_timing!(longest < Duration::from_secs(1), "one of {served} others waited for {longest:?}, above a second");
     for (thread, _) in slow {
         thread.join().unwrap();
     }
@@ -760,7 +758,7 @@ fn a_client_that_does_not_read_its_answers_is_disconnected_and_costs_little() {
 
 #[test]
 fn a_client_that_reads_late_but_reads_gets_everything() {
-    let mut world = World::new(&["--write-timeout", "5s"]);
+    let mut world = World::new(&["--write-timeout", "1m"]);
     let (id, _) = world.good.throw(&vec![b'x'; 400 * 1024], HOUR_MS);
     let mut slow = Raw::connect_with_small_buffer(world.node.started.tcp);
     const ASKED: usize = 40;

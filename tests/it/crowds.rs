@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::raw::Raw;
-use crate::common::{PATIENCE, http_get};
-use boomerang_testkit::allow_many_files;
+use crate::common::{PATIENCE, eventually, http_get};
+use boomerang_testkit::{allow_many_files, assert_timing};
 use boomerang_wire::proto::{self, BoomerangEnvelope, Status, Task, boomerang_envelope::Payload};
 
 fn handshake(client_id: &str, password: &str) -> Payload {
@@ -42,28 +42,27 @@ fn who_is_wrong_too_often_waits_and_whoever_is_known_does_not() {
     let guess = |client: &str, password: &str| login(&mut Raw::connect(node.started.tcp), client, password);
     let begun = Instant::now();
     let mut heard = 0;
-    let is_refused = loop {
+    loop {
         let answer = guess("admin", &format!("guess {heard}"));
         if answer.status() == Status::Overloaded {
-            break true;
+            break;
         }
         assert_eq!(answer.status(), Status::Unauthorized, "guess {heard}: {answer:?}");
         heard += 1;
         // One a second is forgotten meanwhile.
         let forgotten = begun.elapsed().as_secs();
         assert!(heard < 40 + forgotten, "guesses go on for ever: {heard} in {forgotten} s");
-        if begun.elapsed() > PATIENCE && heard < forgotten {
-            eprintln!("SKIPPED: to check a password takes this machine as long as it is remembered");
-            break false;
-        }
-    };
-    if is_refused {
-        assert!(heard >= 20, "only {heard} guesses are heard");
-        let answer = guess("somebody else", "guess");
-        assert_eq!(answer.status(), Status::Overloaded, "the address waits, whoever it names: {answer:?}");
-        let wait_ms = answer.detail.unwrap().retry_after_ms;
-        assert!((1..=1_000).contains(&wait_ms), "it is told for how long: {wait_ms}");
+        assert!(begun.elapsed() < 3 * PATIENCE, "not throttled after {heard} guesses in {forgotten} s");
     }
+    assert!(heard >= 20, "only {heard} guesses are heard");
+    // The limit admits one more guess each second. A new name each time rules out the client limit.
+    let answer = eventually("the address is throttled for any client", || {
+        heard += 1;
+        Some(guess(&format!("other-{heard}"), "guess")).filter(|answer| answer.status() != Status::Unauthorized)
+    });
+    assert_eq!(answer.status(), Status::Overloaded, "the address waits, whoever it names: {answer:?}");
+    let wait_ms = answer.detail.unwrap().retry_after_ms;
+    assert!((1..=1_000).contains(&wait_ms), "it is told for how long: {wait_ms}");
     // From the same address, with a password that was right before, and with a key.
     let mut again = Raw::connect(node.started.tcp);
     assert_eq!(login(&mut again, "admin", ADMIN_PASSWORD).status(), Status::Ok);
@@ -90,7 +89,7 @@ fn a_crowd_with_the_right_password_gets_in_at_once() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(begun.elapsed() < PATIENCE, "{:?}", begun.elapsed());
+    assert_timing!(begun.elapsed() < PATIENCE, "{:?}", begun.elapsed());
 }
 
 #[test]

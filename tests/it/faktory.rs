@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use boomerang_task::when::format_instant;
+use boomerang_testkit::assert_timing;
 use boomerang_wire::proto;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use rustls::pki_types::CertificateDer;
@@ -15,7 +16,7 @@ use sha2::{Digest, Sha256};
 
 use crate::common::node::{NodeProcess, administer, certs, serve_to_its_end};
 use crate::common::trio::Extended;
-use crate::common::{PATIENCE, eventually, now_ms, one_of_three};
+use crate::common::{PATIENCE, eventually, now_ms};
 
 const SECRET: &str = "sixteen-bytes-or-more";
 const FLAGS: [&str; 4] = ["--faktory-addr", "127.0.0.1:0", "--shards", "2"];
@@ -160,14 +161,16 @@ fn only_the_worker_with_the_lease_reports_also_after_a_restart() {
     a.says(&ack("slow"), "-ERR stale_lease");
 
     // Half closed, so that the end of its FETCH can be seen.
-    one_of_three(|| {
+    // If each FETCH blocked for its full 2 s, the loop would take twice `PATIENCE`.
+    let deadline = Instant::now() + PATIENCE;
+    for _ in 0..PATIENCE.as_secs() {
         let (mut gone, asked) = (worker(&node, "gone"), Instant::now());
         gone.0.get_mut().write_all(b"FETCH\r\n").unwrap();
         gone.0.get_ref().shutdown(Shutdown::Write).unwrap();
         assert_eq!(gone.read(), "$-1");
-        let has_ended_early = asked.elapsed() < Duration::from_secs(2);
-        has_ended_early.then_some(()).ok_or_else(|| "a FETCH has outlived its socket".to_owned())
-    });
+        assert!(Instant::now() < deadline, "FETCH keeps blocking after its socket is closed");
+        assert_timing!(asked.elapsed() < Duration::from_secs(2), "FETCH took {:?}", asked.elapsed());
+    }
     a.says(&push("pushed", json!({})), "+OK");
     assert_eq!(a.fetch("default")["jid"], "pushed");
 

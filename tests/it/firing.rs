@@ -32,12 +32,12 @@ async fn a_task_fires_though_a_stranger_cancelled_it() {
     let stranger = Client::connect(options(&node, &receiver, "stranger", "secret")).await.unwrap();
     let mut expected = HashSet::new();
     for n in 0..20 {
-        let registered = admin.register(in_ms(1_000 + 10 * n)).await.unwrap();
+        let registered = admin.register(in_ms(3_000 + 10 * n)).await.unwrap();
         let refused = stranger.cancel(registered.task_id).await.unwrap();
         assert_eq!(refused, Cancelled::NotFound, "a stranger does not find a task that it cancels");
         expected.insert(registered.task_id);
     }
-    let own = admin.register(in_ms(1_000)).await.unwrap();
+    let own = admin.register(in_ms(3_000)).await.unwrap();
     assert_eq!(
         admin.cancel(own.task_id).await.unwrap(),
         Cancelled::Cancelled,

@@ -18,7 +18,7 @@ use boomerang::store::overlay::Write;
 use boomerang::store::{LogWrite, Store};
 use boomerang::task::GroupId;
 use boomerang_client::{Credentials, Due, Options, Registration};
-use boomerang_testkit::blocking;
+use boomerang_testkit::{assert_timing, blocking};
 
 /// From the start of a process to its start line, on a folder that has data. It takes a tenth of that.
 const START_MAX: Duration = Duration::from_secs(3);
@@ -446,7 +446,8 @@ fn a_node_stops_in_order_and_starts_again_at_once() {
     assert_eq!(node.terminate(), Some(0), "exit code after SIGTERM");
     let stopped = begun.elapsed();
     drop((idle, idle_http));
-    assert!(stopped < Duration::from_secs(5), "it took {stopped:?} to stop");
+    assert!(!node.drain_timed_out(), "idle connections blocked the shutdown");
+    assert_timing!(stopped < Duration::from_secs(5), "it took {stopped:?} to stop");
     let told = std::fs::read_to_string(node.data_dir().join("db/LOG")).unwrap();
     assert!(told.contains("canceling all background work"), "it would have waited for a merge");
     // A session does not outlive the node; the connection has been closed.
@@ -454,7 +455,7 @@ fn a_node_stops_in_order_and_starts_again_at_once() {
 
     node.restart();
     eprintln!("first start {first:?}, stop {stopped:?}, second start {:?}", node.took);
-    assert!(node.took < START_MAX, "the second start took {:?}", node.took);
+    assert_timing!(node.took < START_MAX, "the second start took {:?}", node.took);
     // At once: a login, a request and a callback.
     let mut client = Client::login(node.started.tcp, "orders", &password_of("orders"));
     let arrived = receiver.next_is(b"while it is down");
@@ -513,7 +514,7 @@ fn a_killed_node_has_lost_nothing() {
     node.kill();
     node.restart();
     eprintln!("start after a kill: {:?}", node.took);
-    assert!(node.took < START_MAX, "the start took {:?}", node.took);
+    assert_timing!(node.took < START_MAX, "the start took {:?}", node.took);
     let mut client = Client::login(node.started.tcp, "orders", &password_of("orders"));
     client.throw(b"sentinel", 1_800);
     let mut sentinel = false;

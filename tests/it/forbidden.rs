@@ -197,14 +197,10 @@ fn answer(query: &[u8], ip: impl FnOnce(&[u8]) -> Ipv4Addr) -> Vec<u8> {
 
 /// What is judged is what is connected to: or a name that means something harmless at first would lead anywhere.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: needs root for port 53 and a mount namespace"]
 async fn a_name_that_changes_its_answer_leads_nowhere_else() {
     let (good, bad) = (Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3));
-    let server = match NameServer::start(good, bad).await {
-        Err(error) if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::AddrInUse) => {
-            return eprintln!("SKIPPED: no name server of its own can be started: {error}");
-        }
-        server => server.unwrap(),
-    };
+    let server = NameServer::start(good, bad).await.expect("cannot bind UDP port 53; this test needs root");
     let (receiver, mut deliveries) = Receiver::channel(&format!("{good}:0"), 100).await.unwrap();
     let port = receiver.local_addr().port();
     let (_, count) = counting((bad, port).into()).await;

@@ -1,7 +1,7 @@
 //! A disk that fills up under a node: it refuses what is new with a clear error, finishes what it accepted as long as
 //! there is room for that, stays alive, keeps everything it acknowledged, and goes on when there is space again.
 //!
-//! Needs a file system of its own, which only root may mount; without that it says so and ends.
+//! These tests mount a tmpfs, which needs root.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 
 use crate::common::cluster::Cluster;
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess, administer};
-use crate::common::{eventually, eventually_within, http_get, one_of_three};
+use crate::common::{eventually, eventually_within, http_get};
 use boomerang_client::{Client, ClientError, Credentials, Due, Options, Registration};
 use boomerang_receiver::{Received, Receiver};
 use boomerang_task::{Callback, Protocol, TaskId};
+use boomerang_testkit::assert_timing;
 use boomerang_wire::proto::Status;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use tokio::sync::mpsc;
@@ -33,16 +34,15 @@ struct SmallDisk {
 }
 
 impl SmallDisk {
-    fn mount() -> Option<Self> {
+    fn mount() -> Self {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("disk");
         std::fs::create_dir(&path).unwrap();
         let size = format!("size={DISK_MIB}m");
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(&path).output();
-        match mounted {
-            Ok(output) if output.status.success() => Some(Self { path, _temp: temp }),
-            _ => None,
-        }
+        let output = mounted.expect("cannot run mount");
+        assert!(output.status.success(), "cannot mount a tmpfs (needs root): {output:?}");
+        Self { path, _temp: temp }
     }
 
     fn free(&self) -> u64 {
@@ -126,11 +126,9 @@ fn start(disk: &Path) -> NodeProcess {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: needs root to mount a tmpfs"]
 async fn a_full_disk_is_refused_survived_and_recovered_from() {
-    let Some(disk) = SmallDisk::mount() else {
-        eprintln!("skipped: this needs a file system of its own, and mounting one is not permitted here");
-        return;
-    };
+    let disk = SmallDisk::mount();
     let mut node = start(&disk.path);
     let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 1_000).await.unwrap();
     let client = connect(&node, &receiver).await;
@@ -182,11 +180,9 @@ async fn a_full_disk_is_refused_survived_and_recovered_from() {
 /// The disks of two of three nodes fill up: what is new is refused by name, what was accepted fires, nobody comes to an end,
 /// and all of it goes on by itself when there is room.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: needs root to mount a tmpfs"]
 async fn a_majority_without_room_takes_nothing_new_and_comes_back() {
-    let (Some(second), Some(third)) = (SmallDisk::mount(), SmallDisk::mount()) else {
-        eprintln!("skipped: this needs file systems of its own, and mounting one is not permitted here");
-        return;
-    };
+    let (second, third) = (SmallDisk::mount(), SmallDisk::mount());
     let folders = [None, Some(second.path.join("data")), Some(third.path.join("data"))];
     let (low, reserve) = (LOW_MIB.to_string(), RESERVE_MIB.to_string());
     let cluster = Cluster::with_peers_in(&folders, &["--disk-free-min", &low, "--disk-reserve", &reserve]);
@@ -234,25 +230,15 @@ async fn a_majority_without_room_takes_nothing_new_and_comes_back() {
 
 /// With `--catch-up 0s` the log is kept for nobody who is away. A node with a full disk is not away: it answers, and lags.
 #[test]
+#[ignore = "ci: needs root to mount a tmpfs"]
 fn the_log_is_held_for_a_node_that_answers_and_lags() {
-    // Only a leader holds it, and on a slow machine another may be elected.
-    one_of_three(|| {
-        let Some(disk) = SmallDisk::mount() else {
-            eprintln!("skipped: this needs a file system of its own, and mounting one is not permitted here");
-            return Ok(());
-        };
-        match snapshots_after_lagging(&disk) {
-            0 => Ok(()),
-            snapshots => Err(format!("it took in {snapshots} snapshots")),
-        }
-    });
-}
-
-fn snapshots_after_lagging(disk: &SmallDisk) -> usize {
+    let disk = SmallDisk::mount();
     let folders = [None, None, Some(disk.path.join("data"))];
     // Small buffers, so that the state is soon in files and needs the log no more.
     let flags = ["--catch-up", "0s", "--write-buffers-max", "4", "--disk-free-min", "32", "--disk-reserve", "0"];
     let cluster = Cluster::with_peers_in(&folders, &flags);
+    cluster.wait_until_whole(3);
+    let before = cluster.ok(&["cluster", "shards"]);
     let filler = disk.fill("filler", 8 * MIB);
     eventually("it writes nothing", || cluster.nodes[2].log().contains("nothing is written").then_some(()));
     // One by one: more entries for each shard than are kept in any case.
@@ -263,5 +249,10 @@ fn snapshots_after_lagging(disk: &SmallDisk) -> usize {
     std::fs::remove_file(filler).unwrap();
     cluster.wait_until_whole(3);
     cluster.assert_replicas_agree();
-    cluster.nodes[2].log().matches("a snapshot is here").count()
+    let snapshots = cluster.nodes[2].log().matches("a snapshot is here").count();
+    // Only the leader retains the log, so a group that changed leaders may need a snapshot.
+    let after = cluster.ok(&["cluster", "shards"]);
+    let changed = before.iter().zip(&after).filter(|(old, new)| old["term"] != new["term"]).count();
+    assert!(snapshots <= changed, "{snapshots} snapshots, but only {changed} groups changed leaders");
+    assert_timing!(snapshots == 0, "the lagging node needed {snapshots} snapshots");
 }

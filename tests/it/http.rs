@@ -1,5 +1,7 @@
 //! Health, readiness and metrics of a real node.
 
+use boomerang_testkit::assert_timing;
+
 use crate::common::legacy::{Client, INVALID_REQUEST, password_of};
 use crate::common::node::NodeProcess;
 use crate::common::receiver::Receiver;
@@ -131,5 +133,6 @@ fn metrics_have_their_names_and_move() {
     assert_eq!(buckets.last(), Some(&5.0), "{page}");
     assert_eq!(node.metric("boomerang_lateness_seconds_count"), 5.0);
     let sum = node.metric("boomerang_lateness_seconds_sum");
-    assert!(sum > 0.0 && sum < 5.0 * common::LATENESS_MAX_MS as f64 / 1_000.0, "{sum}");
+    assert!(sum > 0.0, "{sum}");
+    assert_timing!(sum < 5.0 * common::LATENESS_MAX_MS as f64 / 1_000.0, "{sum}");
 }

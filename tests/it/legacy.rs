@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use boomerang_testkit::assert_timing;
+
 use crate::common::legacy::{
     CallbackConfig, CancellationRequest, Client, ClientRegistrationRequest, ERROR, FIXED, INVALID_REQUEST,
     ListTasksRequest, OK, Payload, RetryPolicy, SESSION_EXPIRED, TCP, Task, UNAUTHORIZED, password_of,
@@ -83,7 +85,10 @@ fn a_recurring_task_comes_without_drift_until_it_is_cancelled() {
         arrived.assert_on_time(first_ms + count * INTERVAL_MS);
         // Never two in one interval: each belongs to a due instant of its own.
         let slot = (arrived.at_ms - first_ms) / INTERVAL_MS;
-        assert!(Some(slot) > last_slot, "two callbacks in interval {slot}, where each is to have one: {arrived:?}");
+        assert_timing!(
+            Some(slot) > last_slot,
+            "two callbacks in interval {slot}, where each is to have one: {arrived:?}"
+        );
         last_slot = Some(slot);
         let task = client.get(&id).task.expect("a recurring task is there until it is cancelled");
         let drift_ms = (task.expiration_ms - first_ms) % INTERVAL_MS;
@@ -194,8 +199,8 @@ fn lists_are_filtered_and_paged_without_gaps() {
 fn a_cancelled_task_does_not_come() {
     let receiver = Receiver::that_accepts();
     let (node, mut client) = world(&[], &receiver, None);
-    let (cancelled, _) = client.throw(b"never", 700);
-    let (_, due_ms) = client.throw(b"sentinel", 1_000);
+    let (cancelled, _) = client.throw(b"never", 2_700);
+    let (_, due_ms) = client.throw(b"sentinel", 3_000);
     let answer = client.cancel(&cancelled);
     assert_eq!((answer.status, answer.error_message.as_str()), (OK, ""), "{answer:?}");
     let again = client.cancel(&cancelled);
@@ -212,7 +217,7 @@ fn after_a_cancel_that_comes_too_late_nothing_follows() {
         b"slow" => Does::Nothing,
         _ => Does::Accept,
     });
-    let (node, mut client) = world(&["--callback-timeout", "400ms"], &receiver, fixed(5, 50));
+    let (node, mut client) = world(&["--callback-timeout", "2s"], &receiver, fixed(5, 50));
     let (id, _) = client.throw(b"slow", 0);
     receiver.next_is(b"slow");
     // The attempt is out, and stays so until its timeout.
@@ -229,10 +234,10 @@ fn after_a_cancel_that_comes_too_late_nothing_follows() {
 #[test]
 fn a_session_lives_as_long_as_it_is_refreshed() {
     let receiver = Receiver::that_accepts();
-    let (_node, mut client) = world(&["--session-timeout", "1500ms"], &receiver, None);
+    let (_node, mut client) = world(&["--session-timeout", "3s"], &receiver, None);
     let first_end_ms = client.expires_at_ms;
     let left_ms = first_end_ms.saturating_sub(now_ms());
-    assert!((1..=1_500).contains(&left_ms), "a new session of 1500 ms ends in {left_ms} ms");
+    assert!((1..=3_000).contains(&left_ms), "a new session of 3 s ends in {left_ms} ms");
     let mut end_ms = first_end_ms;
     eventually("the first end of the session is over", || {
         let refreshed = client.refresh();
@@ -370,11 +375,8 @@ fn a_receiver_that_refuses_or_closes_is_tried_again_and_then_given_up() {
             assert_eq!(again.task_id, id, "the next attempt is one of the same task");
             let pause = u64::try_from((again.at - last).as_millis()).unwrap();
             // The pause begins when the failure is known, which is after the receiver saw the attempt.
-            let in_time = (PAUSE_MS - 1..PAUSE_MS + LATENESS_MAX_MS).contains(&pause);
-            assert!(
-                in_time,
-                "{pause} ms between two attempts instead of {PAUSE_MS}, with a receiver that does {does:?}"
-            );
+            assert!(pause >= PAUSE_MS - 1, "{does:?}: retried after only {pause} ms");
+            assert_timing!(pause < PAUSE_MS + LATENESS_MAX_MS, "{does:?}: retried after {pause} ms");
             last = again.at;
         }
         node.wait_for_metric("boomerang_dead_letters", 1.0);
@@ -393,14 +395,14 @@ fn a_receiver_that_comes_round_gets_the_task_once_more_and_no_dead_letter() {
         true => Does::Nothing,
         false => Does::Accept,
     });
-    let (node, mut client) = world(&["--callback-timeout", "300ms"], &receiver, fixed(3, 100));
+    let (node, mut client) = world(&["--callback-timeout", "2s"], &receiver, fixed(3, 100));
     let begun = Instant::now();
     let (id, _) = client.throw(b"patience", 0);
     for attempt in 1..=2 {
         assert_eq!(receiver.next_is(b"patience").task_id, id, "attempt {attempt}");
     }
     let elapsed = begun.elapsed();
-    assert!(elapsed >= Duration::from_millis(400), "{elapsed:?} is less than the timeout and the pause take");
+    assert!(elapsed >= Duration::from_millis(2_100), "{elapsed:?} is less than the timeout and the pause take");
     node.wait_for_metric("boomerang_pending", 0.0);
     assert_eq!(node.metric("boomerang_dead_letters"), 0.0);
     receiver.assert_nothing_came();

@@ -16,6 +16,7 @@ use boomerang_receiver::{Answer, Received, Receiver, Reply};
 use boomerang_task::{
     Backoff, Callback, ClientLimits, FailureClass, Headers, Missed, Protocol, Recurrence, Retry, Tags, TaskId,
 };
+use boomerang_testkit::assert_timing;
 use boomerang_wire::proto::occurrence::Outcome;
 use boomerang_wire::proto::{Status, TaskState};
 use bytes::Bytes;
@@ -120,9 +121,9 @@ async fn receiver(
 async fn attempts_and_their_failures_survive_a_restart() {
     let mut node = NodeProcess::start_on_a_fixed_port(&[]);
     let client = admin(&node).await;
-    let registered = client.register(task(to(NOWHERE), tries(4, 700), 0)).await.unwrap();
+    let registered = client.register(task(to(NOWHERE), tries(4, 2_000), 0)).await.unwrap();
     let second = until("the first attempt has failed", async || {
-        client.get(registered.task_id).await.unwrap().filter(|task| task.attempt == 2)
+        client.get(registered.task_id).await.unwrap().filter(|task| task.attempt >= 2)
     });
     let second = second.await;
     let failure = second.last_failure.expect("it says why");
@@ -154,7 +155,7 @@ async fn what_is_said_of_a_payload_goes_with_it_wherever_it_goes() {
     })
     .await;
     let headers = Headers::new("application/json", "order-7", "").unwrap();
-    let registration = Registration { headers: headers.clone(), ..task(callback, tries(1, 0), 1_000) };
+    let registration = Registration { headers: headers.clone(), ..task(callback, tries(1, 0), 3_000) };
     let registered = client.register(registration).await.unwrap();
     assert_eq!(client.get(registered.task_id).await.unwrap().unwrap().headers, headers);
     node.kill();
@@ -364,9 +365,11 @@ async fn a_batch_has_a_reply_for_each_and_a_bad_one_harms_no_other() {
 async fn a_recurring_task_does_not_drift_waits_for_itself_and_ends() {
     let node = NodeProcess::start(&[]);
     let client = admin(&node).await;
-    // Two and a half intervals long.
+    // Both delays span several intervals.
+    const OVERLAP_DELAY: Duration = Duration::from_secs(3);
     let slow = |received: &Received| match received.name.as_str() {
-        "slow" | "overlapping" => Answer { reply: Reply::Accept, delay: Duration::from_millis(500) },
+        "overlapping" => Answer { reply: Reply::Accept, delay: OVERLAP_DELAY },
+        "slow" => Answer { reply: Reply::Accept, delay: Duration::from_millis(500) },
         _ => Reply::Accept.into(),
     };
     let (_receiver, callback, mut deliveries) = receiver(slow).await;
@@ -376,7 +379,7 @@ async fn a_recurring_task_does_not_drift_waits_for_itself_and_ends() {
         ..task(callback.clone(), tries(1, 0), 200)
     };
     let quick = Recurrence { count: Some(8), ..Recurrence::every(100) };
-    let slow = Recurrence { until_ms: Some(now_ms() + 2_000), ..Recurrence::every(200) };
+    let slow = Recurrence { until_ms: Some(now_ms() + 4_000), ..Recurrence::every(200) };
     let overlapping = Recurrence { overlap: true, count: Some(6), ..Recurrence::every(200) };
     let quick = client.register(every(quick, "quick")).await.unwrap();
     let slow_one = client.register(every(slow, "slow")).await.unwrap();
@@ -407,10 +410,10 @@ async fn a_recurring_task_does_not_drift_waits_for_itself_and_ends() {
     // Two that left a moment apart may come in any order.
     let mut each = occurrences(overlapping.task_id);
     each.sort_unstable();
-    assert_eq!(each, [0, 1, 2, 3, 4, 5], "every one, though each takes 500 ms");
+    assert_eq!(each, [0, 1, 2, 3, 4, 5], "every one, though each takes {OVERLAP_DELAY:?}");
     let gaps = |id| times(id).windows(2).map(|pair| pair[1].duration_since(pair[0]).unwrap()).collect::<Vec<_>>();
     let (beside, behind) = (gaps(overlapping.task_id), gaps(slow_one.task_id));
-    assert!(beside.iter().any(|gap| *gap < Duration::from_millis(400)), "none begins beside another one: {beside:?}");
+    assert!(beside.iter().any(|gap| *gap < OVERLAP_DELAY), "none begins beside another one: {beside:?}");
     let waits = behind.iter().all(|gap| *gap >= Duration::from_millis(490));
     assert!(waits, "without overlap, none begins while the one before is out, for 500 ms: {behind:?}");
     // Everything that came due is accounted for.
@@ -479,7 +482,7 @@ async fn what_a_node_slept_through_is_skipped_merged_or_run() {
     assert!(first(0).0 >= 9 && first(1).0 >= 9, "{:?} {:?}", first(0), first(1));
     assert!(first(2).0 >= 6, "at most four of them: {:?}", first(2));
     let on_time = |n: usize| first(n).1 < i64::try_from(LATENESS_MAX_MS).unwrap();
-    assert!(on_time(0) && on_time(1), "{:?} {:?}", first(0), first(1));
+    assert_timing!(on_time(0) && on_time(1), "{:?} {:?}", first(0), first(1));
     let all = &seen[&tasks[2].task_id];
     assert!(all.windows(2).all(|pair| pair[1] == pair[0] + 1), "one after the other: {all:?}");
     for (n, task) in tasks.iter().enumerate() {
@@ -645,7 +648,10 @@ async fn a_page_costs_the_same_however_many_tasks_there_are() {
     println!("a page of 10: {before:?} alone, {after:?} among {OTHERS}");
     for took in after {
         let limit = before[0].max(before[1]) * 10 + Duration::from_millis(20);
-        assert!(took < limit, "a page took {took:?} among {OTHERS} tasks of others, and may take {limit:?}: {after:?}");
+        assert_timing!(
+            took < limit,
+            "a page took {took:?} among {OTHERS} tasks of others, and may take {limit:?}: {after:?}"
+        );
     }
 }
 

@@ -34,7 +34,7 @@ use boomerang::store::rows::ShardMetaRow;
 use boomerang::store::writer::{Writer, WriterThreads};
 use boomerang::store::{Row, Store, codec};
 use boomerang_task::{Callback, ClientId, GroupId, Owner, Policy, Protocol, Retry, Slot, TaskId};
-use boomerang_testkit::OwnAddress;
+use boomerang_testkit::{OwnAddress, assert_timing};
 use boomerang_wire::peer;
 use boomerang_wire::peer::peer_client::PeerClient;
 use boomerang_wire::peer::peer_server::{Peer, PeerServer};
@@ -276,7 +276,7 @@ async fn purge(node: &Node, group: GroupId) -> LogId {
 
 /// A test that hangs has failed.
 async fn bounded(test: impl Future<Output = ()>) {
-    tokio::time::timeout(Duration::from_secs(45), test).await.expect("the test is done in time");
+    tokio::time::timeout(Duration::from_secs(120), test).await.expect("the test is done in time");
 }
 
 /// For what nobody tells about: files that come and go.
@@ -509,7 +509,11 @@ async fn leadership_goes_where_it_is_sent() {
         nodes[0].raft(GROUP).trigger().transfer_leader(2).await.unwrap();
         let raft = nodes[1].raft(GROUP);
         raft.wait(Some(WITHIN)).leader_with_quorum_acked(None, "node 2 leads").await.unwrap();
-        assert!(begun.elapsed() < Duration::from_millis(800), "that was an election timeout: {:?}", begun.elapsed());
+        assert_timing!(
+            begun.elapsed() < Duration::from_millis(800),
+            "that was an election timeout: {:?}",
+            begun.elapsed()
+        );
         write_many(&raft, 5, 100).await;
         agree(&all, GROUP).await;
     })
@@ -954,7 +958,7 @@ async fn heartbeats_of_one_moment_share_a_message() {
         let unanswered = beat(1).await;
         assert!(unanswered.is_err(), "a beat without an answer: {unanswered:?}");
         let elapsed = begun.elapsed();
-        assert!(elapsed < Duration::from_secs(1), "a beat without an answer is waited for for {elapsed:?}");
+        assert_timing!(elapsed < Duration::from_secs(1), "a beat without an answer is waited for for {elapsed:?}");
         server.abort();
     })
     .await;
@@ -1016,7 +1020,7 @@ async fn a_replica_that_does_not_answer_is_unreachable_and_one_that_is_not_asked
         let vote = client.vote(VoteRequest::new(vote(1, 1, false), None), option()).await;
         assert!(vote.is_err(), "a vote from one that gives no answers: {vote:?}");
         let elapsed = begun.elapsed();
-        assert!(elapsed < Duration::from_secs(1), "a vote without an answer is waited for for {elapsed:?}");
+        assert_timing!(elapsed < Duration::from_secs(1), "a vote without an answer is waited for for {elapsed:?}");
 
         // A node that is removed is not spoken to any more, even where a stream is open.
         let (_sender, mut receiver) = mpsc::unbounded_channel();

@@ -164,12 +164,13 @@ fn a_certificate_says_who_a_client_is() {
         login(node.started.tcp, Some(tls(&own))).await.unwrap();
 
         let key = KeyPair::generate().unwrap();
-        let soon = ending("orders", Duration::from_secs(3)).signed_by(&key, &another).unwrap();
+        let soon = ending("orders", WITHIN).signed_by(&key, &another).unwrap();
         std::fs::write(folder.path().join("soon.pem"), soon.pem()).unwrap();
         std::fs::write(folder.path().join("soon.key"), key.serialize_pem()).unwrap();
         let orders = by_certificate(&node, &own, folder.path(), "soon").await.unwrap();
-        let refusal = until("an error", async || orders.list(TaskFilter::default()).await.err());
-        let error = tokio::time::timeout(2 * WITHIN, refusal).await.expect("a session ends with its certificate");
+        let error =
+            until("the session ends with its certificate", async || orders.list(TaskFilter::default()).await.err())
+                .await;
         assert!(error.to_string().contains("the certificate has expired"), "{error}");
     });
     let file = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();

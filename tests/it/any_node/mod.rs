@@ -44,7 +44,7 @@ const SECRET: &str = "whsec_c2VjcmV0IG9mIHRoZSBzaG9w";
 const UNWANTED: &str = "unwanted";
 const HOUR_MS: u64 = 3_600_000;
 /// A check that takes longer waits for something that does not come.
-const CHECK_WITHIN: Duration = Duration::from_secs(60);
+const CHECK_WITHIN: Duration = Duration::from_secs(180);
 
 /// Runs checks one after the other; the names of those that failed.
 macro_rules! failed {

@@ -2,15 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use boomerang_testkit::Signal;
+use boomerang_testkit::{Signal, assert_timing};
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{HOUR_MS, Nodes, answer, list, text, with_json};
+use crate::common::eventually;
 use crate::common::legacy::{Client, ERROR, ListTasksRequest, OK, Payload, SessionRefreshRequest, password_of};
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
 use crate::common::receiver::Receiver;
-use crate::common::{eventually, one_of_three};
 use crate::rest::client;
 
 /// Linux delays an acknowledgement by at least this.
@@ -116,20 +116,20 @@ pub async fn a_length_sent_alone_is_acknowledged_at_once(nodes: &Nodes<'_>) {
         client.raw.stream().set_nodelay(false).unwrap();
         let frame = client.frame(Payload::SessionRefresh(SessionRefreshRequest {}));
         let (length, body) = frame.split_at(4);
-        one_of_three(|| {
-            // Enough of them that those at the start of a connection, which are always quick, do not decide.
-            let mut took = [Duration::ZERO; 60];
-            for one in &mut took {
-                let begun = Instant::now();
-                client.raw.send_bytes(length);
-                client.raw.send_bytes(body);
-                client.answer();
-                *one = begun.elapsed();
-            }
-            took.sort_unstable();
-            let median = took[took.len() / 2];
-            if median < DELAYED_ACK * 3 / 4 { Ok(()) } else { Err(format!("half of them took {median:?} or more")) }
-        });
+        let mut round_trip = || {
+            let begun = Instant::now();
+            client.raw.send_bytes(length);
+            client.raw.send_bytes(body);
+            client.answer();
+            begun.elapsed()
+        };
+        // Enough samples to get past the start of the connection, where Linux never delays ACKs.
+        let mut took = [(); 60].map(|()| round_trip());
+        took.sort_unstable();
+        let (median, limit) = (took[took.len() / 2], DELAYED_ACK * 3 / 4);
+        assert_timing!(median < limit, "the median round trip took {median:?}");
+        // A delayed ACK is a lower bound on every round trip, whatever the machine's speed.
+        eventually("a round trip without a delayed ACK", || (round_trip() < limit).then_some(()));
     }
 }
 
@@ -138,15 +138,14 @@ pub async fn a_session_is_answered_without_a_majority(nodes: &Nodes<'_>) {
     let (id, _) = nodes.all[1].admin().throw(b"x", HOUR_MS);
     let mut client = nodes.all[0].admin();
     nodes.all[1].signal(Signal::KILL);
-    one_of_three(|| {
-        let (found, took) = eventually("the task has no leader", || {
-            let begun = Instant::now();
-            let found = client.get(&id);
-            (found.status != OK).then(|| (found, begun.elapsed()))
-        });
-        assert_eq!(found.status, ERROR, "{found:?}");
-        let is_in_time = took < GIVES_UP_AFTER && found.error_message.contains("within four seconds");
-        if is_in_time { Ok(()) } else { Err(format!("after {took:?}: {found:?}")) }
+    // Requests sent right after the kill may still succeed, or fail on the broken connection.
+    let (found, took) = eventually("the 4 s response deadline precedes the routing timeout", || {
+        let begun = Instant::now();
+        let found = client.get(&id);
+        assert!(matches!(found.status, OK | ERROR), "{found:?}");
+        found.error_message.contains("within four seconds").then(|| (found, begun.elapsed()))
     });
+    assert_eq!(found.status, ERROR, "{found:?}");
+    assert_timing!(took < GIVES_UP_AFTER, "the response took {took:?}");
     assert_eq!(client.refresh().status, OK, "the next request has its own answer");
 }
