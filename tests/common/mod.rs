@@ -39,16 +39,25 @@ pub fn damage_log(data_dir: &Path) {
     std::fs::write(log, bytes).unwrap();
 }
 
-/// The same all over the rows of its table files, so that a node opens them and then meets it.
+/// Corrupts the first data block of each table in a stopped node's `state` column family. The store
+/// still opens, and the first scan fails.
+///
+/// Log tables and table metadata stay intact: opening the store reads them, and a node that finds
+/// corruption at that point rebuilds itself without exiting.
 pub fn damage_tables(data_dir: &Path) {
+    // The end of the table property `rocksdb.column.family.name`, followed by its value.
+    const STATE_MARKER: &[u8] = b"namestate";
     let files = std::fs::read_dir(data_dir.join("db")).unwrap().map(|entry| entry.unwrap().path());
+    let mut damaged = 0;
     for table in files.filter(|path| path.extension().is_some_and(|extension| extension == "sst")) {
         let mut bytes = std::fs::read(&table).unwrap();
-        // What a file begins with is its rows.
-        let rows = bytes.len() / 3;
-        bytes[..rows].iter_mut().step_by(1_000).for_each(|byte| *byte ^= 1);
-        std::fs::write(table, bytes).unwrap();
+        if bytes.windows(STATE_MARKER.len()).any(|window| window == STATE_MARKER) {
+            bytes[0] ^= 1;
+            std::fs::write(table, bytes).unwrap();
+            damaged += 1;
+        }
     }
+    assert!(damaged > 0, "no state tables in {}", data_dir.display());
 }
 
 const POLL_EVERY: Duration = Duration::from_millis(10);
