@@ -1,4 +1,6 @@
-//! `make bench-pure`: the time of the pure parts, by criterion, which compares each run with the one before.
+//! Criterion benchmarks of code that does no I/O. Each run is compared with the previous one.
+//!
+//! Run with `cargo bench -p boomerang --features criterion --bench pure`.
 
 use std::hint::black_box;
 

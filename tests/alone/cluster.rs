@@ -17,7 +17,7 @@ const STEADY: [&str; 6] = ["--tasks", "4000", "--spread", "10s", "--lead", "3s"]
 
 /// A third node is told to take one in when the groups have settled after the restart before.
 const SNAPSHOT_WITHIN: Duration = Duration::from_secs(60);
-/// 500 ms is what a release build keeps on an idle machine; see the README for the figure.
+/// 500 ms is what a release build keeps on an idle machine; see `docs/PERFORMANCE.md`.
 const ROLLED_LATEST: Duration = Duration::from_millis(1_500);
 
 /// What the nodes count.

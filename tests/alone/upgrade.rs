@@ -1,7 +1,7 @@
 //! The nodes of a loaded cluster are given a newer release one by one, and the older one back, until the older one is left behind.
 //!
-//! The older release is this one, as far as it knows the oldest format only. `make upgrade-test` takes that of the commit in
-//! `jepsen/upgrade-from` instead.
+//! By default, the older release is this build restricted to the oldest format.
+//! `scripts/upgrade-test.sh` uses the commit in `jepsen/upgrade-from` instead.
 
 use boomerang::store::format::Format;
 use boomerang_client::ClientError;

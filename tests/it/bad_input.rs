@@ -836,7 +836,8 @@ fn a_next_token_of_somebody_elses_making_is_refused() {
     world.assert_unharmed();
 }
 
-/// Before a login and after it. As many as `BOOMERANG_DAMAGED` says; `make strangers` sends a million.
+/// Sends damaged frames before and after login. For a longer run:
+/// `BOOMERANG_DAMAGED=1000000 cargo test --test it damaged_frames -- --include-ignored`.
 #[test]
 fn ten_thousand_damaged_frames_harm_nobody() {
     const GROWTH_MAX: u64 = 64 << 20;

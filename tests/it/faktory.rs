@@ -1,4 +1,4 @@
-//! Faktory's protocol, over bare sockets. `make faktory` runs its public clients.
+//! Faktory's protocol, over bare sockets. `scripts/faktory.sh` runs its public clients.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};

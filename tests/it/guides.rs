@@ -1,4 +1,4 @@
-//! The guides in `docs/guides`, each run against a node of its own.
+//! The guides in `docs/guides` and the README's examples, each run against a node of its own.
 //!
 //! The `sh` blocks of a guide are one script, in which every command must succeed. A `text` block is what the `sh` block before it
 //! prints to standard output, line by line; `...` stands for any part of a line, and the width of gaps does not count. A block without
@@ -49,12 +49,15 @@ fn fits(expected: &str, printed: &str) -> bool {
 }
 
 fn follow(name: &str) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guides").join(name);
+    run_examples(name, &std::fs::read_to_string(path).unwrap());
+}
+
+fn run_examples(name: &str, markdown: &str) {
     let node = NodeProcess::start_dev();
     let (tcp, folder) = (node.started.tcp.to_string(), tempfile::tempdir().unwrap());
-    let guide = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guides").join(name))
-        .unwrap()
-        .replace("127.0.0.1:9974", &node.started.http.to_string())
-        .replace("127.0.0.1:9000", &free_address());
+    let guide =
+        markdown.replace("127.0.0.1:9974", &node.started.http.to_string()).replace("127.0.0.1:9000", &free_address());
     let blocks = blocks(&guide);
     assert!(blocks.iter().any(|block| block.expected.is_some()), "{name} expects nothing");
     let script: Vec<String> = blocks.iter().map(|block| format!("{}\necho {END}\n", block.commands)).collect();
@@ -86,6 +89,14 @@ fn only_dots_and_gaps_are_free() {
     for printed in ["a b d", "a b d\ne\nf", "a b d!\ne", "b d\ne", "e\na b d"] {
         assert!(!fits("a ... d\ne", printed), "{printed:?}");
     }
+}
+
+#[test]
+fn readme() {
+    let readme = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md")).unwrap();
+    // Skip the earlier blocks, which build the project and run this test.
+    let (_, examples) = readme.split_once("### Your first webhook").expect("README.md has the webhook section");
+    run_examples("README.md", examples);
 }
 
 #[test]

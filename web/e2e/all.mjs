@@ -1,4 +1,5 @@
-// The panel in Chromium, against a real cluster of three nodes: `make panel-e2e`. docs/PANEL.md lists the variables.
+// The panel in Chromium, against a real cluster of three nodes: `scripts/panel.sh e2e`.
+// docs/PANEL.md lists the variables.
 // One process and this order, because all tests share the seeded cluster, and the last ones damage it.
 import { after, describe } from "node:test";
 import { browser } from "./browser.mjs";

@@ -1,7 +1,8 @@
 //! Where chance comes from in tests: the same seeds every time, so that a run repeats, and fresh ones when asked for.
 //!
-//! `BOOMERANG_SEED=<number>` runs one round, with that seed. `BOOMERANG_SEED=random` runs every round with a seed that
-//! nobody chose; `make test-random` does so many times over. A round that fails says by which command it is run again.
+//! `BOOMERANG_SEED=<number>` runs one round with that seed. `BOOMERANG_SEED=random` gives every
+//! round a random seed; `scripts/test-random.sh` does this repeatedly. A failing round prints the
+//! command that reproduces it.
 
 use std::ops::Deref;
 

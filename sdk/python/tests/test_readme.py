@@ -1,4 +1,4 @@
-"""The program under "From your program" in the README of the repository does what the README says."""
+"""Runs the first example in the Python SDK's README."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def test_the_first_program_receives_its_webhook(node: str) -> None:
-    section = (ROOT / "README.md").read_text(encoding="utf-8").split("### From your program\n")[1]
-    program = section.split("<<'END'\n")[1].split("\nEND\n")[0]
+    readme = (ROOT / "sdk/python/README.md").read_text(encoding="utf-8")
+    program = readme.split("```python\n")[1].split("\n```")[0]
     # The node of the tests, any free port, and a shorter wait.
     for written, instead in [
         ("Boomerang()", f"Boomerang({node!r}, client='admin', password={PASSWORD!r})"),
-        ('"127.0.0.1", 9001', '"127.0.0.1", 0'),
-        ('"http://127.0.0.1:9001"', 'f"http://127.0.0.1:{server.server_port}"'),
+        ('"127.0.0.1", 9000', '"127.0.0.1", 0'),
+        ('"http://127.0.0.1:9000"', 'f"http://127.0.0.1:{server.server_port}"'),
         ('delay="3s"', 'delay="100ms"'),
     ]:
         assert written in program, f"the program no longer has {written}:\n{program}"
