@@ -2,7 +2,8 @@
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 DEBUG := $(TARGET)/debug
-RELEASE := $(TARGET)/release
+PROFILE := release
+RELEASE := $(TARGET)/$(PROFILE)
 
 # Selecting one small test makes Cargo resolve features as `cargo test` does, so that `make run`
 # and `make test` share their build of the server. It also builds the `cluster` launcher.
@@ -39,6 +40,8 @@ cluster-down: ## Stop the local cluster
 		[ -x $(DEBUG)/cluster ] || { echo "$(DEBUG)/cluster is missing; run 'make build'" >&2; exit 1; }; \
 		$(DEBUG)/cluster down; fi
 
+# Many tests wait for timers, so more threads than cores is faster.
+test: export RUST_TEST_THREADS ?= $(shell expr $$(nproc) + 2)
 test: setup ## Run the fast test tier (ARGS=cron filters by name)
 	cargo test --no-fail-fast $(ARGS)
 
@@ -56,14 +59,14 @@ nightly: setup ## Run the slow test tier, for hours (ARGS='upgrade fuzz' selects
 	@scripts/nightly.sh $(ARGS)
 
 # Excludes jepsen, which would enable tokio's test-util feature in the server.
-release: setup ## Build optimized programs, man pages and shell completions
-	cargo build --release -p boomerang -p boomtool -p boomerang-worker --bins --features boomerang/jemalloc
+release: setup ## Build optimized programs, man pages and shell completions (PROFILE=dist adds LTO)
+	cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker --bins --features boomerang/jemalloc
 	@mkdir -p $(RELEASE)/completions
 	@$(RELEASE)/boomtool manual $(RELEASE)/man1
 	@for shell in bash zsh fish; do $(RELEASE)/boomtool completions $$shell >$(RELEASE)/completions/boomtool.$$shell || exit; done
 
 bench: release ## Measure the table in docs/PERFORMANCE.md (ARGS='--scale 0.1 --rows single,drain')
-	@scripts/bench.sh $(ARGS)
+	@BIN=$(RELEASE) scripts/bench.sh $(ARGS)
 
 clean-data: cluster-down ## Delete the data of `make run`, `make cluster` and soak tests
 	rm -rf .boomerang-dev .boomerang-cluster .boomerang-soak

@@ -75,8 +75,28 @@ fn tests_that_have_to_be_alone_wait_for_it() {
         let mut lines = text.lines().map(str::trim);
         while let Some(line) = lines.next() {
             if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
-                let (name, first) = (lines.next(), lines.next());
+                let (name, first) = (lines.find(|line| line.contains("fn ")), lines.next());
                 assert_eq!(first, Some("let _alone = alone();"), "{}: the first line of {name:?}", path.display());
+            }
+        }
+    }
+}
+
+/// The tiers select ignored tests by name, so the name must agree with the stated tier.
+#[test]
+fn ignored_tests_name_their_tier() {
+    let mut paths = Vec::from(["src", "crates", "jepsen", "tests"].map(std::path::PathBuf::from));
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let text = std::fs::read_to_string(&path).unwrap();
+            let mut lines = text.lines().map(str::trim);
+            while let Some(attribute) = lines.find(|line| line.starts_with("#[ignore")) {
+                let test = lines.find(|line| line.contains("fn ")).unwrap();
+                let tier = ["nightly", "manual"].into_iter().find(|tier| test.contains(&format!("{tier}_")));
+                let expected = format!("#[ignore = \"{}: ", tier.unwrap_or("ci"));
+                assert!(attribute.starts_with(&expected), "{}: `{test}` needs `{expected}...`", path.display());
             }
         }
     }

@@ -78,6 +78,7 @@ async fn a_leader_that_is_cut_off_is_followed_by_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "ci: cluster"]
 async fn on_loopback_processes_are_broken_and_networks_are_not() {
     let recorder = recorder();
     let cluster = Cluster::start(ClusterSettings { loopback: true, ..settings() }, recorder.clone()).await.unwrap();

@@ -24,6 +24,7 @@ fn told(output: &Output) -> String {
 }
 
 #[test]
+#[ignore = "ci: cluster"]
 fn a_cluster_that_keeps_its_promises_passes() {
     let output = run(&[]);
     let told = told(&output);
@@ -34,6 +35,7 @@ fn a_cluster_that_keeps_its_promises_passes() {
 }
 
 #[test]
+#[ignore = "ci: injected fault"]
 fn processes_that_are_broken_on_purpose_are_found_out() {
     let output = run(&["--sabotage", "fire-early,forget-dedup,apply-differs"]);
     let told = told(&output);

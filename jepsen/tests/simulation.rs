@@ -1,48 +1,70 @@
 //! The simulation: it repeats, it keeps its promises, and it can be seen to fail.
 
+use std::io::Write;
 use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use boomerang::sabotage::Fault;
 use jepsen::sim::{FLOWS_SEED, FlowPlan, Many, Outcome, Plan, many, run};
 
-/// Schedules that every test run goes through: one of each of the eight kinds. `jepsen sim` is for more.
-const SCHEDULES: u64 = 8;
-const THREADS: usize = 2;
+const WORKFLOW_SEEDS: Range<u64> = FLOWS_SEED..FLOWS_SEED + 60;
 
-/// What is taken away, who must notice, and within how many schedules. Others may see the same harm from another side, and
-/// sooner: an assertion in the server itself is worth nothing here.
-const BROKEN: [(Fault, &[&str], u64); 16] = [
-    (Fault::SkipFsync, &["lost"], 60),
-    (Fault::IgnoreWatermark, &["answers"], 120),
-    (Fault::SkipLease, &["reads"], 60),
-    (Fault::AppliedApart, &["digests", "occurrences", "lost", "reads"], 120),
-    (Fault::FireEarly, &["early"], 20),
-    (Fault::ForgetDedup, &["unique"], 20),
-    (Fault::ForgetOverdue, &["lost", "occurrences"], 20),
-    (Fault::ApplyDiffers, &["digests"], 20),
-    (Fault::BeginLate, &["lateness"], 20),
-    (Fault::StaleReads, &["reads"], 40),
-    (Fault::LetGoUnasked, &["lost", "occurrences", "reads"], 60),
-    (Fault::LeaveBehind, &["places"], 20),
-    (Fault::ForgetOut, &["duplicates"], 60),
-    (Fault::ForgetFloors, &["answers", "duplicates", "fences"], 60),
-    (Fault::WriteUnagreed, &["nodes"], 60),
-    (Fault::TrustClock, &["early"], 60),
-];
+/// Defines two tests per injected fault. Columns: the fault, the checkers that must detect it, a
+/// seed on which they did, and the seeds to search.
+///
+/// Server changes alter the schedules, so a recorded seed can go stale. The test then searches and
+/// prints the seed to record.
+macro_rules! injected_faults {
+    ($($name:ident: $fault:ident, $checkers:expr, $recorded:expr, $seeds:expr;)+) => {$(
+        mod $name {
+            use super::*;
 
-/// The same for timetables and workflows. Each of their checkers has a line of its own.
-const BROKEN_FLOWS: [(Fault, &str); 7] = [
-    (Fault::DropInstant, "ledger"),
-    (Fault::DoubleInstant, "instants"),
-    (Fault::StepTooEarly, "steps"),
-    (Fault::LoseContinuation, "runs"),
-    (Fault::WrongOutput, "outputs"),
-    (Fault::CancelledRunGoesOn, "cancels"),
-    (Fault::ForgetOut, "once"),
-];
+            #[test]
+            #[ignore = "ci: injected fault"]
+            fn is_detected() {
+                let seed = first_detection(Fault::$fault, &$checkers, [$recorded].into_iter().chain($seeds));
+                if seed != $recorded {
+                    // Unlike eprintln!, this is not captured when the test passes.
+                    writeln!(std::io::stderr(), "{}: record seed {seed} for {}", file!(), stringify!($name)).unwrap();
+                }
+            }
+
+            #[test]
+            #[ignore = "nightly: seed search"]
+            fn nightly_is_found_by_search() {
+                first_detection(Fault::$fault, &$checkers, $seeds);
+            }
+        }
+    )+};
+}
+
+injected_faults! {
+    skip_fsync: SkipFsync, ["lost"], 0, 0..60;
+    ignore_watermark: IgnoreWatermark, ["answers"], 26, 0..120;
+    skip_lease: SkipLease, ["reads"], 19, 0..60;
+    applied_apart: AppliedApart, ["digests", "occurrences", "lost", "reads"], 2, 0..120;
+    fire_early: FireEarly, ["early"], 0, 0..20;
+    forget_dedup: ForgetDedup, ["unique"], 0, 0..20;
+    forget_overdue: ForgetOverdue, ["lost", "occurrences"], 1, 0..20;
+    apply_differs: ApplyDiffers, ["digests"], 0, 0..20;
+    begin_late: BeginLate, ["lateness"], 0, 0..20;
+    stale_reads: StaleReads, ["reads"], 0, 0..40;
+    let_go_unasked: LetGoUnasked, ["lost", "occurrences", "reads"], 28, 0..60;
+    leave_behind: LeaveBehind, ["places"], 1, 0..20;
+    forget_out: ForgetOut, ["duplicates"], 1, 0..60;
+    forget_floors: ForgetFloors, ["answers", "duplicates", "fences"], 23, 0..60;
+    write_unagreed: WriteUnagreed, ["nodes"], 2, 0..60;
+    trust_clock: TrustClock, ["early"], 5, 0..60;
+    drop_instant: DropInstant, ["ledger"], FLOWS_SEED, WORKFLOW_SEEDS;
+    double_instant: DoubleInstant, ["instants"], FLOWS_SEED, WORKFLOW_SEEDS;
+    step_too_early: StepTooEarly, ["steps"], FLOWS_SEED, WORKFLOW_SEEDS;
+    lose_continuation: LoseContinuation, ["runs"], FLOWS_SEED, WORKFLOW_SEEDS;
+    wrong_output: WrongOutput, ["outputs"], FLOWS_SEED, WORKFLOW_SEEDS;
+    cancelled_run_goes_on: CancelledRunGoesOn, ["cancels"], FLOWS_SEED, WORKFLOW_SEEDS;
+    forget_out_in_workflow: ForgetOut, ["once"], FLOWS_SEED, WORKFLOW_SEEDS;
+}
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_seed_gives_the_same_history_again_and_another_gives_another() {
     // With replicas that move, and without; with clocks that are wrong, and without.
     assert!(Plan::of(1).moves && !Plan::of(6).moves);
@@ -62,34 +84,31 @@ fn assert_repeats(first: &Outcome) {
 }
 
 #[test]
-fn every_promise_is_kept() {
-    let summary = many(&Many { seed: 0, schedules: SCHEDULES, threads: THREADS, sabotage: Vec::new() }, |text| {
-        println!("{text}")
-    });
+fn invariants_hold_on_four_kinds_of_schedule() {
+    assert_invariants_hold(4..8);
+}
+
+/// Seeds 0 to 7 cover the eight kinds of schedule in `Plan::of`.
+#[test]
+#[ignore = "ci: slow"]
+fn invariants_hold_on_the_other_kinds_of_schedule() {
+    assert_invariants_hold(0..4);
+}
+
+fn assert_invariants_hold(seeds: Range<u64>) {
+    let schedules = seeds.end - seeds.start;
+    let summary =
+        many(&Many { seed: seeds.start, schedules, threads: 2, sabotage: Vec::new() }, |text| println!("{text}"));
     if let Some(broken) = &summary.broken {
         let violated = broken.outcome.verdicts.iter().filter(|verdict| !verdict.holds());
         panic!("{}\n{:#?}", broken.command, violated.collect::<Vec<_>>());
     }
-    assert_eq!(summary.schedules, SCHEDULES);
-    assert!(summary.events > 100 * SCHEDULES, "something happens: {} events", summary.events);
+    assert_eq!(summary.schedules, schedules);
+    assert!(summary.events > 100 * schedules, "something happens: {} events", summary.events);
 }
 
 #[test]
-fn whatever_is_broken_on_purpose_is_found() {
-    let next = AtomicUsize::new(0);
-    let work = || {
-        while let Some((fault, checkers, budget)) = BROKEN.get(next.fetch_add(1, Ordering::SeqCst)) {
-            println!("{}", found(*fault, checkers, 0..*budget));
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..THREADS {
-            scope.spawn(work);
-        }
-    });
-}
-
-#[test]
+#[ignore = "ci: slow"]
 fn a_clock_that_jumps_fires_nothing_early_unless_it_is_trusted() {
     // From one that did when this was written: each takes seconds.
     let mut seeds = (43..FLOWS_SEED).filter(|seed| Plan::of(*seed).clock_jumps);
@@ -102,13 +121,7 @@ fn a_clock_that_jumps_fires_nothing_early_unless_it_is_trusted() {
 }
 
 #[test]
-fn whatever_is_broken_in_timetables_and_workflows_is_found() {
-    for (fault, checker) in BROKEN_FLOWS {
-        println!("{}", found(fault, &[checker], FLOWS_SEED..FLOWS_SEED + 60));
-    }
-}
-
-#[test]
+#[ignore = "ci: slow"]
 fn timetables_and_workflows_keep_their_promises() {
     // Slots move; replicas move and clocks are wrong; nodes are upgraded; one clock is an hour ahead.
     let outcomes = [0, 1, 2, 5].map(|n| kept(FLOWS_SEED + n, &Plan::of(FLOWS_SEED + n)));
@@ -129,6 +142,7 @@ fn timetables_and_workflows_keep_their_promises() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn every_instant_is_accounted_for_when_clocks_change() {
     let outcome = kept(0, &Plan::year(FlowPlan::ClockChanges));
     // New York. In March three days with the gap shifted and two without; in November three, and four with the hour repeated;
@@ -137,8 +151,8 @@ fn every_instant_is_accounted_for_when_clocks_change() {
 }
 
 #[test]
-#[ignore = "takes minutes: make sim-year"]
-fn every_instant_of_a_year_is_accounted_for() {
+#[ignore = "nightly: slow"]
+fn nightly_every_instant_of_a_year_is_accounted_for() {
     let fired = count(&kept(0, &Plan::year(FlowPlan::WholeYear)), "instants", "fired");
     assert!(fired > 12 * 365, "twelve daily lines have fired only {fired} times");
 }
@@ -154,15 +168,12 @@ fn count(outcome: &Outcome, checker: &str, name: &str) -> u64 {
     outcome.verdicts.iter().find(|verdict| verdict.checker == checker).map_or(0, |verdict| verdict.count(name))
 }
 
-/// Runs schedules until one of `checkers` objects.
-fn found(fault: Fault, checkers: &[&str], seeds: Range<u64>) -> String {
-    for seed in seeds.clone() {
-        let outcome = run(seed, &Plan { sabotage: vec![fault], ..Plan::of(seed) });
-        let violated = outcome.verdicts.iter().filter(|verdict| !verdict.holds());
-        let by: Vec<&str> = violated.map(|verdict| verdict.checker).collect();
-        if by.iter().any(|checker| checkers.contains(checker)) {
-            return format!("{fault}: seed {seed}, by {by:?}");
-        }
-    }
-    panic!("{fault}: none of {checkers:?} has noticed with the seeds {seeds:?}");
+/// The first seed on which one of `checkers` reports a violation. Other checkers and the server's
+/// own assertions do not count.
+fn first_detection(fault: Fault, checkers: &[&str], mut seeds: impl Iterator<Item = u64>) -> u64 {
+    let is_detected = |seed: &u64| {
+        let outcome = run(*seed, &Plan { sabotage: vec![fault], ..Plan::of(*seed) });
+        outcome.verdicts.iter().any(|verdict| !verdict.holds() && checkers.contains(&verdict.checker))
+    };
+    seeds.find(is_detected).unwrap_or_else(|| panic!("none of {checkers:?} detected {fault} on any seed"))
 }

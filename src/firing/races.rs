@@ -1248,6 +1248,7 @@ fn a_timeline_that_is_read_from_too_late_on_is_noticed() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn no_answer_is_ever_false() {
     let mut met = Met::default();
     for seed in seed::rounds(SCHEDULES) {

@@ -575,6 +575,7 @@ impl World {
 
 /// All slots go to another shard in the middle of a log, and the rest of it is asked of that one.
 #[test]
+#[ignore = "ci: slow"]
 fn what_moves_goes_on_as_if_it_had_stayed() {
     let all: SlotSet = (0..SLOTS).map(Slot).collect();
     for seed in seed::rounds(30) {

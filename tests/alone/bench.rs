@@ -28,7 +28,8 @@ fn number(report: &Value, path: &str) -> f64 {
 }
 
 #[test]
-fn a_cluster_lives_as_long_as_the_bench_and_says_what_it_cost() {
+#[ignore = "nightly: benchmark"]
+fn nightly_a_cluster_lives_as_long_as_the_bench_and_says_what_it_cost() {
     let _alone = alone();
     let report = bench("register --nodes 3 --shards 6 --tasks 3000 --batch 100 --connections 2 --inflight 2 --keys");
     assert_eq!((number(&report, "/configuration/nodes"), number(&report, "/configuration/shards")), (3.0, 6.0));
@@ -43,6 +44,7 @@ fn a_cluster_lives_as_long_as_the_bench_and_says_what_it_cost() {
 }
 
 #[test]
+#[ignore = "ci: load test"]
 fn the_table_has_a_figure_for_each_chosen_row() {
     let _alone = alone();
     let table = bench("table --nodes 1 --shards 2 --scale 0.001 --rows alone,fire,window,bulk,growth,memory");
@@ -52,6 +54,7 @@ fn the_table_has_a_figure_for_each_chosen_row() {
 }
 
 #[test]
+#[ignore = "ci: load test"]
 fn one_node_is_alone() {
     let _alone = alone();
     let report = bench("drain --nodes 1 --shards 2 --tasks 1000 --lead 2s --node-flag=--window=10m");
@@ -61,6 +64,7 @@ fn one_node_is_alone() {
 }
 
 #[test]
+#[ignore = "ci: load test"]
 fn a_client_is_served_while_the_burst_of_another_goes_out() {
     let _alone = alone();
     // The burst takes five seconds, and whoever waited behind it would be that late.
@@ -72,6 +76,7 @@ fn a_client_is_served_while_the_burst_of_another_goes_out() {
 }
 
 #[test]
+#[ignore = "ci: load test"]
 fn workers_get_each_job_once_and_none_that_must_wait() {
     let _alone = alone();
     for (mode, is_paced) in [("--slots 4 --partitions 2", false), ("--rate 500 --lead 200ms", true)] {
@@ -83,14 +88,16 @@ fn workers_get_each_job_once_and_none_that_must_wait() {
 }
 
 #[test]
-fn every_kind_of_list_is_measured() {
+#[ignore = "nightly: benchmark"]
+fn nightly_every_kind_of_list_is_measured() {
     let _alone = alone();
     let report = bench("list --shards 2 --few 1000 --many 2000 --pages 10 --slower-max 100");
     assert_eq!(report["lists"].as_array().map(Vec::len), Some(10), "{report}");
 }
 
 #[test]
-fn idle_nodes_say_what_they_cost_and_start_again_on_what_they_hold() {
+#[ignore = "nightly: benchmark"]
+fn nightly_idle_nodes_say_what_they_cost_and_start_again_on_what_they_hold() {
     let _alone = alone();
     let report = bench("idle --nodes 3 --shards 2 --tasks 1000 --time 1s");
     assert_eq!(number(&report, "/acknowledged"), 1000.0);
@@ -102,9 +109,9 @@ fn idle_nodes_say_what_they_cost_and_start_again_on_what_they_hold() {
     assert!(number(&report, "/core_percent") >= 0.0, "{report}");
 }
 
-#[cfg_attr(not(debug_assertions), ignore = "fault injection needs debug assertions")]
 #[test]
-fn an_overload_finds_beats_that_wait_behind_work() {
+#[ignore = "nightly: timing"]
+fn nightly_an_overload_finds_beats_that_wait_behind_work() {
     let _alone = alone();
     // Where others are at work, nodes that give way to them would never come to the load; and what they are found to carry
     // just then is less than what they carry later.
@@ -116,7 +123,8 @@ fn an_overload_finds_beats_that_wait_behind_work() {
 }
 
 #[test]
-fn a_soak_restarts_nodes_and_goes_on_where_it_was_left() {
+#[ignore = "nightly: soak"]
+fn nightly_a_soak_restarts_nodes_and_goes_on_where_it_was_left() {
     let _alone = alone();
     let folder = tempfile::tempdir().unwrap();
     let soak = |time| {
@@ -137,14 +145,16 @@ fn a_soak_restarts_nodes_and_goes_on_where_it_was_left() {
 }
 
 #[test]
-fn every_step_of_short_long_and_wide_runs_arrives() {
+#[ignore = "nightly: benchmark"]
+fn nightly_every_step_of_short_long_and_wide_runs_arrives() {
     let _alone = alone();
     let report = bench("workflow --nodes 1 --shards 2 --runs 20 --chain 10 --fan-out 300 --inflight 2");
     assert_eq!((number(&report, "/acknowledged"), number(&report, "/fired")), (22.0, 372.0), "{report}");
 }
 
 #[test]
-fn every_schedule_fires_and_none_before_its_spread() {
+#[ignore = "nightly: benchmark"]
+fn nightly_every_schedule_fires_and_none_before_its_spread() {
     let _alone = alone();
     let report = bench("cron --nodes 1 --shards 2 --schedules 100 --minutes 1 --spread 500ms --lead 10s");
     assert_eq!(number(&report, "/fired"), 100.0);

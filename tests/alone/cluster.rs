@@ -7,10 +7,10 @@ use std::time::Duration;
 use boomerang_testkit::assert_timing;
 use serde_json::Value;
 
-use crate::alone;
 use crate::common::cluster::Cluster;
 use crate::common::etcd::Etcd;
 use crate::common::{eventually, eventually_within, http_get};
+use crate::{alone, load_size};
 
 /// 400 tasks a second for ten seconds, each registered before the first is due.
 const STEADY: [&str; 6] = ["--tasks", "4000", "--spread", "10s", "--lead", "3s"];
@@ -38,7 +38,28 @@ fn is_ready(cluster: &Cluster, node: usize) -> bool {
     http_get(cluster.nodes[node].started.http, "/readyz").0 == 200
 }
 
+/// The one failover test in `make test`.
 #[test]
+fn failover_with_etcd_loses_nothing() {
+    let _alone = alone();
+    let etcd = Etcd::start();
+    let mut cluster = Cluster::with_etcd(3, &etcd.url(), &["--shards", "2"]);
+    cluster.wait_until_whole(3);
+    let shards = cluster.ok(&["cluster", "shards"]);
+    let leader = &shards.iter().find(|shard| shard["shard"] == 0).unwrap()["leader_node"];
+    let victim = cluster.nodes.iter().position(|node| *leader == node.started.node_id).unwrap();
+    let load = cluster.load(&["--tasks", "300", "--spread", "6s", "--lead", "2s"]);
+    cluster.wait_for_count(FIRED, 20);
+    cluster.nodes[victim].kill();
+    let account = load.finish();
+    account.assert_promises();
+    account.assert_all_acknowledged();
+    cluster.nodes[victim].restart();
+    cluster.assert_replicas_agree();
+}
+
+#[test]
+#[ignore = "ci: load test"]
 fn a_killed_leader_is_replaced_and_nothing_is_lost() {
     let _alone = alone();
     let mut cluster = Cluster::with_peers(3, &[]);
@@ -60,11 +81,12 @@ fn a_killed_leader_is_replaced_and_nothing_is_lost() {
 }
 
 #[test]
+#[ignore = "ci: load test"]
 fn clients_register_on_while_a_leader_is_killed() {
     let _alone = alone();
     let mut cluster = Cluster::with_peers(3, &[]);
     // Registered all the time, and not ahead: the kill falls into the registrations.
-    let load = cluster.load(&["--tasks", "16000", "--spread", "8s", "--lead", "1s"]);
+    let load = cluster.load(&["--tasks", load_size("6000", "16000"), "--spread", "8s", "--lead", "1s"]);
     cluster.wait_for_count(REGISTERED, 2_000);
     let victim = busiest(&cluster);
     cluster.nodes[victim].kill();
@@ -77,11 +99,12 @@ fn clients_register_on_while_a_leader_is_killed() {
 
 /// Like a machine without power, it closes no connection.
 #[test]
+#[ignore = "ci: load test"]
 fn clients_register_on_while_a_leader_is_frozen() {
     let _alone = alone();
     let mut cluster = Cluster::with_peers(3, &[]);
     let victim = busiest(&cluster);
-    let load = cluster.load(&["--tasks", "8000", "--spread", "8s", "--lead", "1s"]);
+    let load = cluster.load(&["--tasks", load_size("2000", "8000"), "--spread", "8s", "--lead", "1s"]);
     cluster.wait_for_count(REGISTERED, 1);
     cluster.stop_process(victim);
     let account = load.finish();
@@ -93,6 +116,7 @@ fn clients_register_on_while_a_leader_is_frozen() {
 
 /// Others lead when it wakes up, and it must find out before it fires anything.
 #[test]
+#[ignore = "ci: load test"]
 fn a_leader_that_was_paused_does_not_go_on_as_before() {
     let _alone = alone();
     let mut cluster = Cluster::with_peers(3, &[]);
@@ -113,6 +137,7 @@ fn a_leader_that_was_paused_does_not_go_on_as_before() {
 }
 
 #[test]
+#[ignore = "ci: load test"]
 fn without_a_majority_nothing_is_promised_and_nothing_is_forgotten() {
     let _alone = alone();
     let mut cluster = Cluster::with_peers(3, &[]);
@@ -130,6 +155,7 @@ fn without_a_majority_nothing_is_promised_and_nothing_is_forgotten() {
 }
 
 #[test]
+#[ignore = "ci: load test"]
 fn nodes_are_restarted_one_after_the_other_and_nobody_notices() {
     let _alone = alone();
     let mut cluster = Cluster::with_peers(3, &[]);
@@ -151,10 +177,11 @@ fn nodes_are_restarted_one_after_the_other_and_nobody_notices() {
 
 /// Slots go to new shards with what lies in them, and who sees to it is killed meanwhile, as is a leader of such shards.
 #[test]
+#[ignore = "ci: load test"]
 fn shards_are_added_while_tasks_fire_and_a_node_dies() {
     let _alone = alone();
     let mut cluster = Cluster::with_peers(3, &[]);
-    let load = cluster.load(&["--tasks", "4000", "--spread", "10s", "--lead", "2s"]);
+    let load = cluster.load(&["--tasks", load_size("1500", "4000"), "--spread", "10s", "--lead", "2s"]);
     cluster.wait_for_count(FIRED, 200);
     cluster.ok(&["cluster", "rebalance", "--groups", "9"]);
     let account = load.finish();
@@ -163,8 +190,8 @@ fn shards_are_added_while_tasks_fire_and_a_node_dies() {
     assert_eq!(account.number("duplicates"), 0, "nothing was broken: {}", account.report);
 
     let fired = cluster.count(FIRED);
-    cluster.ok(&["bench", "register", "--quiet", "--keep", "--tasks", "20000", "--batch", "100"]);
-    let load = cluster.load(&["--tasks", "12000", "--spread", "30s", "--lead", "3s"]);
+    cluster.ok(&["bench", "register", "--quiet", "--keep", "--tasks", load_size("4000", "20000"), "--batch", "100"]);
+    let load = cluster.load(&["--tasks", load_size("2000", "12000"), "--spread", "30s", "--lead", "3s"]);
     cluster.wait_for_count(FIRED, fired + 400);
     cluster.ok(&["cluster", "rebalance", "--groups", "16", "--no-wait"]);
     let owners = |cluster: &Cluster| {
@@ -187,13 +214,25 @@ fn shards_are_added_while_tasks_fire_and_a_node_dies() {
 
 /// Its replicas are made anew, under new ids, from snapshots, while the load goes on.
 #[test]
+#[ignore = "ci: load test"]
 fn a_node_that_lost_its_disk_is_replaced_by_one_with_a_new_number() {
     let _alone = alone();
     let etcd = Etcd::start();
     let flags = ["--node-grace", "2s"];
     let mut cluster = Cluster::with_etcd(3, &etcd.url(), &flags);
-    cluster.ok(&["bench", "register", "--quiet", "--keep", "--tasks", "20000", "--batch", "100", "--payload", "500"]);
-    let load = cluster.load(&["--tasks", "8000", "--spread", "20s", "--lead", "3s"]);
+    cluster.ok(&[
+        "bench",
+        "register",
+        "--quiet",
+        "--keep",
+        "--tasks",
+        load_size("4000", "20000"),
+        "--batch",
+        "100",
+        "--payload",
+        "500",
+    ]);
+    let load = cluster.load(&["--tasks", load_size("2000", "8000"), "--spread", "20s", "--lead", "3s"]);
     cluster.wait_for_count(FIRED, 200);
     cluster.nodes[2].kill();
     cluster.nodes.remove(2);
@@ -208,6 +247,7 @@ fn a_node_that_lost_its_disk_is_replaced_by_one_with_a_new_number() {
 /// Away from a node and back at once, while another replica goes: the node must release its old replica before it can
 /// hold the new one, and only those that are on their way out may know that it can.
 #[test]
+#[ignore = "ci: load test"]
 fn a_replica_moves_away_and_back() {
     let _alone = alone();
     let etcd = Etcd::start();
@@ -243,9 +283,10 @@ fn a_replica_moves_away_and_back() {
 
 /// While it was away, more was written than a memtable holds: none of it is in the log for the state's sake any more.
 #[test]
+#[ignore = "ci: load test"]
 fn a_node_that_was_away_needs_no_snapshot_unless_it_was_away_too_long() {
     let _alone = alone();
-    let many = ["--tasks", "24000", "--payload", "4000", "--connections", "2", "--inflight", "16"];
+    let many = ["--tasks", "3000", "--payload", "32000", "--connections", "2", "--inflight", "4"];
     for catch_up in ["10m", "0s"] {
         let mut cluster = Cluster::with_peers(3, &["--catch-up", catch_up]);
         cluster.nodes[2].kill();
@@ -260,12 +301,13 @@ fn a_node_that_was_away_needs_no_snapshot_unless_it_was_away_too_long() {
 
 /// Killed while it takes in snapshots, and once more: nothing of a snapshot counts before all of it is there.
 #[test]
+#[ignore = "ci: load test"]
 fn a_snapshot_that_is_cut_off_is_sent_again() {
     let _alone = alone();
     let etcd = Etcd::start();
     let mut cluster = Cluster::with_etcd(1, &etcd.url(), &["--bootstrap-expect", "1"]);
     // More entries than are kept for followers, and more bytes than a memtable holds: what is missing comes as a snapshot.
-    let many = ["--tasks", "24000", "--payload", "4000", "--connections", "2", "--inflight", "16"];
+    let many = ["--tasks", "3000", "--payload", "32000", "--connections", "2", "--inflight", "4"];
     cluster.ok(&[&["bench", "register", "--quiet", "--keep"], &many[..]].concat());
     // First the one that receives, and then one that sends, to a third.
     for (receiver, victim) in [(1, 1), (2, 0)] {

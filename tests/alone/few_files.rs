@@ -35,6 +35,7 @@ fn task(receiver: SocketAddr, delay_ms: u64) -> Registration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: load test"]
 async fn more_connections_than_there_are_files_for_do_no_harm() {
     let _alone = alone();
     const STRANGERS: u32 = 2_000;
@@ -94,6 +95,7 @@ async fn more_connections_than_there_are_files_for_do_no_harm() {
 }
 
 #[test]
+#[ignore = "ci: load test"]
 fn who_wants_more_connections_than_there_are_files_for_is_told() {
     let _alone = alone();
     let folder = tempfile::tempdir().unwrap();

@@ -137,19 +137,21 @@ fn finishes(steps: usize, kills: usize) {
 }
 
 #[test]
+#[ignore = "ci: load test"]
 fn a_run_finishes_though_its_leader_is_killed() {
     let _alone = alone();
     finishes(600, 2);
 }
 
-#[ignore = "takes two minutes: make long-run"]
 #[test]
-fn a_run_of_ten_thousand_steps_finishes_though_its_leader_is_killed_ten_times() {
+#[ignore = "nightly: slow"]
+fn nightly_a_run_of_ten_thousand_steps_finishes_though_its_leader_is_killed_ten_times() {
     let _alone = alone();
     finishes(10_000, 10);
 }
 
 #[test]
+#[ignore = "ci: load test"]
 fn waiting_steps_outlast_a_move_of_their_slots_and_the_death_of_each_node() {
     let _alone = alone();
     /// Half of the slots move, so some of these do.

@@ -18,6 +18,11 @@ mod upgrade;
 
 use boomerang_task::locks::{Mutex, MutexGuard};
 
+/// Chooses the size of a load. An unoptimized server is too slow for the full size.
+fn load_size<T>(reduced: T, full: T) -> T {
+    if boomerang_testkit::timing_enforced() { full } else { reduced }
+}
+
 /// Held by the one test that runs.
 #[must_use]
 struct Alone {

@@ -268,7 +268,7 @@ fn options(node: &NodeProcess, receiver: &Receiver) -> Options {
     options.callback = Some(Callback::new(Protocol::Tcp, &receiver.local_addr().to_string()).unwrap());
     let retry = Retry { attempts_max: 50, interval_ms: 40, interval_max_ms: 200, ..Retry::default() };
     options.retry = Some(retry);
-    options.request_timeout = Duration::from_secs(5);
+    options.request_timeout = crate::common::PATIENCE;
     options
 }
 
@@ -683,6 +683,7 @@ async fn race_once(spread_ms: u64, kills: &[u64], counts: &mut Counts) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: load test"]
 async fn no_answer_is_false() {
     let _alone = alone();
     let counts = race_all(4_000, &[]).await;
@@ -691,6 +692,7 @@ async fn no_answer_is_false() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: load test"]
 async fn no_answer_is_false_though_the_node_is_killed() {
     let _alone = alone();
     let counts = race_all(6_000, &[0, 1_500, 3_000, 4_500]).await;

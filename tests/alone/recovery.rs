@@ -17,7 +17,6 @@ use boomerang_testkit::seed;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::mpsc;
 
-const KILLS: usize = 22;
 const DELIVERIES_BETWEEN_KILLS_MAX: usize = 500;
 /// Registrations under way at a time while the node is being killed.
 const LOADERS: usize = 8;
@@ -55,6 +54,7 @@ impl Seen {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: load test"]
 async fn killed_at_random_instants_under_load() {
     let _alone = alone();
     let seed = seed::one();
@@ -94,7 +94,8 @@ async fn killed_at_random_instants_under_load() {
 
     let mut seen = Seen::default();
     let mut restarts = Vec::new();
-    for _ in 0..KILLS {
+    let kills = crate::load_size(8, 22);
+    for _ in 0..kills {
         // What came before the kill says nothing about how far the node is now.
         while let Ok(received) = deliveries.try_recv() {
             seen.record(&received);
@@ -127,7 +128,7 @@ async fn killed_at_random_instants_under_load() {
     }
     restarts.sort();
     println!(
-        "kills {KILLS}, acknowledged {}, unknown {}, fired {}, lost {missing}, early {}, duplicates {} (unfenced {}), \
+        "kills {kills}, acknowledged {}, unknown {}, fired {}, lost {missing}, early {}, duplicates {} (unfenced {}), \
          restart p50 {:?} max {:?}",
         acknowledged.len(),
         unknown.load(Ordering::Relaxed),
@@ -144,6 +145,7 @@ async fn killed_at_random_instants_under_load() {
 
 /// After a restart the overdue tasks leave first, each shard's in due order, before what has come due since.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: load test"]
 async fn overdue_tasks_leave_in_due_order() {
     let _alone = alone();
     // Each shard in turn gets some hundreds.
@@ -182,6 +184,7 @@ async fn overdue_tasks_leave_in_due_order() {
 
 /// An answer means that it is on disk: the log as it was synced is all that is left, and the task is still there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: load test"]
 async fn an_acknowledged_task_is_there_after_the_next_start() {
     let _alone = alone();
     let mut node = NodeProcess::start_on_a_fixed_port(&[]);

@@ -39,6 +39,7 @@ async fn come_back(to: SocketAddr, number: u32, ticket: Bytes) -> (TcpStream, St
 }
 
 #[test]
+#[ignore = "ci: load test"]
 fn all_who_were_in_are_back_within_seconds_after_a_restart() {
     let _alone = alone();
     // Both ends of each are files, here and at the node.

@@ -184,6 +184,7 @@ async fn all_have_come(seen: &Seen, expected: usize) {
 /// Thousands of webhooks are out when every leader loses its lease for a moment: none of them leaves again, and what is due
 /// meanwhile leaves once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: load test"]
 async fn a_stall_does_not_deliver_again_what_is_out() {
     let _alone = alone();
     let (hold, held) = watch::channel(false);
@@ -204,7 +205,8 @@ async fn a_stall_does_not_deliver_again_what_is_out() {
     }
     register(&clients, &receivers, (0..WEBHOOKS as u64).map(|n| 5_000 + n % 3_000)).await;
     all_have_come(&seen, WEBHOOKS).await;
-    register(&clients, &receivers, (0..BESIDE as u64).map(|n| 1_000 + 2 * n)).await;
+    // The longest delays are registered last, so some are still pending however long that takes.
+    register(&clients, &receivers, (0..BESIDE as u64).rev().map(|n| 1_000 + 2 * n)).await;
     all_have_come(&seen, WEBHOOKS + BEGUN).await;
     hold.send_replace(true);
     // As long as the fault lasts.

@@ -89,7 +89,8 @@ fn assert_flows_work(cluster: &Cluster) {
 }
 
 #[test]
-fn nodes_are_upgraded_one_by_one_and_back_until_the_older_release_is_left_behind() {
+#[ignore = "nightly: upgrade"]
+fn nightly_nodes_are_upgraded_one_by_one_and_back_until_the_older_release_is_left_behind() {
     let _alone = alone();
     let (older, this) = (Release::older(), Release::this());
     let mut cluster = Cluster::of(&older, 3);

@@ -110,6 +110,7 @@ fn sessions(trio: &Trio, handshake: &proto::AuthHandshake) -> Vec<(Raw, String)>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: cluster"]
 async fn what_is_taken_away_ends_sessions_on_every_node() {
     let trio = Trio::start();
     let admin = login(&trio.nodes[0], "admin", None).await.unwrap();
@@ -131,6 +132,7 @@ async fn what_is_taken_away_ends_sessions_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: cluster"]
 async fn a_client_is_removed_with_its_tasks_on_all_nodes() {
     const TASKS: usize = 200;
     let trio = Trio::start();

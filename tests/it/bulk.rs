@@ -95,6 +95,7 @@ async fn a_bulk_change_goes_on_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: cluster"]
 async fn a_bulk_change_goes_on_at_the_next_leader() {
     let mut cluster = tokio::task::block_in_place(|| Cluster::with_peers(3, &["--insecure-plaintext"]));
     outlives_its_node(cluster.nodes[1].started.http, || {

@@ -96,6 +96,7 @@ fn a_lone_node_holds_back_from_a_jump_of_an_hour_unless_it_was_told_to_accept_it
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_node_that_hears_no_other_goes_by_its_own_clock_after_a_while_and_says_so() {
     let own = free_address();
     let peers = format!("1={own},2={},3={}", free_address(), free_address());

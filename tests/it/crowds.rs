@@ -156,6 +156,7 @@ fn drip(stream: TcpStream) -> TcpStream {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_request_that_does_not_come_to_its_end_is_hung_up_on() {
     let node = NodeProcess::start(&[]);
     let begun = Instant::now();

@@ -55,6 +55,7 @@ async fn a_task_fires_though_a_stranger_cancelled_it() {
 
 /// Far more tasks than the wheels may hold: the window is short, is read on again and again, and nobody is left out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: slow"]
 async fn wheels_that_are_full_leave_nobody_out() {
     const TASKS: u64 = 20_000;
     let node = NodeProcess::start(&["--timers-max", "1000", "--window", "20s"]);

@@ -555,6 +555,7 @@ fn a_password_is_made_up_when_none_is_given() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_node_that_is_ready_knows_all_it_knew() {
     const TASKS: usize = 20_000;
     let mut node = NodeProcess::start(&[]);

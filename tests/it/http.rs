@@ -44,6 +44,7 @@ fn a_node_that_has_said_it_is_ready_is_healthy_and_ready() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_node_without_room_on_its_disk_is_healthy_and_not_ready() {
     // More than any disk has free.
     let mut node = NodeProcess::start(&[]);

@@ -614,6 +614,7 @@ async fn a_list_takes_what_is_asked_for() {
 
 /// Ten tasks among a hundred thousand of somebody else's cost what they cost alone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: slow"]
 async fn a_page_costs_the_same_however_many_tasks_there_are() {
     const OTHERS: usize = 100_000;
     let node = NodeProcess::start(&[]);

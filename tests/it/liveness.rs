@@ -19,6 +19,7 @@ async fn hear(client: &Client, what: What, node_id: u64, heard: Heard) -> Heard 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: cluster"]
 async fn even_the_node_that_tells_of_others_is_told_to_be_down_and_up() {
     let mut trio = Trio::start();
     let credentials =

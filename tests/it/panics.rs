@@ -81,6 +81,7 @@ fn ends(who: &str, flags: &[&str]) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_node_ends_when_one_of_its_parts_panics() {
     ALWAYS.iter().for_each(|who| ends(who, &[]));
     ends(WITH_FAKTORY, &["--faktory-addr", "127.0.0.1:0", "--faktory-secret", "0123456789abcdef0123"]);
@@ -96,6 +97,7 @@ fn a_node_ends_when_one_of_its_parts_panics() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_node_ends_when_a_part_panics_that_work_has_begun() {
     for (who, bench) in BY_WORK {
         let node = NodeProcess::start_panicking(who, &["--shards", "1"]);

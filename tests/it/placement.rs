@@ -248,6 +248,7 @@ fn leads(groups: &ClusterGroups) -> BTreeMap<u64, usize> {
 }
 
 #[test]
+#[ignore = "ci: cluster"]
 fn three_nodes_begin_and_one_that_is_lost_is_replaced() {
     let etcd = Etcd::start();
     let flags = |id| in_etcd(&etcd, id, &["--node-grace", "3s"]);
@@ -300,6 +301,7 @@ fn three_nodes_begin_and_one_that_is_lost_is_replaced() {
 
 /// Its disk has forgotten something that had been synced, and with it how the node had voted.
 #[test]
+#[ignore = "ci: cluster"]
 fn a_node_with_a_damaged_log_gets_everything_anew_from_the_others() {
     let etcd = Etcd::start();
     let flags = |id| in_etcd(&etcd, id, &[]);
@@ -359,6 +361,7 @@ fn a_release_that_is_too_old_for_the_cluster_is_given_nothing_and_says_why() {
 }
 
 #[test]
+#[ignore = "ci: cluster"]
 fn a_cluster_grows_from_one_to_three_to_five_and_shrinks_to_one() {
     let etcd = Etcd::start();
     let flags = |id| in_etcd(&etcd, id, &["--bootstrap-expect", "1"]);
@@ -430,6 +433,7 @@ fn a_cluster_grows_from_one_to_three_to_five_and_shrinks_to_one() {
 
 /// An etcd that has no space refuses writes and keeps leases alive, so that the controller keeps its key.
 #[test]
+#[ignore = "ci: cluster"]
 fn the_controller_goes_on_after_a_write_that_failed() {
     let etcd = Etcd::start();
     let flags = |id| in_etcd(&etcd, id, &["--node-grace", "2s", "--bootstrap-expect", "4"]);
@@ -455,6 +459,7 @@ fn the_controller_goes_on_after_a_write_that_failed() {
 }
 
 #[test]
+#[ignore = "ci: cluster"]
 fn without_etcd_everything_goes_on_but_placement() {
     let mut etcd = Etcd::start();
     // Where a node is, the others learn from etcd: it must come back where it was.
@@ -490,6 +495,7 @@ fn without_etcd_everything_goes_on_but_placement() {
 }
 
 #[test]
+#[ignore = "ci: cluster"]
 fn a_fixed_list_of_peers_needs_no_etcd() {
     let peers = [1, 2, 3].map(|_| free_address());
     let list = format!("1={},2={},3={}", peers[0], peers[1], peers[2]);
@@ -516,6 +522,7 @@ fn a_fixed_list_of_peers_needs_no_etcd() {
 }
 
 #[test]
+#[ignore = "ci: cluster"]
 fn a_node_alone_becomes_a_cluster_and_a_cluster_survives_the_loss_of_etcd() {
     let mut etcd = Etcd::start();
     let mut world = World::start(&[with(&["--node-id", "1", "--shards", SHARDS])]);

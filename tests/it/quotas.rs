@@ -73,12 +73,12 @@ async fn holds(trio: &Trio, name: &str, quota: Quota, round: impl AsyncFn(&[Clie
     panic!("the quota did not hold in any round: {failures:?}");
 }
 
-/// How many are stored of many times as many as may be, offered at all nodes at once, one by one and in batches.
+/// Offers 2.6 times the quota to all nodes at once, singly and in batches. Returns the number stored.
 async fn stored(clients: &[Client]) -> u64 {
     let offered = clients.iter().flat_map(|client| (0..8).map(move |number| (client, number)));
     let offering = offered.map(async |(client, number)| {
         let mut stored = 0;
-        for _ in 0..TASKS_MAX / 8 {
+        for _ in 0..TASKS_MAX / 32 {
             stored += u64::from(is_stored(client.register(in_an_hour()).await));
             if number == 0 {
                 let answers = client.register_batch(vec![in_an_hour(); BATCH]).await.unwrap();
@@ -120,6 +120,7 @@ async fn register_at_full_speed(clients: &[Client]) -> Result<(), String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: cluster"]
 async fn a_client_has_no_more_than_it_may_whichever_nodes_it_asks() {
     let trio = Trio::start();
     let tasks = Quota { tasks: Some(TASKS_MAX), ..Quota::default() };
@@ -132,6 +133,7 @@ async fn a_client_has_no_more_than_it_may_whichever_nodes_it_asks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: cluster"]
 async fn it_is_found_when_each_node_counts_for_itself() {
     let trio = Trio::of(Cluster::broken(3, "count-here-only").nodes);
     let clients = clients(&trio, "shop", Quota { tasks: Some(TASKS_MAX), ..Quota::default() }).await;

@@ -113,6 +113,7 @@ async fn one_request_schedules_a_signed_webhook() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: cluster"]
 async fn any_node_of_a_cluster_answers_for_all() {
     let cluster = block_in_place(|| Cluster::with_peers(3, &["--insecure-plaintext"]));
     let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.started.http).collect();
@@ -197,6 +198,7 @@ async fn any_node_of_a_cluster_answers_for_all() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: cluster"]
 async fn events_are_told_also_by_a_node_that_leads_nothing_any_more() {
     let mut cluster = block_in_place(|| Cluster::with_peers(3, &["--insecure-plaintext", "--shards", "1"]));
     let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.started.http).collect();
@@ -236,6 +238,7 @@ async fn events_are_told_also_by_a_node_that_leads_nothing_any_more() {
 
 /// What all nodes have in common is the same whichever is asked, and what is each node's own is not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: cluster"]
 async fn each_node_knows_how_much_there_is_and_may_be() {
     let trio = block_in_place(|| Trio::of(Cluster::with_peers(3, &["--insecure-plaintext"]).nodes));
     let nodes: Vec<SocketAddr> = trio.nodes.iter().map(|node| node.started.http).collect();

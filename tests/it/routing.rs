@@ -29,6 +29,7 @@ fn shard_of(task_id: &str) -> u32 {
 
 /// Whatever it registers at one node, it finds, lists and cancels at each, wherever it lives.
 #[test]
+#[ignore = "ci: cluster"]
 fn a_client_of_the_original_protocol_is_served_by_any_node() {
     let trio = Trio::start();
     let mut clients: Vec<legacy::Client> = trio.nodes.iter().map(|node| node.admin()).collect();
@@ -112,6 +113,7 @@ fn registered(answer: Payload) -> proto::RegistrationResponse {
 
 /// Told at once where to go, and served there; a client that does not want to be told is served where it is.
 #[test]
+#[ignore = "ci: cluster"]
 fn a_client_that_follows_redirects_is_told_where_to_go() {
     let trio = Trio::start();
     let leaders = trio.leaders(1).unwrap();
@@ -289,6 +291,7 @@ fn in_ms(payload: String, delay_ms: u64) -> Registration {
 /// A leader is killed while thousands are under way, by ones and in batches. The caller sees no error; each is stored
 /// once, is found by whatever node is left, and fires.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "ci: cluster"]
 async fn a_leader_dies_and_the_rust_client_does_not_notice() {
     const TASKS: usize = 6_000;
     const BATCHES: usize = 20;
@@ -347,6 +350,7 @@ async fn a_leader_dies_and_the_rust_client_does_not_notice() {
 
 /// Every request of the Rust client, against a cluster of which it knows one node, before and after a failover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "ci: cluster"]
 async fn the_rust_client_finds_everything_again_after_a_failover() {
     let mut trio = tokio::task::spawn_blocking(Trio::start).await.unwrap();
     let (receiver, _deliveries) = Receiver::channel("127.0.0.1:0", 1_000).await.unwrap();

@@ -356,7 +356,7 @@ fn registration(arguments: &Value, schedule: bool) -> Result<Registration, Value
         count: arguments["count"].as_u64(),
         missed: match arguments["missed"].as_str() {
             Some("skip") => Missed::Skip,
-            Some("all") => Missed::All,
+            Some("all") => Missed::All { max: Missed::MAX_DEFAULT },
             _ => Missed::Once,
         },
         ..Recurrence::every(millis(every))

@@ -42,6 +42,7 @@ async fn listed(client: &Client) -> Vec<TaskId> {
 }
 
 #[tokio::test]
+#[ignore = "ci: slow"]
 async fn what_a_node_holds_is_spread_over_more_shards_and_none_of_it_is_missing() {
     let mut node = NodeProcess::start(&["--shards", &BEFORE.to_string()]);
     let client = admin(&node).await;
@@ -89,6 +90,7 @@ async fn what_a_node_holds_is_spread_over_more_shards_and_none_of_it_is_missing(
 }
 
 #[tokio::test]
+#[ignore = "ci: slow"]
 async fn timetables_follow_new_zones_during_and_after_a_move() {
     const HOUR_MS: u64 = 3_600_000;
     let node = NodeProcess::start(&["--shards", "1"]);

@@ -11,6 +11,7 @@ const TASKS: usize = 30;
 
 /// Its shards go to the others at once, and what it has sent ends a while later.
 #[test]
+#[ignore = "ci: cluster"]
 fn what_is_out_when_a_node_stops_is_not_delivered_again() {
     let mut trio = Trio::start();
     let may_answer = Arc::new((Mutex::new(false), Condvar::new()));

@@ -26,6 +26,7 @@ fn ask<R: Request>(client: &mut Extended, request: &R) -> R::Answer {
 }
 
 #[test]
+#[ignore = "ci: cluster"]
 fn no_job_is_lost_or_doubled_when_leaders_stop_and_die() {
     let mut trio = Trio::start();
     let client = &mut trio.extended(0, false);

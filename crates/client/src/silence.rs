@@ -178,6 +178,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "ci: slow"]
     async fn a_long_poll_lasts_while_probes_are_answered_and_no_longer() {
         let cluster = Cluster::start(2).await;
         cluster.lead(1, 1);

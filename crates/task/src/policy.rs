@@ -337,8 +337,7 @@ impl Retry {
     /// Marks a client, session or step without a retry policy. It is replaced by a default when a
     /// task or run is created. It fails validation, so no request can contain it.
     ///
-    /// Do not change it: it is stored with clients and hashed for idempotency keys. Older releases
-    /// execute it like [`Retry::default`].
+    /// Do not change it: it is stored with clients and hashed for idempotency keys.
     pub const UNSET: Self = Self {
         attempts_max: 5,
         backoff: Backoff::Exponential,

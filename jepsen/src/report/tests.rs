@@ -183,6 +183,7 @@ fn pictures_show_what_happened() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_hour_is_no_larger_than_a_picture() {
     let history = example(3_600, 3);
     let series = super::series::series(&history);

@@ -3606,7 +3606,7 @@ export interface components {
             interval_max?: components["schemas"]["Span"] | null;
             /**
              * Format: int32
-             * @description Lengthens each pause by a random part of it, up to so many percent
+             * @description Maximum random increase of each delay. Default: 20 for exponential callback retries, else 0
              */
             jitter_percent?: number;
         };

@@ -172,6 +172,7 @@ async fn churn_group(bench: Arc<Bench>, group: GroupId, seed: u64) {
 }
 
 #[tokio::test]
+#[ignore = "ci: slow"]
 async fn rows_and_what_was_applied_agree_after_any_kill() {
     let seed = seed::one();
     let mut rng = seed.rng();

@@ -333,6 +333,7 @@ async fn a_group_that_panics_is_built_again_while_the_others_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: slow"]
 async fn a_group_that_keeps_panicking_is_built_again_after_pauses_that_double() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::start(temp.path(), 1).await;

@@ -68,8 +68,8 @@ pub async fn a_simple_worker_runs_a_job(nodes: &Nodes<'_>) {
         assert_eq!(list(&nodes.get(&format!("/jobs?{query}")).await).len(), 2, "{query}");
     }
 
-    claim(nodes, "w", newer).await;
-    let report = json!({"worker_id": "w", "status": "cancelled"});
+    claim(nodes, "other", newer).await;
+    let report = json!({"worker_id": "other", "status": "cancelled"});
     assert_eq!(nodes.post(&format!("/jobs/{newer}/log"), report, 200).await["status"], "cancelled");
     assert_eq!(nodes.post("/jobs", json!({"Name": "n", "Command": "c"}), 201).await["command"], "c");
     let response = send(nodes.request(Method::GET, "/jobs").header("origin", PANEL)).await;

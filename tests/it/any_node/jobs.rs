@@ -183,8 +183,8 @@ async fn a_waiting_poll_is_answered_when_the_node_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "it waits for 50 s"]
-async fn the_longest_poll_outlasts_the_timeouts_of_the_listener() {
+#[ignore = "nightly: waits for 50 s"]
+async fn nightly_the_longest_poll_outlasts_the_timeouts_of_the_listener() {
     let all = [NodeProcess::start(&[])];
     let nodes = Nodes::in_namespace(&all, "patient").await;
     let begun = Instant::now();

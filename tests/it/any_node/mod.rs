@@ -144,6 +144,7 @@ async fn on_one_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "ci: cluster"]
 async fn on_three_nodes() {
     let all = tokio::task::block_in_place(|| Trio::of(Cluster::with_peers(3, &FLAGS).nodes)).nodes;
     let mut failed = failed_on(&all).boxed_local().await;

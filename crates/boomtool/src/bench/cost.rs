@@ -159,7 +159,9 @@ boomerang_leases_lost_total 1
             sum = std::hint::black_box(sum.wrapping_add(1));
         }
         assert_eq!(processor_ms(u32::MAX), 0, "nobody has this number");
-        let peak = memory_peak_bytes(std::process::id());
-        assert!(peak > 1 << 20 && (1 << 20..=peak).contains(&memory_bytes(std::process::id())));
+        // Not compared with each other: the kernel's counters are approximate and keep changing.
+        for bytes in [memory_bytes(std::process::id()), memory_peak_bytes(std::process::id())] {
+            assert!((1 << 20..1 << 32).contains(&bytes), "{bytes} bytes");
+        }
     }
 }

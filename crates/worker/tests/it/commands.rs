@@ -142,8 +142,8 @@ async fn the_agent_ends_the_job_of_a_shim_that_is_killed() {
 }
 
 #[tokio::test]
-#[ignore = "needs an empty cgroup v2 to write to, named by TEST_CGROUP"]
-async fn a_cgroup_holds_even_the_orphans_of_a_shim_that_is_killed() {
+#[ignore = "manual: set TEST_CGROUP to an empty, writable cgroup v2"]
+async fn manual_a_cgroup_holds_even_the_orphans_of_a_shim_that_is_killed() {
     let (stage, parent) = (Stage::new().await, std::env::var("TEST_CGROUP").unwrap());
     let _agent = stage.agent(&["--allow-shell", "--cgroup", &parent]);
     assert_eq!(stage.run(shell("grep boomerang-j1 /proc/self/cgroup")).await.outcome(), Outcome::Complete);

@@ -70,8 +70,8 @@ async fn a_stand_in_for_docker_is_told_to_remove_the_container_of_a_killed_agent
 }
 
 #[tokio::test]
-#[ignore = "needs docker or podman, named by TEST_ENGINE, and an image with sh, cat and sleep, named by TEST_IMAGE"]
-async fn a_real_engine_runs_a_container_and_kills_it_with_the_lease() {
+#[ignore = "manual: set TEST_ENGINE to docker or podman, and TEST_IMAGE to an image with sh, cat and sleep"]
+async fn manual_a_real_engine_runs_a_container_and_kills_it_with_the_lease() {
     let [engine, image] = ["TEST_ENGINE", "TEST_IMAGE"].map(|name| std::env::var(name).unwrap());
     let stage = Stage::new().await;
     let agent = stage.agent(&["--allow-image", &image, "--engine", &engine]);

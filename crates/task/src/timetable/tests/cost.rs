@@ -75,8 +75,8 @@ fn a_year_of_seconds_is_caught_up_with_in_one_call() {
 }
 
 #[test]
-#[ignore = "needs an optimised build; make cron"]
-fn a_next_instant_takes_less_than_a_millisecond() {
+#[ignore = "nightly: timing"]
+fn nightly_a_next_instant_takes_less_than_a_millisecond() {
     for (name, compiled) in hostile().into_iter().chain([("ordinary", compiled("0 9 * * 1-5", NEW_YORK))]) {
         let once = |_| {
             let begun = Instant::now();

@@ -157,8 +157,8 @@ fn no_minute_of_a_year_is_added_or_left_out() {
 }
 
 #[test]
-#[ignore = "long; make cron"]
-fn the_twins_agree_at_length() {
+#[ignore = "nightly: slow"]
+fn nightly_the_twins_agree_at_length() {
     compare_with_croner(1_000_000);
     compare_with_the_daemon(150);
 }
