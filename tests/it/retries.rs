@@ -34,6 +34,7 @@ async fn default_depends_on_target_and_recurrence() {
     for (target, task, attempts, jitter) in [
         (URL, json!({"delay": "1h"}), 36, 20),
         (URL, json!({"every": "1m"}), 6, 20),
+        (URL, json!({"every": "1m", "overlap": true}), 13, 20),
         (URL, json!({"cron": "0 * * * *"}), 12, 20),
         (URL, json!({"every": "1m", "count": 1}), 36, 20),
         (URL, json!({"every": "1m", "retry": {"attempts": 36}}), 36, 20),

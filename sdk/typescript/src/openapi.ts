@@ -3608,7 +3608,7 @@ export interface components {
              * Format: int32
              * @description Maximum random increase of each delay. Default: 20 for exponential callback retries, else 0
              */
-            jitter_percent?: number;
+            jitter_percent?: number | null;
         };
         /** @description What all its roles allow together; see `GET /v1/roles` */
         Rights: {

@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::hash::Hash;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use super::auth::random_hex;
 use super::caller::Caller;
@@ -36,6 +36,8 @@ pub struct Session {
     pub key_id: Option<String>,
     /// What the session's tasks are registered with: the client's defaults with the session's own settings over them.
     pub policy: Option<Arc<Policy>>,
+    /// `policy` with the default retry filled in. Cached to avoid a copy for each task.
+    pub resolved_policy: OnceLock<Arc<Policy>>,
     pub limits: ClientLimits,
     /// Understands the fields from 20 up.
     pub extended: bool,
@@ -62,6 +64,7 @@ impl Session {
             extended: true,
             redirects: true,
             fingerprint: None,
+            resolved_policy: OnceLock::new(),
             expires_at_ms: AtomicU64::new(InstantMs::MAX),
             ends_ms: AtomicU64::new(InstantMs::MAX),
         }
@@ -224,6 +227,7 @@ impl Sessions {
             extended,
             redirects,
             fingerprint,
+            resolved_policy: OnceLock::new(),
             expires_at_ms: AtomicU64::new(expires_at_ms),
             ends_ms: AtomicU64::new(ends_ms),
         };

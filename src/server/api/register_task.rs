@@ -19,12 +19,12 @@ use crate::server::problem::Problem;
 use crate::server::quotas::Room;
 use crate::server::routing::leader::{in_the_background, seek, spawn_holding};
 use crate::server::task_jobs;
-use crate::shard::{NewSchedule, Numbered, Reply, Rider};
+use crate::shard::{NewSchedule, Numbered, Reply, Rider, STAND_INS_MAX};
 use crate::store::codec::write_fields;
 use crate::store::format::Format;
 use crate::store::rows::Schedule;
 use crate::store::timetable_rows::{Timed, Timing};
-use crate::task::{DedupHash, Due, GroupId, Invalid, Limited, PolicyId, Retry, SLOTS, Tags};
+use crate::task::{DedupHash, Due, GroupId, Invalid, Limited, Policy, PolicyId, Retry, SLOTS, Tags};
 use crate::wire::convert::{headers_from, recurrence_from};
 use crate::wire::problems::Code;
 use crate::wire::proto::{Headers, Origin, RegistrationResponse, Task};
@@ -339,13 +339,13 @@ fn registration(
     // The hashes above exclude the default, so a repeated request matches on a node with another
     // --callback-retry-window.
     if policy.retry == Retry::UNSET {
-        let gap_ms = match planned {
-            Some((_, _, gap_ms)) => *gap_ms,
-            None => recurrence.filter(|every| every.count != Some(1)).map(|every| every.interval_ms),
+        let limit_ms = match planned {
+            Some((_, _, limit_ms)) => *limit_ms,
+            None => recurrence
+                .filter(|every| every.count != Some(1))
+                .map(|every| retry_limit_ms(every.interval_ms, every.overlap)),
         };
-        let default = service.callback_retry;
-        let retry = policy.effective_retry(gap_ms.map_or(default, |gap_ms| default.limited_to_interval(gap_ms)));
-        Arc::make_mut(&mut policy).retry = retry;
+        policy = with_default_retry(service, session, policy, limit_ms);
     }
     let tags = (!tags.is_empty()).then_some(tags);
     let (owner, client) = (session.caller.owner, session.caller.client.clone());
@@ -365,6 +365,27 @@ fn registration(
         without_room,
     };
     Ok((group, ask))
+}
+
+/// How long an occurrence can be retried before it blocks a later one.
+pub(super) fn retry_limit_ms(interval_ms: u64, may_overlap: bool) -> u64 {
+    interval_ms.saturating_mul(if may_overlap { STAND_INS_MAX as u64 } else { 1 })
+}
+
+fn with_default_retry(
+    service: &Service,
+    session: &Session,
+    mut policy: Arc<Policy>,
+    limit_ms: Option<u64>,
+) -> Arc<Policy> {
+    let is_shared = limit_ms.is_none() && session.policy.as_ref().is_some_and(|shared| Arc::ptr_eq(shared, &policy));
+    let resolve = || {
+        let default = service.callback_retry;
+        let retry = policy.effective_retry(limit_ms.map_or(default, |limit_ms| default.limited_to_interval(limit_ms)));
+        Arc::make_mut(&mut policy).retry = retry;
+        policy
+    };
+    if is_shared { session.resolved_policy.get_or_init(resolve).clone() } else { resolve() }
 }
 
 /// A hash of all that was said of a task, and of where it goes.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use rand::Rng;
 
+use super::register_task::retry_limit_ms;
 use super::tasks::{Wanted, since};
 use crate::propose::planner::{Standing, planned};
 use crate::random;
@@ -35,8 +36,8 @@ const BACKFILLED_MAX: u32 = 100_000;
 /// Rounds of a few milliseconds each in which the instants of a backfill are counted.
 const COUNTS_MAX: usize = 64;
 
-/// The timetable of a new task, its first plan, and the shortest gap between its occurrences in
-/// milliseconds (`None` if it has only one).
+/// The timetable of a new task, its first plan, and its [`retry_limit_ms`] (`None` if it has only
+/// one occurrence).
 pub(super) async fn first_plan(
     service: &Arc<Service>,
     session: &Session,
@@ -68,8 +69,9 @@ pub(super) async fn first_plan(
         return Err(Problem::invalid(format!("timetable: has instants {apart_ms} ms apart, the least is {least} ms")));
     }
     let next = planned(&timed.own.timetable, &compiled, due_ms, now_ms);
-    let gap_ms = gap_ms.filter(|_| timed.left_from(1) > 0);
-    Ok(Some((Box::new(timed), Timing { next, revision, ..Timing::after(now_ms) }, gap_ms)))
+    let may_overlap = timed.own.timetable.overlap == Overlap::Allow;
+    let limit_ms = gap_ms.filter(|_| timed.left_from(1) > 0).map(|gap_ms| retry_limit_ms(gap_ms, may_overlap));
+    Ok(Some((Box::new(timed), Timing { next, revision, ..Timing::after(now_ms) }, limit_ms)))
 }
 
 fn stored_schedule(service: &Service, owner: Owner, name: &str) -> Result<Option<TaskRow>, Problem> {

@@ -56,7 +56,7 @@ pub(super) struct Retry {
     pub interval_max: Option<Span>,
     /// Maximum random increase of each delay. Default: 20 for exponential callback retries, else 0
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(maximum = 100, nullable = false)]
+    #[schema(maximum = 100)]
     pub jitter_percent: Option<u32>,
 }
 

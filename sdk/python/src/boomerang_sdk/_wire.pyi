@@ -362,7 +362,7 @@ class Retry(TypedDict):
     backoff: NotRequired[Backoff]
     interval: NotRequired[Span]
     interval_max: NotRequired[Span | None]
-    jitter_percent: NotRequired[int]
+    jitter_percent: NotRequired[int | None]
 
 class Run(TypedDict):
     result: NotRequired[Any]
