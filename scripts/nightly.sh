@@ -32,7 +32,8 @@ step() {
         ;;
     soak)
         make release
-        "$TARGET/release/boomtool" bench soak
+        rm -rf "$TARGET/soak"
+        "$TARGET/release/boomtool" bench soak --folder "$TARGET/soak"
         ;;
     fuzz)
         BOOMERANG_DAMAGED=1000000 cargo test --profile nightly --test it damaged_frames -- --include-ignored

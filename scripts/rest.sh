@@ -1,7 +1,7 @@
 #!/bin/sh
 # Fuzzes the REST API of a temporary node with Schemathesis and checks each response against
 # docs/openapi.json. Also fails if an operation is never reached or promtool rejects /metrics.
-# SEED changes the generated requests. With 'install', only installs Schemathesis.
+# SEED changes the generated requests. With 'install', only installs these tools.
 set -eu
 cd "$(dirname "$0")/.."
 TARGET=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -15,8 +15,18 @@ if [ ! -x "$TOOLS/bin/schemathesis" ]; then
     python3 -m venv "$TOOLS"
     "$TOOLS/bin/pip" install --quiet 'schemathesis==4.32.5'
 fi
+# Only unpacked, because installing the package would add a Prometheus service.
+PATH=$PATH:$TARGET/promtool/usr/bin
+if ! command -v promtool >/dev/null; then
+    [ "$(id -u)" != 0 ] || apt-get update -q
+    mkdir -p "$TARGET/promtool"
+    (
+        cd "$TARGET/promtool"
+        apt-get download -q promtool 2>/dev/null || apt-get download -q prometheus
+        dpkg -x ./*.deb .
+    )
+fi
 [ "${1:-}" != install ] || exit 0
-command -v promtool >/dev/null || { echo "error: promtool is missing; it is in Debian's prometheus package" >&2; exit 1; }
 data=$(mktemp -d)
 mkfifo "$data/started"
 "$BIN/boomerang" serve --data-dir "$data/node" --admin-password "$data" --tcp-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 \

@@ -356,6 +356,7 @@ mod imports {
     }
 
     #[test]
+    #[ignore = "ci: lint"]
     fn no_room_imports_from_a_higher_one() {
         let sources = Sources::of(&root().join("src/lib.rs"));
         let height = |room: &String| {
@@ -382,6 +383,7 @@ mod imports {
 
     /// A file may use what the head of its own room defines: the words of the room. That is no circle.
     #[test]
+    #[ignore = "ci: lint"]
     fn no_circle_of_imports_is_larger_than_two_files() {
         let mut crates =
             vec![root().join("src/lib.rs"), root().join("src/wheel/mod.rs"), root().join("jepsen/src/lib.rs")];

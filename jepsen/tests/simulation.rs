@@ -1,4 +1,5 @@
-//! The simulation: it repeats, it keeps its promises, and it can be seen to fail.
+//! Checks that the simulation is reproducible, finds no violations, and detects injected faults.
+//! CI runs the tests named `simulated_*` in the background.
 
 use std::io::Write;
 use std::ops::Range;
@@ -20,7 +21,7 @@ macro_rules! injected_faults {
 
             #[test]
             #[ignore = "ci: injected fault"]
-            fn is_detected() {
+            fn simulated_fault_is_detected() {
                 let seed = first_detection(Fault::$fault, &$checkers, [$recorded].into_iter().chain($seeds));
                 if seed != $recorded {
                     // Unlike eprintln!, this is not captured when the test passes.
@@ -65,7 +66,7 @@ injected_faults! {
 
 #[test]
 #[ignore = "ci: slow"]
-fn a_seed_gives_the_same_history_again_and_another_gives_another() {
+fn simulated_history_is_reproducible() {
     // With replicas that move, and without; with clocks that are wrong, and without.
     assert!(Plan::of(1).moves && !Plan::of(6).moves);
     let first = [1, 6].map(|seed| run(seed, &Plan::of(seed)));
@@ -91,7 +92,7 @@ fn invariants_hold_on_four_kinds_of_schedule() {
 /// Seeds 0 to 7 cover the eight kinds of schedule in `Plan::of`.
 #[test]
 #[ignore = "ci: slow"]
-fn invariants_hold_on_the_other_kinds_of_schedule() {
+fn simulated_invariants_hold_on_remaining_kinds() {
     assert_invariants_hold(0..4);
 }
 
@@ -109,7 +110,7 @@ fn assert_invariants_hold(seeds: Range<u64>) {
 
 #[test]
 #[ignore = "ci: slow"]
-fn a_clock_that_jumps_fires_nothing_early_unless_it_is_trusted() {
+fn simulated_clock_jump_fires_nothing_early() {
     // From one that did when this was written: each takes seconds.
     let mut seeds = (43..FLOWS_SEED).filter(|seed| Plan::of(*seed).clock_jumps);
     let is_early = |seed: &u64| {
@@ -122,7 +123,7 @@ fn a_clock_that_jumps_fires_nothing_early_unless_it_is_trusted() {
 
 #[test]
 #[ignore = "ci: slow"]
-fn timetables_and_workflows_keep_their_promises() {
+fn simulated_schedules_and_workflows_keep_invariants() {
     // Slots move; replicas move and clocks are wrong; nodes are upgraded; one clock is an hour ahead.
     let outcomes = [0, 1, 2, 5].map(|n| kept(FLOWS_SEED + n, &Plan::of(FLOWS_SEED + n)));
     let needed = [
@@ -143,7 +144,7 @@ fn timetables_and_workflows_keep_their_promises() {
 
 #[test]
 #[ignore = "ci: slow"]
-fn every_instant_is_accounted_for_when_clocks_change() {
+fn simulated_daylight_saving_loses_no_occurrence() {
     let outcome = kept(0, &Plan::year(FlowPlan::ClockChanges));
     // New York. In March three days with the gap shifted and two without; in November three, and four with the hour repeated;
     // and two hours each time.

@@ -385,6 +385,7 @@ fn scattered_survivors_do_not_hold_memory() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn long_churn_does_not_grow() {
     const ALIVE: usize = 1_000;
     let seed = seed::one();

@@ -324,6 +324,7 @@ fn small_random_walks_agree_with_the_twin() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn large_random_walks_agree_with_the_twin() {
     walk_all(&LARGE);
 }

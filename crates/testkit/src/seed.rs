@@ -103,7 +103,7 @@ fn command_of(seed: u64, test: &str, program: &str, package: Option<&str>) -> St
     let name = file.replace('_', "-");
     let is_library = package.strip_suffix(&name).is_some_and(|rest| rest.is_empty() || rest.ends_with('-'));
     let target = if is_library { "--lib".to_owned() } else { format!("--test {file}") };
-    format!("{VARIABLE}={seed} cargo test -p {package} {target} -- --exact {test}")
+    format!("{VARIABLE}={seed} cargo test -p {package} {target} -- --include-ignored --exact {test}")
 }
 
 #[cfg(test)]
@@ -113,13 +113,13 @@ mod tests {
     #[test]
     fn the_command_names_package_target_and_test() {
         let of = |program, package| command_of(7, "room::a_test", program, package);
-        let lib = "BOOMERANG_SEED=7 cargo test -p boomerang-wire --lib -- --exact room::a_test";
+        let lib = "BOOMERANG_SEED=7 cargo test -p boomerang-wire --lib -- --include-ignored --exact room::a_test";
         assert_eq!(of("boomerang_wire-0123456789abcdef", Some("boomerang-wire")), lib);
         assert_eq!(of("boomerang_wire-0123456789abcdef", None), lib);
-        let file = "BOOMERANG_SEED=7 cargo test -p boomerang --test it -- --exact room::a_test";
+        let file = "BOOMERANG_SEED=7 cargo test -p boomerang --test it -- --include-ignored --exact room::a_test";
         assert_eq!(of("it-0123456789abcdef", Some("boomerang")), file);
         assert_eq!(of("it-0123456789abcdef", None), file);
-        let jepsen = "BOOMERANG_SEED=7 cargo test -p boomerang-jepsen --lib -- --exact room::a_test";
+        let jepsen = "BOOMERANG_SEED=7 cargo test -p boomerang-jepsen --lib -- --include-ignored --exact room::a_test";
         assert_eq!(of("jepsen-0123456789abcdef", Some("boomerang-jepsen")), jepsen);
     }
 }
