@@ -77,7 +77,13 @@ fn main() -> Result<()> {
 fn configure() -> Result<cc::Build> {
     let mut build = cc::Build::new();
     build.cpp(true).std("c++20").flag("-include").flag("cstdint").flag("-w");
-    build.opt_level(if env::var("PROFILE")? == "release" { 3 } else { 1 }).debug(false).cargo_metadata(false);
+    if env::var("OPT_LEVEL")? == "0" {
+        // -Og compiles as fast as -O0, and 30% faster than -O1, but cannot force-inline xxHash.
+        build.opt_level_str("g").define("XXH_NO_INLINE_HINTS", "1");
+    } else {
+        build.opt_level(3);
+    }
+    build.debug(false).cargo_metadata(false);
     for name in DEFINES {
         build.define(name, None);
     }
@@ -99,6 +105,7 @@ fn cache_key(build: &cc::Build, sources: &Path) -> Result<String> {
     let version =
         version.map_err(|error| format!("cannot run {}: {error}; run `make setup`", compiler.path().display()))?;
     let mut hasher = DefaultHasher::new();
+    include_str!("build.rs").hash(&mut hasher);
     // The manifest contains the version of the crate and of RocksDB.
     (fs::read(sources.join("Cargo.toml"))?, env::var("TARGET")?, version.stdout, compiler.args()).hash(&mut hasher);
     Ok(format!("{:016x}", hasher.finish()))
