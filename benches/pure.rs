@@ -4,14 +4,14 @@
 
 use std::hint::black_box;
 
-use boomerang::shard::{self, Batch, Register, Request, Settle};
-use boomerang::store::format::Format;
-use boomerang::store::memory::MemoryDisk;
-use boomerang::store::overlay::{Overlay, in_order};
-use boomerang::store::rows::ShardMetaRow;
-use boomerang::task::timetable::{Context, Timetable, Zone};
-use boomerang::task::{Callback, GroupId, Outcome, Owner, Policy, Protocol, Retry, Slot, TaskId};
-use boomerang::wheel::{Wheel, WheelConfig};
+use boomerang_schema::format::Format;
+use boomerang_schema::overlay::{Overlay, in_order};
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_shard::{Batch, Register, Request, Settle};
+use boomerang_store::memory::MemoryDisk;
+use boomerang_task::timetable::{Context, Timetable, Zone};
+use boomerang_task::{Callback, GroupId, Outcome, Owner, Policy, Protocol, Retry, Slot, TaskId};
+use boomerang_wheel::{Wheel, WheelConfig};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -91,7 +91,7 @@ fn apply(criterion: &mut Criterion) {
     for (name, batch, pending) in [("register", registrations(), REQUESTS), ("settle", settles(), 0)] {
         let apply = |(mut meta, batch): (ShardMetaRow, Batch)| {
             let mut rows = Overlay::new(&store);
-            black_box(shard::apply(GROUP, &mut rows, &mut meta, batch).unwrap());
+            black_box(boomerang_shard::apply(GROUP, &mut rows, &mut meta, batch).unwrap());
             assert_eq!(meta.pending, pending, "tasks left after {name}");
             (meta, rows.into_writes())
         };

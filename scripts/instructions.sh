@@ -1,5 +1,5 @@
 #!/bin/sh
-# Counts the instructions that a task takes in src/server/api/instructions.rs, and fails if a count is more than 3 % above the
+# Counts the instructions that a task takes in src/service/tasks/instruction_tests.rs, and fails if a count is more than 3 % above the
 # recorded one. UPDATE=1 records them. TESTS names the program of the server's unit tests, if cargo is not to be asked.
 set -eu
 cd "$(dirname "$0")/.."
@@ -13,12 +13,12 @@ trap 'rm -rf "$work"' EXIT
 if [ -z "${TESTS:-}" ]; then
     # Of the whole workspace, as `cargo test` builds it: one package alone has other features, and is compiled again.
     cargo test --lib --no-run --message-format json-render-diagnostics >"$work/built"
-    TESTS=$(sed -n 's|.*"executable":"\([^"]*/boomerang-[0-9a-f]*\)".*|\1|p' "$work/built")
+    TESTS=$(sed -n 's|.*"executable":"\([^"]*/boomerang_service-[0-9a-f]*\)".*|\1|p' "$work/built")
 fi
 # Valgrind would take longer to read the line tables than to run the test.
 strip --strip-debug -o "$work/counted" "$TESTS"
 valgrind --quiet --tool=callgrind --callgrind-out-file="$work/parts" --combine-dumps=yes --compress-strings=no \
-    --dump-before='*::instructions::phase_ends' --dump-before=boomerang::shard::apply --dump-after=boomerang::shard::apply \
+    --dump-before='*::instruction_tests::phase_ends' --dump-before=boomerang_shard::apply --dump-after=boomerang_shard::apply \
     "$work/counted" --nocapture tasks_pass_through_the_counted_phases >"$work/out" 2>"$work/said" ||
     fail "the counted test failed: $(cat "$work/out" "$work/said")"
 

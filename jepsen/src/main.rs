@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use boomerang::sabotage::Fault;
+use boomerang_faults::Fault;
 use boomerang_task::SHARDS_MAX;
 use boomerang_task::when::{format_duration, parse_duration};
 use clap::builder::{PossibleValuesParser, TypedValueParser};

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use boomerang::sabotage::Fault;
+use boomerang_faults::Fault;
 use boomerang_testkit::Handle;
 use jepsen::cluster::links::cut_apart;
 use jepsen::cluster::{Cluster, ClusterSettings, State, find_binaries};

@@ -4,7 +4,7 @@
 use std::io::Write;
 use std::ops::Range;
 
-use boomerang::sabotage::Fault;
+use boomerang_faults::Fault;
 use jepsen::sim::{FLOWS_SEED, FlowPlan, Many, Outcome, Plan, many, run};
 
 const WORKFLOW_SEEDS: Range<u64> = FLOWS_SEED..FLOWS_SEED + 60;

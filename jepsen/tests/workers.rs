@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::Duration;
 
-use boomerang::sabotage::{self, Fault};
+use boomerang_faults::Fault;
 use boomerang_testkit::{OwnAddress, Process, without_settings};
 use jepsen::check::{self, Limits, Verdict};
 use jepsen::cluster::find_binaries;
@@ -46,7 +46,7 @@ impl Trial {
         command.args(["serve", "--tcp-addr", &address, "--http-addr", "127.0.0.1:0", "--peer-addr", "127.0.0.1:0"]);
         command.args(["--shards", "2", "--disk-reserve", "1", "--admin-password", PASSWORD]).args(flags);
         command.arg("--data-dir").arg(folder.path().join("data"));
-        command.envs(fault.map(|fault| (sabotage::VARIABLE, fault.name())));
+        command.envs(fault.map(|fault| (boomerang_faults::VARIABLE, fault.name())));
         let node = serve(&mut command, &folder).await;
         let target = Target {
             addresses: vec![address],

@@ -11,10 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use boomerang_task::InstantMs;
+use boomerang_task::locks::Mutex;
 use rustix::time::{ClockId, clock_gettime};
-
-use crate::task::InstantMs;
-use crate::task::locks::Mutex;
 
 /// Slewed time differs from real time by at most this part.
 const SLEW_PER_MILLE: i64 = 100;

@@ -2,7 +2,7 @@
 //! process. Otherwise the node would live on and never sync its log again, or never hear another node. Nothing that was
 //! acknowledged is lost by that, as by any crash.
 //!
-//! Whoever has the groups at hand uses [`Groups::alarmed`](crate::raft::Groups::alarmed), by which the node ends with an error.
+//! Whoever has the groups at hand uses [`Groups::alarmed`](boomerang_raft::Groups::alarmed), by which the node ends with an error.
 
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,12 +10,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use futures::FutureExt;
 use tokio::task::JoinHandle;
 
-use crate::sabotage;
-
 /// The work of a thread.
 pub fn run(who: &'static str, work: impl FnOnce()) {
     let watched = || {
-        sabotage::panic_if_named(who);
+        boomerang_faults::panic_if_named(who);
         work();
     };
     catch_unwind(AssertUnwindSafe(watched)).unwrap_or_else(|_| abort(who));
@@ -24,7 +22,7 @@ pub fn run(who: &'static str, work: impl FnOnce()) {
 /// Starts a task on the runtime that this is called on.
 pub fn spawn(who: &'static str, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
     let watched = async move {
-        sabotage::panic_if_named(who);
+        boomerang_faults::panic_if_named(who);
         work.await;
     };
     tokio::spawn(AssertUnwindSafe(watched).catch_unwind().map(move |ended| ended.unwrap_or_else(|_| abort(who))))

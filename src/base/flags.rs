@@ -1,12 +1,12 @@
 //! What the flags of all rooms share: how a value is read, and the error that names the flag.
 //!
-//! Each room declares its own flags and checks them; [`crate::settings`] puts them together.
+//! Each room declares its own flags and checks them; [`boomerang::settings`] puts them together.
 
 use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::task::when::parse_duration;
+use boomerang_task::when::parse_duration;
 
 /// A value that cannot be used, by the name of its flag.
 #[derive(Debug, thiserror::Error)]

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
+use boomerang_task::Protocol;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -10,7 +11,6 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
 use crate::events::Events;
-use crate::task::Protocol;
 
 /// From a tenth of a millisecond to a minute: the promise is a few milliseconds, the tail is what one looks for.
 const LATENESS_SECONDS: [f64; 15] =

@@ -1,6 +1,6 @@
-//! The one way to a receiver: from a host to its addresses, past the [guard](super::guard), to a connection.
+//! The one way to a receiver: from a host to its addresses, past the [guard](crate::guard), to a connection.
 //!
-//! What is judged is what is connected to: a name is looked up once for both. Each socket has a [place](super::socket).
+//! What is judged is what is connected to: a name is looked up once for both. Each socket has a [place](crate::socket).
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use boomerang_base::dial::first_of;
+use boomerang_task::locks::Mutex;
 use futures::future::{BoxFuture, join_all};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
@@ -17,11 +19,9 @@ use tokio::time::timeout;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
-use super::guard::{Guard, OurAddress, Place};
-use super::names::Names;
-use super::socket::{NoPlace, Socket, SocketPlace, SocketPlaces};
-use crate::dialing::first_of;
-use crate::task::locks::Mutex;
+use crate::dns::Names;
+use crate::guard::{Guard, OurAddress, Place};
+use crate::socket::{NoPlace, Socket, SocketPlace, SocketPlaces};
 
 /// How long a name of ours may take to be looked up before what it meant last is used.
 const OURS_WITHIN: Duration = Duration::from_millis(500);
@@ -183,8 +183,8 @@ impl Service<Uri> for Connector {
 mod tests {
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-    use super::super::guard::{Allowed, Forbidden, Untouchable};
     use super::*;
+    use crate::guard::{Allowed, Forbidden, Untouchable};
 
     const WITHIN: Duration = Duration::from_secs(20);
 

@@ -6,7 +6,7 @@
 //!
 //! How many may be out is bounded for each, and less when the node itself runs short: nobody gets more than a quarter of
 //! what is left, so that destinations that hang never have all of it between them; and no client gets more than its
-//! [share](super::shares), however many destinations it names. A TCP receiver starts with as many as
+//! [share](crate::shares), however many destinations it names. A TCP receiver starts with as many as
 //! it gets connections, until it has shown that one connection can carry more.
 //!
 //! Nobody in line is forgotten: a gate moves when a permit comes back, and when a cool-down ends, for which a timer is
@@ -21,14 +21,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_task::locks::{Mutex, MutexGuard};
+use boomerang_task::{Callback, ClientNumber, Endpoint, Failure, FailureClass, NamespaceId, Protocol};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::gate::{CoolDowns, Evidence, Gate, Pass};
-use super::shares::Shares;
-use super::{CallbackSettings, Ticket, Waiters};
-use crate::task::locks::{Mutex, MutexGuard};
-use crate::task::{Callback, ClientNumber, Endpoint, Failure, FailureClass, NamespaceId, Protocol};
+use crate::gate::{CoolDowns, Evidence, Gate, Pass};
+use crate::shares::Shares;
+use crate::{CallbackSettings, Ticket, Waiters};
 
 /// The ways to a receiver that differ in how many attempts they carry, or in what their success shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -364,7 +364,7 @@ impl Permit {
     /// Notes how the attempt to `callback` ended, and whether its receiver keeps many requests apart on one connection.
     /// A task may have been given another receiver while it waited: then it says nothing about the destination whose
     /// place it has.
-    pub(super) fn note(&mut self, callback: &Callback, ended: &Result<(), Failure>, pipelined: bool) {
+    pub(crate) fn note(&mut self, callback: &Callback, ended: &Result<(), Failure>, pipelined: bool) {
         let Destination { way, name, shared, .. } = &*self.destination;
         if *way != Way::of(callback) || **name != *receiver(callback) {
             return;

@@ -13,10 +13,9 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use boomerang_task::locks::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
-
-use crate::task::locks::Mutex;
 
 /// Threads that may be waiting for name servers.
 const LOOK_UPS_MAX: usize = 32;

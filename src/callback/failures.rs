@@ -7,11 +7,12 @@ use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use super::connect::Late;
-use super::guard::Forbidden;
-use super::names::Unresolved;
-use super::socket::NoPlace;
-use crate::task::{Failure, FailureClass};
+use boomerang_task::{Failure, FailureClass};
+
+use crate::connect::Late;
+use crate::dns::Unresolved;
+use crate::guard::Forbidden;
+use crate::socket::NoPlace;
 
 /// No way to the receiver at all: what `error` says about that.
 pub fn cannot_connect(place: &str, error: &(dyn Error + 'static)) -> Failure {

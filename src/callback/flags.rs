@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::CallbackSettings;
-use super::guard::Allowed;
-use crate::flags::{WrongFlag, duration_ms, within, wrong};
+use boomerang_base::flags::{WrongFlag, duration_ms, within, wrong};
+
+use crate::CallbackSettings;
+use crate::guard::Allowed;
 
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Callbacks")]

@@ -23,10 +23,10 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
+use boomerang_task::{Failure, GroupId};
 use tokio::time::Instant;
 
-use super::Ticket;
-use crate::task::{Failure, GroupId};
+use crate::Ticket;
 
 /// So many in a row open the breaker: enough that a connection or two lost by chance do not.
 pub const FAILURES_MAX: u32 = 5;
@@ -234,9 +234,10 @@ impl Gate {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::FailureClass;
+
     use super::*;
-    use crate::callback::tests::ticket;
-    use crate::task::FailureClass;
+    use crate::tests::ticket;
 
     const COOL_DOWN_MIN: Duration = Duration::from_secs(1);
     const COOL_DOWN_MAX: Duration = Duration::from_secs(30);

@@ -12,18 +12,18 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_task::locks::Mutex;
+use boomerang_task::{Delivery, Endpoint, Failure, FailureClass};
+use boomerang_wire::convert::callback_request;
+use boomerang_wire::proto::boomerang_callback_client::BoomerangCallbackClient;
 use futures::FutureExt;
 use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, ClientTlsConfig};
 use tonic::{Code, ConnectError, Request, Status, TimeoutExpired};
 
-use super::connect::Connector;
-use super::trust::Trust;
-use super::{Attempt, CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, failures, response_verdict};
-use crate::task::locks::Mutex;
-use crate::task::{Delivery, Endpoint, Failure, FailureClass};
-use crate::wire::convert::callback_request;
-use crate::wire::proto::boomerang_callback_client::BoomerangCallbackClient;
+use crate::connect::Connector;
+use crate::trust::Trust;
+use crate::{Attempt, CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, failures, response_verdict};
 
 /// A response holds a status and a text.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;

@@ -17,9 +17,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use boomerang_faults::Fault;
 use ipnet::IpNet;
-
-use crate::sabotage::Fault;
 
 const DISCARD_PORT: u16 = 9;
 

@@ -16,6 +16,9 @@ use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_schema::sealing::Keyring;
+use boomerang_task::workflow::VALUE_BYTES_MAX;
+use boomerang_task::{Delivery, Failure, FailureClass, Headers, Secret};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit, Mac};
@@ -34,13 +37,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::codegen::Service;
 use url::Url;
 
-use super::connect::{Connector, Late, NoWay};
-use super::socket::Socket;
-use super::trust::Trust;
-use super::{Attempt, CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, envelope, failures};
-use crate::sealing::Keyring;
-use crate::task::workflow::VALUE_BYTES_MAX;
-use crate::task::{Delivery, Failure, FailureClass, Headers, Secret};
+use crate::connect::{Connector, Late, NoWay};
+use crate::socket::Socket;
+use crate::trust::Trust;
+use crate::{Attempt, CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, envelope, failures};
 
 const REDIRECTS_MAX: usize = 5;
 /// How much of an answer's body is read, and for how long.

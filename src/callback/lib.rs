@@ -20,6 +20,7 @@
 
 mod connect;
 mod destinations;
+mod dns;
 mod envelope;
 mod failures;
 pub mod flags;
@@ -27,10 +28,11 @@ mod gate;
 mod grpc;
 pub mod guard;
 mod http;
-mod names;
 mod shares;
 mod socket;
 mod tcp;
+#[cfg(any(test, feature = "test-util"))]
+pub mod test_util;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod trust;
@@ -41,30 +43,29 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use boomerang_base::critical;
+use boomerang_schema::sealing::Keyring;
+use boomerang_task::locks::Mutex;
+use boomerang_task::workflow::NESTING_MAX;
+use boomerang_task::{
+    Callback, ClientNumber, Delivery, Endpoint, Failure, FailureClass, GroupId, InstantMs, NamespaceId, Outcome, Owner,
+    Protocol, Tags, TaskId,
+};
+use boomerang_wire::proto::{CallbackResponse, Status};
 use bytes::Bytes;
 use connect::Connector;
 use destinations::Destinations;
 pub use destinations::{CallbackCounts, Name as DestinationName, Permit};
+use dns::Names;
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use grpc::Grpc;
 use guard::Guard;
 use http::Http;
-use names::Names;
 use socket::SocketPlaces;
 use tokio::sync::SetOnce;
 use trust::Trust;
 use udp::Udp;
-
-use crate::sealing::Keyring;
-use crate::task::locks::Mutex;
-use crate::task::workflow::NESTING_MAX;
-use crate::task::{
-    Callback, ClientNumber, Delivery, Endpoint, Failure, FailureClass, GroupId, InstantMs, NamespaceId, Outcome, Owner,
-    Protocol, Tags, TaskId,
-};
-use crate::vital;
-use crate::wire::proto::{CallbackResponse, Status};
 
 /// Who says so.
 pub const USER_AGENT_TEXT: &str = concat!("boomerang/", env!("CARGO_PKG_VERSION"));
@@ -281,7 +282,7 @@ impl Callbacks {
         });
         let inner = Arc::new(CallbacksInner { settings, destinations, transports, job_places, queues: SetOnce::new() });
         let weak = Arc::downgrade(&inner);
-        vital::spawn("who closes idle connections", async move {
+        critical::spawn("who closes idle connections", async move {
             let mut rounds = tokio::time::interval(settings.idle_timeout / 2);
             loop {
                 let (idle_for, rest) = tokio::select! {

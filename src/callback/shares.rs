@@ -8,9 +8,10 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-use super::Ticket;
-use crate::task::ClientNumber;
-use crate::task::locks::Mutex;
+use boomerang_task::ClientNumber;
+use boomerang_task::locks::Mutex;
+
+use crate::Ticket;
 
 #[derive(Default)]
 pub struct Shares(Mutex<HashMap<ClientNumber, Share>>);
@@ -65,8 +66,8 @@ impl Shares {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::ticket;
     use super::*;
+    use crate::tests::ticket;
 
     const ALL: usize = 16;
 

@@ -21,6 +21,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use boomerang_task::locks::Mutex;
+use boomerang_task::{Delivery, Endpoint, Failure, FailureClass};
+use boomerang_wire::convert::callback_request;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::proto::{BoomerangEnvelope, CallbackResponse};
+use boomerang_wire::{FRAME_BYTES_MAX, decode_envelope, encode_frame, frame_codec};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use tokio::io::AsyncWriteExt;
@@ -29,14 +35,9 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
-use super::connect::Connector;
-use super::socket::SocketPlace;
-use super::{Attempt, CallbackSettings, failures, response_verdict};
-use crate::task::locks::Mutex;
-use crate::task::{Delivery, Endpoint, Failure, FailureClass};
-use crate::wire::convert::callback_request;
-use crate::wire::proto::{BoomerangEnvelope, CallbackResponse, boomerang_envelope::Payload};
-use crate::wire::{FRAME_BYTES_MAX, decode_envelope, encode_frame, frame_codec};
+use crate::connect::Connector;
+use crate::socket::SocketPlace;
+use crate::{Attempt, CallbackSettings, failures, response_verdict};
 
 /// A connection for many requests on which nothing came for this long, while one of them waited in vain, gets no more.
 const SILENT_AFTER: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ pub struct Trust {
 }
 
 impl Trust {
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-util"))]
     pub fn only(roots: RootCertStore) -> Self {
         Self { roots: Arc::new(OnceLock::from(Arc::new(roots))) }
     }

@@ -8,17 +8,17 @@ use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use boomerang_task::{Delivery, Failure, FailureClass};
+use boomerang_wire::convert::callback_request;
+use boomerang_wire::proto::CallbackResponse;
 use bytes::Bytes;
 use prost::Message;
 use tokio::net::UdpSocket;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
-use super::connect::Connector;
-use super::{Attempt, envelope, failures, response_verdict};
-use crate::task::{Delivery, Failure, FailureClass};
-use crate::wire::convert::callback_request;
-use crate::wire::proto::CallbackResponse;
+use crate::connect::Connector;
+use crate::{Attempt, envelope, failures, response_verdict};
 
 /// What IPv4 can carry in one datagram: 64 KiB without its headers.
 pub const DATAGRAM_BYTES_MAX: usize = 65_507;

@@ -12,17 +12,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::clock::Clock;
+use boomerang_faults::Fault;
+use boomerang_raft::groups::GroupError;
+use boomerang_raft::{Begin, Group, Member};
+use boomerang_task::GroupId;
+use boomerang_wire::peer::{GroupMember, GroupStatus, NodeStatus};
 use tokio::time::timeout;
 
-use super::nodes::{ask, own_status};
-use super::plan::Unsettled;
-use super::{Cluster, GroupRow, Table};
-use crate::clock::Clock;
-use crate::raft::groups::GroupError;
-use crate::raft::{Begin, Group, Member};
-use crate::sabotage::Fault;
-use crate::task::GroupId;
-use crate::wire::peer::{GroupMember, GroupStatus, NodeStatus};
+use crate::nodes::{ask, own_status};
+use crate::plan::Unsettled;
+use crate::{Cluster, GroupRow, Table};
 
 /// What could not be done is tried again, and whoever goes is looked for, this often.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -149,7 +149,7 @@ fn occupied(status: &GroupStatus, row: &GroupRow) -> BTreeSet<u64> {
 
 /// The group is as its row wants it.
 pub fn has_followed(status: &GroupStatus, row: &GroupRow) -> bool {
-    let found = |at: &super::ReplicaAt| {
+    let found = |at: &crate::ReplicaAt| {
         let same =
             |member: &GroupMember| (member.replica, member.node_id, member.voter) == (at.replica, at.node_id, at.voter);
         status.members.iter().any(same)
@@ -160,7 +160,7 @@ pub fn has_followed(status: &GroupStatus, row: &GroupRow) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::ReplicaAt;
+    use crate::ReplicaAt;
 
     fn row(epoch: u64) -> GroupRow {
         let at = |replica, node_id, voter| ReplicaAt { replica, node_id, voter };

@@ -16,29 +16,29 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use boomerang_base::clock::Clock;
+use boomerang_base::metrics::Metrics;
+use boomerang_callback::Callbacks;
+use boomerang_dispatch::dead_letters::AuditNotes;
+use boomerang_dispatch::leader_transfer::hand_over;
+use boomerang_dispatch::propose::slots::SlotOwners;
+use boomerang_dispatch::propose::{DiskState, Proposer};
+use boomerang_dispatch::workflows::RunReporter;
+use boomerang_dispatch::{Dispatch, DispatchSettings, LeaderState, propose};
+use boomerang_raft::groups::GroupError;
+use boomerang_raft::log_retention::LogRetention;
+use boomerang_raft::{Groups, Observer, PeerNetwork, ReplicaId, groups};
+use boomerang_store::Store;
+use boomerang_store::writer::Writer;
+use boomerang_task::GroupId;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::task::TaskTracker;
 
-use crate::callback::Callbacks;
-use crate::clock::Clock;
-use crate::firing::dead_letters::AuditNotes;
-use crate::firing::hand_over::hand_over;
-use crate::firing::runs::RunReporter;
-use crate::firing::{self, Firing, FiringSettings, Ledger};
-use crate::metrics::Metrics;
-use crate::placement::outcomes::Outcomes;
-use crate::placement::{Cluster, HandOver, clock_guard};
-use crate::propose::slots::SlotOwners;
-use crate::propose::{self, DiskState, Proposer};
-use crate::raft::groups::{self, GroupError};
-use crate::raft::log_kept::LogKept;
-use crate::raft::{Groups, Observer, PeerNetwork, ReplicaId};
-use crate::store::Store;
-use crate::store::writer::Writer;
-use crate::task::GroupId;
+use crate::outcomes::Outcomes;
+use crate::{Cluster, LeaderTransfer, clock_guard};
 
 /// What a node is made of.
 pub struct NodeParts {
@@ -53,8 +53,8 @@ pub struct NodeParts {
     pub staging: PathBuf,
     pub clock: Arc<dyn Clock>,
     pub network: PeerNetwork,
-    pub log_kept: LogKept,
-    pub firing: FiringSettings,
+    pub log_kept: LogRetention,
+    pub firing: DispatchSettings,
     pub audit: AuditNotes,
     pub metrics: Arc<Metrics>,
     /// Told of what is applied, in this order, after the ledger.
@@ -65,24 +65,24 @@ pub struct NodeParts {
 pub struct Foundation {
     pub groups: Groups,
     pub cluster: Cluster,
-    pub ledger: Arc<Ledger>,
+    pub ledger: Arc<LeaderState>,
     pub slots: Arc<SlotOwners>,
     pub outcomes: Arc<Outcomes>,
     store: Store,
     clock: Arc<dyn Clock>,
-    firing: FiringSettings,
+    firing: DispatchSettings,
     audit: AuditNotes,
     metrics: Arc<Metrics>,
     helpers: JoinSet<()>,
 }
 
-/// A node that takes on work and fires. Ends when it is dropped, without order; see [`Firing::drain`] and [`Groups::stop`].
-pub struct Rooms {
+/// A node that takes on work and fires. Ends when it is dropped, without order; see [`Dispatch::drain`] and [`Groups::stop`].
+pub struct Components {
     pub groups: Groups,
     pub cluster: Cluster,
-    pub ledger: Arc<Ledger>,
+    pub ledger: Arc<LeaderState>,
     pub proposer: Proposer,
-    pub firing: Firing,
+    pub firing: Dispatch,
     /// What looks after groups and clocks.
     pub helpers: JoinSet<()>,
 }
@@ -105,7 +105,7 @@ impl Foundation {
             metrics,
             observers,
         } = parts;
-        let ledger = Ledger::new(store.clone(), clock.clone(), firing, shards);
+        let ledger = LeaderState::new(store.clone(), clock.clone(), firing, shards);
         let slots = SlotOwners::new(store.clone(), shards)?;
         let runs = Arc::new(RunReporter { ledger: ledger.clone(), metrics: metrics.clone() });
         let first: [Arc<dyn Observer>; 3] = [slots.clone(), ledger.clone(), runs];
@@ -136,13 +136,13 @@ impl Foundation {
     }
 
     /// How placement gives the lead of a group away.
-    pub fn hand_over(&self) -> Arc<dyn HandOver> {
-        Arc::new(HandOvers { groups: self.groups.clone(), ledger: self.ledger.clone() })
+    pub fn hand_over(&self) -> Arc<dyn LeaderTransfer> {
+        Arc::new(LeaderTransfers { groups: self.groups.clone(), ledger: self.ledger.clone() })
     }
 
     /// From here on this node takes on work, as far as `disk` lets it, and whatever it leads fires.
     /// What is due leaves on `departures`.
-    pub fn build(self, disk: watch::Receiver<DiskState>, callbacks: Callbacks, departures: Handle) -> Rooms {
+    pub fn build(self, disk: watch::Receiver<DiskState>, callbacks: Callbacks, departures: Handle) -> Components {
         let Self { groups, cluster, ledger, slots, outcomes, store, clock, firing, audit, metrics, helpers } = self;
         let proposer = Proposer::start(propose::ProposerParts {
             groups: groups.clone(),
@@ -154,7 +154,7 @@ impl Foundation {
             history_each: if firing.history_ms > 0 { firing.history_each } else { 0 },
         });
         outcomes.propose_with(proposer.clone());
-        let firing = Firing::start(firing::FiringParts {
+        let firing = Dispatch::start(boomerang_dispatch::DispatchParts {
             ledger: ledger.clone(),
             clock,
             store,
@@ -168,17 +168,17 @@ impl Foundation {
             audit,
             next_leader: outcomes,
         });
-        Rooms { groups, cluster, ledger, proposer, firing, helpers }
+        Components { groups, cluster, ledger, proposer, firing, helpers }
     }
 }
 
 /// Firing rests before another node leads.
-struct HandOvers {
+struct LeaderTransfers {
     groups: Groups,
-    ledger: Arc<Ledger>,
+    ledger: Arc<LeaderState>,
 }
 
-impl HandOver for HandOvers {
+impl LeaderTransfer for LeaderTransfers {
     fn hand_over(&self, group: GroupId, to: ReplicaId) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(group) = self.groups.get(group) else { return };

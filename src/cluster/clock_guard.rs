@@ -5,7 +5,7 @@
 //! confirmed since the node was started, neither stamps nor dispatches, and asks for no votes; what it leads it gives away.
 //!
 //! With fewer than three clocks nobody can say which of them is wrong. One that was right goes on then, since none of ours ever
-//! steps (see [`clock`](crate::clock)). Of two nodes that have just been started, the one whose clock is behind leads, unless they
+//! steps (see [`clock`](boomerang_base::clock)). Of two nodes that have just been started, the one whose clock is behind leads, unless they
 //! differ by more than [`APART_US_MAX`]: then neither does. A clock that is ahead fires early, and one that is behind makes delays
 //! and the lifetimes of keys too short.
 
@@ -13,14 +13,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::clock::Clock;
+use boomerang_faults::Fault;
+use boomerang_raft::Groups;
 use openraft::rt::WatchReceiver as _;
 use tokio::time::{Instant, timeout};
 
-use super::Cluster;
-use super::cluster::Heard;
-use crate::clock::Clock;
-use crate::raft::Groups;
-use crate::sabotage::Fault;
+use crate::Cluster;
+use crate::state::Heard;
 
 /// Clocks that are kept by anything at all agree far better.
 const OFF_BY_MAX: Duration = Duration::from_millis(500);
@@ -143,7 +143,7 @@ fn is_confirmed(wall_ahead_us: i64, others_us: &[i64], nodes: usize) -> bool {
 /// Whether there are groups here, and none of them is anywhere else.
 fn has_no_others(groups: &Groups) -> bool {
     let hosted = groups.all();
-    let is_only_here = |group: &crate::raft::Group| {
+    let is_only_here = |group: &boomerang_raft::Group| {
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
         // None before the group has begun.

@@ -24,17 +24,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_raft::{Group, Groups, Member, ReplicaId};
+use boomerang_task::GroupId;
 use futures::future::BoxFuture;
-use openraft::ChangeMembers;
-use openraft::ServerState;
 use openraft::rt::{Instant as _, WatchReceiver as _};
+use openraft::{ChangeMembers, ServerState};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
-use super::cluster::Heard;
-use super::{Cluster, GroupRow};
-use crate::raft::{Group, Groups, Member, ReplicaId};
-use crate::task::GroupId;
+use crate::state::Heard;
+use crate::{Cluster, GroupRow};
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// A step that takes longer is looked at anew; what it has appended may still be committed.
@@ -62,12 +61,12 @@ const MAKE_ROOM_AFTER: Duration = Duration::from_secs(5);
 const OCCUPIED: &str = "the node of a new voter still holds an old one";
 
 /// Gives leadership away in good order. Returns when it has been asked for, and does not say whether it worked.
-pub trait HandOver: Send + Sync + 'static {
+pub trait LeaderTransfer: Send + Sync + 'static {
     fn hand_over(&self, group: GroupId, to: ReplicaId) -> BoxFuture<'_, ()>;
 }
 
 /// Nothing has to be done before.
-impl HandOver for Groups {
+impl LeaderTransfer for Groups {
     fn hand_over(&self, group: GroupId, to: ReplicaId) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let Some(group) = self.get(group) else { return };
@@ -106,7 +105,7 @@ enum Step {
     Flatten,
     AddLearner(ReplicaId, u64),
     ChangeVoters(BTreeSet<ReplicaId>),
-    HandOver(ReplicaId),
+    LeaderTransfer(ReplicaId),
     Drop(BTreeSet<ReplicaId>),
 }
 
@@ -190,7 +189,7 @@ impl View {
     /// To the first of `heirs` that could lead.
     fn hand_over(&self, mut heirs: impl Iterator<Item = ReplicaId>) -> Step {
         match heirs.find(|replica| self.could_lead(*replica)) {
-            Some(heir) => Step::HandOver(heir),
+            Some(heir) => Step::LeaderTransfer(heir),
             None => Step::Wait("nobody who stays has caught up to lead"),
         }
     }
@@ -278,7 +277,7 @@ struct Memory {
 
 struct Converger {
     cluster: Cluster,
-    hand_over: Arc<dyn HandOver>,
+    hand_over: Arc<dyn LeaderTransfer>,
     memories: BTreeMap<GroupId, Memory>,
     /// Groups of which a step is being taken.
     at_work: BTreeSet<GroupId>,
@@ -292,7 +291,7 @@ struct Done {
 }
 
 /// Goes on until it is dropped.
-pub async fn converge(cluster: Cluster, hand_over: Arc<dyn HandOver>) {
+pub async fn converge(cluster: Cluster, hand_over: Arc<dyn LeaderTransfer>) {
     let mut tables = cluster.table();
     let mut converger =
         Converger { cluster, hand_over, memories: BTreeMap::new(), at_work: BTreeSet::new(), handing_over: false };
@@ -343,7 +342,7 @@ impl Converger {
         let makes_room = memory.occupied_since.is_some_and(|since| since.elapsed() >= MAKE_ROOM_AFTER);
         match if makes_room { view.make_room(row) } else { step } {
             Step::Settled => {
-                let step = self.first_voter(id, row, &view).map_or(Step::Settled, Step::HandOver);
+                let step = self.first_voter(id, row, &view).map_or(Step::Settled, Step::LeaderTransfer);
                 self.take(group, step, WISH_AGAIN_AFTER, steps);
             }
             step => self.take(group, step, HAND_OVER_AGAIN_AFTER, steps),
@@ -360,7 +359,7 @@ impl Converger {
         memory.waits = waits;
         match step {
             Step::Settled | Step::Wait(_) => {}
-            Step::HandOver(to) => {
+            Step::LeaderTransfer(to) => {
                 let early = memory.not_before.is_some_and(|not_before| Instant::now() < not_before);
                 if early || self.handing_over || self.cluster.stopping() {
                     return;
@@ -428,7 +427,7 @@ async fn change(group: &Group, step: Step) {
             Step::Drop(replicas) => raft.change_membership(ChangeMembers::RemoveNodes(replicas.clone()), true).await,
             // Nothing is added; but what is joint becomes one set.
             Step::Flatten => raft.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await,
-            Step::Settled | Step::Wait(_) | Step::HandOver(_) => unreachable!("no entry of the log"),
+            Step::Settled | Step::Wait(_) | Step::LeaderTransfer(_) => unreachable!("no entry of the log"),
         }
     };
     match timeout(STEP_WITHIN, change).await {
@@ -445,7 +444,7 @@ async fn change(group: &Group, step: Step) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::ReplicaAt;
+    use crate::ReplicaAt;
 
     /// A row of voters, and of learners.
     fn row(voters: &[u64], learners: &[u64]) -> GroupRow {
@@ -485,7 +484,7 @@ mod tests {
                 view.answering.insert(*replica);
             }
             Step::ChangeVoters(voters) => view.voters = voters.clone(),
-            Step::HandOver(to) => view.me = *to,
+            Step::LeaderTransfer(to) => view.me = *to,
             Step::Drop(replicas) => view.members.retain(|id, _| !replicas.contains(id)),
             Step::Flatten => view.joint = false,
             Step::Settled | Step::Wait(_) => panic!("no step: {step:?}"),
@@ -510,7 +509,7 @@ mod tests {
     fn a_replica_with_a_backlog_is_given_neither_a_vote_nor_the_lead() {
         let with_backlog = |replica| View { backlogged: set(&[replica]), ..view(&[1, 2, 3], &[4]) };
         assert_eq!(with_backlog(4).step(&row(&[1, 2, 4], &[])), Step::Wait("the new voters have not caught up"));
-        assert_eq!(with_backlog(2).step(&row(&[2, 3, 4], &[])), Step::HandOver(3));
+        assert_eq!(with_backlog(2).step(&row(&[2, 3, 4], &[])), Step::LeaderTransfer(3));
     }
 
     #[test]
@@ -521,8 +520,12 @@ mod tests {
 
     #[test]
     fn a_leader_that_goes_hands_over_first() {
-        let expected =
-            [Step::AddLearner(4, 14), Step::HandOver(2), Step::ChangeVoters(set(&[2, 3, 4])), Step::Drop(set(&[1]))];
+        let expected = [
+            Step::AddLearner(4, 14),
+            Step::LeaderTransfer(2),
+            Step::ChangeVoters(set(&[2, 3, 4])),
+            Step::Drop(set(&[1])),
+        ];
         assert_eq!(steps(view(&[1, 2, 3], &[]), &row(&[2, 3, 4], &[])), expected);
     }
 
@@ -531,7 +534,7 @@ mod tests {
         let expected = [
             Step::AddLearner(2, 12),
             Step::ChangeVoters(set(&[1, 2])),
-            Step::HandOver(2),
+            Step::LeaderTransfer(2),
             Step::ChangeVoters(set(&[2])),
             Step::Drop(set(&[1])),
         ];
@@ -557,9 +560,9 @@ mod tests {
     #[test]
     fn a_leader_that_is_no_voter_hands_over_before_anything_else() {
         let found = View { me: 5, ..view(&[1, 2, 3], &[5]) };
-        let expected = [Step::HandOver(2), Step::Drop(set(&[5])), Step::AddLearner(4, 14)];
+        let expected = [Step::LeaderTransfer(2), Step::Drop(set(&[5])), Step::AddLearner(4, 14)];
         assert_eq!(steps(found.clone(), &row(&[4, 2, 3], &[]))[..3], expected);
-        assert_eq!(steps(found.clone(), &row(&[1, 2, 3], &[5])), [Step::HandOver(1)]);
+        assert_eq!(steps(found.clone(), &row(&[1, 2, 3], &[5])), [Step::LeaderTransfer(1)]);
         let unfit = View { unfit: set(&[1, 2, 3]), ..found };
         assert!(matches!(unfit.step(&row(&[1, 2, 3], &[])), Step::Wait(_)));
     }
@@ -629,7 +632,7 @@ mod tests {
         found.answering.remove(&7);
         found.matching.remove(&7);
         assert_eq!(found.step(&row), Step::Wait(OCCUPIED));
-        assert_eq!(found.make_room(&row), Step::HandOver(2));
+        assert_eq!(found.make_room(&row), Step::LeaderTransfer(2));
         found.me = 2;
         assert_eq!(found.make_room(&row), Step::ChangeVoters(set(&[2, 3])));
         assert_eq!(after(&found, &found.make_room(&row)).step(&row), Step::Drop(set(&[1])));
@@ -648,7 +651,7 @@ mod tests {
         }
         assert_eq!(found.step(&row), Step::ChangeVoters(set(&[2, 4, 5])));
         found.me = 1;
-        assert_eq!(found.step(&row), Step::HandOver(4));
+        assert_eq!(found.step(&row), Step::LeaderTransfer(4));
         found.matching.remove(&5);
         assert!(matches!(found.step(&row), Step::Wait(_)));
         // One that is alone is not alone any more.
@@ -670,9 +673,9 @@ mod tests {
     fn only_who_has_caught_up_is_handed_the_lead() {
         let wanted = row(&[2, 3], &[]);
         let mut found = view(&[1, 2, 3], &[]);
-        assert_eq!(found.step(&wanted), Step::HandOver(2));
+        assert_eq!(found.step(&wanted), Step::LeaderTransfer(2));
         found.matching.insert(2, 900);
-        assert_eq!(found.step(&wanted), Step::HandOver(3));
+        assert_eq!(found.step(&wanted), Step::LeaderTransfer(3));
         found.unfit.insert(3);
         assert!(matches!(found.step(&wanted), Step::Wait(_)));
         found.unfit.clear();

@@ -16,15 +16,15 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use boomerang_task::GroupId;
+use boomerang_wire::peer::NodeStatus;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use super::cluster::Founding;
-use super::files::{self, FileError};
-use super::nodes::format_known;
-use super::{Cluster, GroupRow, NodeInfo, ReplicaAt, Table};
-use crate::task::GroupId;
-use crate::wire::peer::NodeStatus;
+use crate::files::FileError;
+use crate::nodes::format_known;
+use crate::state::Founding;
+use crate::{Cluster, GroupRow, NodeInfo, ReplicaAt, Table, files};
 
 /// Written before the first group begins.
 pub const BEGUN_FILE: &str = "peers.json";
@@ -196,8 +196,9 @@ fn verdict(me: u64, folder: &str, nodes: &[u64], statuses: &BTreeMap<u64, &NodeS
 
 #[cfg(test)]
 mod tests {
+    use boomerang_wire::peer::{Founder, GroupStatus};
+
     use super::*;
-    use crate::wire::peer::{Founder, GroupStatus};
 
     #[test]
     fn every_node_has_the_same_table_and_as_much_to_do() {

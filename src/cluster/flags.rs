@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::Placement;
-use super::etcd::access::{AccessSettings, IdentityFiles, PasswordFrom};
-use crate::flags::{WrongFlag, duration_ms, within, wrong};
+use boomerang_base::flags::{WrongFlag, duration_ms, within, wrong};
+
+use crate::Placement;
+use crate::etcd::access::{AccessSettings, IdentityFiles, PasswordFrom};
 
 const REPLICAS_DEFAULT: u16 = 3;
 const REPLICAS_MAX: u16 = 9;

@@ -17,8 +17,8 @@
 //! - [`verify`]: whether replicas are equal; [`flags`]: its settings
 
 pub mod agent;
+pub mod assembly;
 pub mod clock_guard;
-pub mod cluster;
 pub mod converge;
 pub mod etcd;
 mod files;
@@ -27,6 +27,8 @@ pub mod flags;
 pub mod nodes;
 pub mod outcomes;
 pub mod plan;
+pub mod rebalance;
+pub mod state;
 pub mod verify;
 
 use std::collections::BTreeMap;
@@ -34,27 +36,24 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
-
-pub use cluster::{Cluster, LeaderAt};
-pub use converge::HandOver;
+use boomerang_base::clock::Clock;
+use boomerang_base::flags::WrongFlag;
+use boomerang_dispatch::propose::slots::SlotOwners;
+use boomerang_raft::groups::GroupError;
+use boomerang_raft::{Begin, ReplicaId};
+use boomerang_schema::format::Format;
+use boomerang_task::GroupId;
+pub use converge::LeaderTransfer;
 pub use etcd::ControlError;
-pub use nodes::{Digests, NodesService};
-
 use etcd::access::{Access, AccessSettings};
 use etcd::lost::Lost;
 use etcd::register::{self, Registration};
-
-use crate::clock::Clock;
-use crate::flags::WrongFlag;
-use crate::propose::slots::SlotOwners;
-use crate::raft::groups::GroupError;
-use crate::raft::{Begin, ReplicaId};
-use crate::store::format::Format;
-use crate::task::GroupId;
+pub use nodes::{Digests, NodesService};
+use serde::{Deserialize, Serialize};
+pub use state::{Cluster, LeaderAt};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 /// A node as it announces itself; addresses are `host:port`, as others reach it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -198,7 +197,7 @@ pub struct PlacementParts {
     pub here: NodeInfo,
     pub cluster: Cluster,
     pub clock: Arc<dyn Clock>,
-    pub hand_over: Arc<dyn HandOver>,
+    pub hand_over: Arc<dyn LeaderTransfer>,
 }
 
 /// Placement at work; ends when it is dropped.
@@ -331,7 +330,7 @@ struct EtcdStart {
 async fn start_etcd(parts: &PlacementParts, start: EtcdStart, running: &mut Running) -> Result<(), PlacementError> {
     let (cluster, tasks) = (&parts.cluster, &mut running.tasks);
     let folder = files::folder_id(&parts.data_dir)?;
-    cluster.set_founding(cluster::Founding { folder: folder.clone(), ..Default::default() });
+    cluster.set_founding(state::Founding { folder: folder.clone(), ..Default::default() });
     let known = etcd::Known::read(&parts.data_dir)?;
     let held: BTreeMap<GroupId, ReplicaId> =
         cluster.groups().all().into_iter().map(|group| (group.id, group.replica)).collect();
@@ -399,7 +398,12 @@ async fn wait_for_table(cluster: &Cluster) {
 }
 
 /// Does this node's part of the table, and has `tasks` go on with that. Returns when it holds what it is to hold.
-pub async fn follow(cluster: &Cluster, clock: &Arc<dyn Clock>, hand_over: &Arc<dyn HandOver>, tasks: &mut JoinSet<()>) {
+pub async fn follow(
+    cluster: &Cluster,
+    clock: &Arc<dyn Clock>,
+    hand_over: &Arc<dyn LeaderTransfer>,
+    tasks: &mut JoinSet<()>,
+) {
     loop {
         let table = cluster.table().borrow().clone();
         let holds_all =

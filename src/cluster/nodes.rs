@@ -9,6 +9,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::clock::Clock;
+use boomerang_base::random;
+use boomerang_raft::inspect::Digest;
+use boomerang_raft::types::{LogId, term_of};
+use boomerang_raft::{Group, ReplicaId};
+use boomerang_schema::codec;
+use boomerang_schema::format::Format;
+use boomerang_task::{GroupId, SHARDS_MAX};
+use boomerang_wire::peer;
+use boomerang_wire::peer::nodes_client::NodesClient;
+use boomerang_wire::peer::nodes_server::{Nodes, NodesServer};
 use futures::future::{BoxFuture, join_all};
 use openraft::rt::WatchReceiver as _;
 use rand::RngExt;
@@ -16,20 +27,9 @@ use tokio::time::{Instant, timeout};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-use super::cluster::Heard;
-use super::outcomes::Outcomes;
-use super::{Cluster, LeaderAt};
-use crate::clock::Clock;
-use crate::inspect::Digest;
-use crate::raft::types::{LogId, term_of};
-use crate::raft::{Group, ReplicaId};
-use crate::random;
-use crate::store::codec;
-use crate::store::format::Format;
-use crate::task::{GroupId, SHARDS_MAX};
-use crate::wire::peer;
-use crate::wire::peer::nodes_client::NodesClient;
-use crate::wire::peer::nodes_server::{Nodes, NodesServer};
+use crate::outcomes::Outcomes;
+use crate::state::Heard;
+use crate::{Cluster, LeaderAt};
 
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Of the time between two rounds, this part is left to chance, so that the nodes do not all ask at once.
@@ -38,7 +38,7 @@ const ANSWER_WITHIN: Duration = Duration::from_millis(900);
 /// 4,096 groups with nine members each fit several times.
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Whoever computes digests on this node; see [`super::verify`].
+/// Whoever computes digests on this node; see [`crate::verify`].
 pub trait Digests: Send + Sync + 'static {
     /// Puts a mark into the log of a group that is led here.
     fn mark(&self, group: GroupId, mark: u64) -> BoxFuture<'_, Result<(), String>>;

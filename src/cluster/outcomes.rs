@@ -4,20 +4,20 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use boomerang_base::random;
+use boomerang_dispatch::NextLeader;
+use boomerang_dispatch::propose::{Ask, Proposer};
+use boomerang_schema::codec;
+use boomerang_shard::Settle;
+use boomerang_task::{GroupId, Pauses};
+use boomerang_wire::peer::OutcomeRequest;
+use boomerang_wire::peer::nodes_client::NodesClient;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::Cluster;
-use crate::firing::NextLeader;
-use crate::propose::{Ask, Proposer};
-use crate::random;
-use crate::shard::Settle;
-use crate::store::codec;
-use crate::task::{GroupId, Pauses};
-use crate::wire::peer::OutcomeRequest;
-use crate::wire::peer::nodes_client::NodesClient;
+use crate::Cluster;
 
 /// An entry is stored within ten seconds, or nobody knows whether it is. A leader that is still applying its log may take longer,
 /// and is told again.

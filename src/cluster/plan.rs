@@ -19,8 +19,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{GroupRow, ReplicaAt, Table};
-use crate::task::GroupId;
+use boomerang_task::GroupId;
+
+use crate::{GroupRow, ReplicaAt, Table};
 
 /// Groups that move at a time: each copies its data, and does so besides its work.
 const CHANGES_AT_A_TIME: usize = 4;
@@ -425,7 +426,7 @@ mod tests {
     use rand::rngs::StdRng;
 
     use super::*;
-    use crate::placement::ReplicaAt;
+    use crate::ReplicaAt;
 
     const SHARDS: u16 = 12;
 

@@ -8,15 +8,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_raft::{Groups, PeerNetwork};
+use boomerang_task::GroupId;
+use boomerang_task::locks::RwLock;
+use boomerang_wire::peer::NodeStatus;
 use openraft::rt::WatchReceiver as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::{NodeInfo, Table};
-use crate::raft::{Groups, PeerNetwork};
-use crate::task::GroupId;
-use crate::task::locks::RwLock;
-use crate::wire::peer::NodeStatus;
+use crate::{NodeInfo, Table};
 
 /// Who leads a group, as far as is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct Heard {
     pub took: Duration,
 }
 
-/// Who this node is to others that begin a cluster with it; see [`super::fixed`].
+/// Who this node is to others that begin a cluster with it; see [`crate::fixed`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Founding {
     pub folder: String,
@@ -168,7 +168,7 @@ impl Cluster {
         self.statuses().into_iter().filter(|(_, heard)| heard.status.stopping).map(|(node, _)| node).collect()
     }
 
-    pub(super) fn heard(&self, heard: Heard) {
+    pub(crate) fn heard(&self, heard: Heard) {
         let node_id = heard.status.node_id;
         self.groups().set_disk_of(node_id, heard.status.disk_low);
         let applied: BTreeMap<u32, u64> =
@@ -190,7 +190,7 @@ impl Cluster {
         self.inner.ask.notify_one();
     }
 
-    pub(super) async fn asked(&self) {
+    pub(crate) async fn asked(&self) {
         self.inner.ask.notified().await;
     }
 

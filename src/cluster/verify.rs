@@ -8,20 +8,20 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_dispatch::propose::{Ask, Proposer};
+use boomerang_raft::inspect::{Digest, DigestThreads};
+use boomerang_raft::{Observer, ReplicaId};
+use boomerang_schema::rows::{Applied, ShardMetaRow};
+use boomerang_shard::{Effect, Request};
+use boomerang_store::Store;
+use boomerang_task::GroupId;
+use boomerang_task::locks::Mutex;
 use futures::future::{BoxFuture, join_all};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::Cluster;
-use super::nodes::Digests;
-use crate::inspect::{Digest, DigestThreads};
-use crate::propose::{Ask, Proposer};
-use crate::raft::{Observer, ReplicaId};
-use crate::shard::{Effect, Request};
-use crate::store::Store;
-use crate::store::rows::{Applied, ShardMetaRow};
-use crate::task::GroupId;
-use crate::task::locks::Mutex;
+use crate::Cluster;
+use crate::nodes::Digests;
 
 /// Whoever has not asked by then has gone.
 const KEPT_FOR: Duration = Duration::from_secs(60);
@@ -148,7 +148,7 @@ fn members(cluster: &Cluster, group: GroupId, leader: u64) -> Result<Vec<(Replic
     Ok(found.members.iter().map(|member| (member.replica, member.node_id)).collect())
 }
 
-type Client = crate::wire::peer::nodes_client::NodesClient<tonic::transport::Channel>;
+type Client = boomerang_wire::peer::nodes_client::NodesClient<tonic::transport::Channel>;
 
 fn client(cluster: &Cluster, node_id: u64) -> Result<Client, String> {
     Ok(Client::new(cluster.network().requests_to(node_id)?))
@@ -159,7 +159,7 @@ async fn mark_at(cluster: &Cluster, here: &dyn Digests, node: u64, group: GroupI
         return here.mark(group, mark).await;
     }
     let name = cluster.network().cluster().to_owned();
-    let request = crate::wire::peer::MarkRequest { cluster: name, group: group.0.into(), mark };
+    let request = boomerang_wire::peer::MarkRequest { cluster: name, group: group.0.into(), mark };
     let mut client = client(cluster, node)?;
     let answer = timeout(MARK_WITHIN, client.mark(request)).await.map_err(|_| "no answer".to_owned())?;
     answer.map(|_| ()).map_err(|status| status.message().to_owned())
@@ -176,7 +176,7 @@ async fn digest_of(
         return here.digest(group, mark).await;
     }
     let name = cluster.network().cluster().to_owned();
-    let request = crate::wire::peer::DigestRequest { cluster: name, group: group.0.into(), mark };
+    let request = boomerang_wire::peer::DigestRequest { cluster: name, group: group.0.into(), mark };
     let mut client = client(cluster, node)?;
     let answer = timeout(DIGEST_WITHIN, client.digest(request)).await.map_err(|_| "no answer".to_owned())?;
     let answer = answer.map_err(|status| status.message().to_owned())?.into_inner();

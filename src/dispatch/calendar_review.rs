@@ -6,19 +6,20 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use super::FiringParts;
-use crate::blocking;
+use boomerang_base::blocking;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::calendar::{CalendarKey, CalendarPrefix};
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::OwnedRow;
+use boomerang_schema::rows::schedules::{MovedRow, Next, ReviewRow, ZoneRow};
+use boomerang_shard::{Plan, Reply, Request, Review};
+use boomerang_task::{GroupId, InstantMs};
+
+use crate::DispatchParts;
 use crate::propose::Ask;
 use crate::propose::calendar::Calendar;
 use crate::propose::planner::{Standing, planned};
-use crate::shard::{self, Plan, Reply, Request, Review};
-use crate::store::StoreError;
-use crate::store::calendar_keys::{CalendarKey, CalendarPrefix};
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::OwnedRow;
-use crate::store::timetable_rows::{MovedRow, Next, ReviewRow, ZoneRow};
-use crate::task::{GroupId, InstantMs};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const PAGE_TASKS: usize = 256;
@@ -26,7 +27,7 @@ const PAGE_TASKS: usize = 256;
 const SHIFT_MS_MAX: u64 = 3 * 3_600_000;
 
 /// Runs as long as this node leads the shard.
-pub(super) async fn run(group: GroupId, parts: &FiringParts) -> Result<Infallible, StoreError> {
+pub(crate) async fn run(group: GroupId, parts: &DispatchParts) -> Result<Infallible, StoreError> {
     loop {
         let goes_on = match next_step(group, parts)? {
             Some(review) => {
@@ -40,7 +41,7 @@ pub(super) async fn run(group: GroupId, parts: &FiringParts) -> Result<Infallibl
     }
 }
 
-fn next_step(group: GroupId, parts: &FiringParts) -> Result<Option<Review>, StoreError> {
+fn next_step(group: GroupId, parts: &DispatchParts) -> Result<Option<Review>, StoreError> {
     let revision = parts.proposer.calendar().version()?.revision;
     if revision == 0 {
         return Ok(None);
@@ -64,7 +65,7 @@ fn wanted(known: ReviewRow, revision: u64, turn: u64) -> Option<ReviewRow> {
     ((revision, turn) != (known.revision, known.turn)).then_some(ReviewRow { revision, turn, ..ReviewRow::default() })
 }
 
-fn page(group: GroupId, parts: &FiringParts, mut progress: ReviewRow) -> Result<Review, StoreError> {
+fn page(group: GroupId, parts: &DispatchParts, mut progress: ReviewRow) -> Result<Review, StoreError> {
     let (first, until) = Key::calendar_range(group, CalendarPrefix::Users);
     let from = progress.behind.map_or(first, |id| Key::calendar(group, &CalendarKey::User(id)).join(&[0]));
     let rows = parts.store.scan_state(&from, &until, PAGE_TASKS)?;
@@ -75,7 +76,8 @@ fn page(group: GroupId, parts: &FiringParts, mut progress: ReviewRow) -> Result<
             return Err(StoreError::damaged("the users of the calendar", "a key is not one of ours"));
         };
         progress.behind = Some(id);
-        let standing = shard::read_task(&parts.store, group, id)?.and_then(|(task, at)| Standing::of(&task, &at));
+        let standing =
+            boomerang_shard::read_task(&parts.store, group, id)?.and_then(|(task, at)| Standing::of(&task, &at));
         if let Some(standing) = standing
             && standing.timing.revision < Some(progress.revision)
             && standing.timing.start_ms() > now_ms

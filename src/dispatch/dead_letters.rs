@@ -11,20 +11,21 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_base::clock::Clock;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{AuditRow, DeadLetterRow, SlotsRow, UsageRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::Request;
+use boomerang_store::Store;
+use boomerang_task::{ClientNumber, DeadLetterId, GroupId, InstantMs, Owner};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::FiringParts;
-use crate::blocking;
-use crate::clock::Clock;
+use crate::DispatchParts;
 use crate::propose::Ask;
-use crate::shard::Request;
-use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::{AuditRow, DeadLetterRow, SlotsRow, UsageRow};
-use crate::store::{Store, StoreError, codec};
-use crate::task::{ClientNumber, DeadLetterId, GroupId, InstantMs, Owner};
 
 /// None are removed for their age before this node has led the shard for so long: a clock that is far ahead should have been
 /// noticed by then.
@@ -36,7 +37,7 @@ const LOOKED_AT_MAX: usize = 10_000;
 /// Of payloads that lie in the rows themselves, as older releases wrote them: each row is read for it.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// From this part on of what a shard keeps of one client, or of the age up to which it does, in percent, somebody should look.
-pub(super) const NEARLY_FULL_PERCENT: u64 = 80;
+pub(crate) const NEARLY_FULL_PERCENT: u64 = 80;
 /// Of one client, the log and the audit log say at most once in this time that it has too many.
 const TOLD_EVERY: Duration = Duration::from_secs(3600);
 
@@ -44,7 +45,7 @@ const TOLD_EVERY: Duration = Duration::from_secs(3600);
 pub type AuditNotes = mpsc::UnboundedSender<AuditRow>;
 
 /// An entry about what the node does by itself, to what one client has or anybody's.
-pub(super) fn audit_note(at_ms: InstantMs, action: &str, of: Option<Owner>, note: String, count: u64) -> AuditRow {
+pub(crate) fn audit_note(at_ms: InstantMs, action: &str, of: Option<Owner>, note: String, count: u64) -> AuditRow {
     AuditRow {
         at_ms,
         client: String::new(),
@@ -105,7 +106,7 @@ impl Most {
 }
 
 /// What is known of one shard for as long as this node leads it.
-pub(super) struct DeadLetterExpiry {
+pub(crate) struct DeadLetterExpiry {
     group: GroupId,
     /// Where the first one that is too old may be: what lies before it has been removed, and only slows a look.
     from: Key,
@@ -128,7 +129,7 @@ struct Gone {
 }
 
 impl DeadLetterExpiry {
-    pub fn of(group: GroupId, parts: &FiringParts) -> Self {
+    pub fn of(group: GroupId, parts: &DispatchParts) -> Self {
         Self {
             group,
             from: Key::dead_letter_range(group, 0).0,
@@ -147,7 +148,7 @@ impl DeadLetterExpiry {
     }
 
     /// Returns whether there may be more that has to go.
-    pub async fn look(&mut self, parts: &FiringParts) -> Result<bool, StoreError> {
+    pub async fn look(&mut self, parts: &DispatchParts) -> Result<bool, StoreError> {
         // Older releases know nothing of it, and keep them.
         let format = parts.store.formats().written();
         let is_time = Instant::now() >= self.old_after;
@@ -160,7 +161,7 @@ impl DeadLetterExpiry {
         Ok(more_old || more_of_one)
     }
 
-    fn warn_of_age(&mut self, parts: &FiringParts) -> Result<(), StoreError> {
+    fn warn_of_age(&mut self, parts: &DispatchParts) -> Result<(), StoreError> {
         let (kept_ms, now_ms) = (parts.ledger.settings().letters.age_ms, parts.clock.now_ms());
         if kept_ms == u64::MAX {
             return Ok(());
@@ -181,7 +182,7 @@ impl DeadLetterExpiry {
         Ok(())
     }
 
-    async fn remove_old(&mut self, parts: &FiringParts) -> Result<bool, StoreError> {
+    async fn remove_old(&mut self, parts: &DispatchParts) -> Result<bool, StoreError> {
         let kept_ms = parts.ledger.settings().letters.age_ms;
         let before_ms = parts.clock.now_ms().saturating_sub(kept_ms);
         let (letters, more) = blocking::in_place(|| find_old(self.group, &parts.store, &self.from, before_ms))?;
@@ -193,7 +194,7 @@ impl DeadLetterExpiry {
         Ok(are_gone && more)
     }
 
-    async fn remove_excess(&mut self, parts: &FiringParts) -> Result<bool, StoreError> {
+    async fn remove_excess(&mut self, parts: &DispatchParts) -> Result<bool, StoreError> {
         let slots: Option<SlotsRow> = get_row(&parts.store, &Key::slots())?;
         let here = GroupId::shard(self.group);
         if slots
@@ -227,7 +228,7 @@ impl DeadLetterExpiry {
         Ok(more)
     }
 
-    async fn remove(&mut self, parts: &FiringParts, letters: Vec<DeadLetterId>, of: Option<Owner>) -> bool {
+    async fn remove(&mut self, parts: &DispatchParts, letters: Vec<DeadLetterId>, of: Option<Owner>) -> bool {
         let count = letters.len() as u64;
         let asked = parts.proposer.ask(self.group, Ask::Plain(Request::Expire(letters))).await;
         match &asked {
@@ -361,10 +362,11 @@ fn oldest(
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::overlay::Write;
+    use boomerang_store::memory::MemoryDisk;
+    use boomerang_task::{Slot, TaskId};
+
     use super::*;
-    use crate::store::memory::MemoryDisk;
-    use crate::store::overlay::Write;
-    use crate::task::{Slot, TaskId};
 
     fn used_by(dead_letters: u64, dead_letter_bytes: u64) -> UsageRow {
         UsageRow { dead_letters, dead_letter_bytes, ..UsageRow::default() }

@@ -18,14 +18,14 @@
 use std::path::Path;
 use std::time::Duration;
 
+use boomerang_base::metrics::Metrics;
+use boomerang_raft::Groups;
+use boomerang_store::Store;
+use boomerang_store::space::{DiskSpace, Reserve};
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
-use crate::metrics::Metrics;
 use crate::propose::DiskState;
-use crate::raft::Groups;
-use crate::store::Store;
-use crate::store::space::{DiskSpace, Reserve};
 
 /// Somebody else can fill a disk quickly; looking costs microseconds.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -137,8 +137,9 @@ impl DiskGuard {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_store::memory::MemoryDisk;
+
     use super::*;
-    use crate::store::memory::MemoryDisk;
 
     #[test]
     fn the_less_is_free_the_less_is_written() {

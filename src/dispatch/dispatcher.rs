@@ -3,7 +3,7 @@
 //! For each batch of due ids: is the lease valid, what does the state say, and only what still stands at that due instant
 //! goes out. The fence (term, count of deliveries in this term) is given here.
 //!
-//! When the lease is not valid, leading is suspended ([`Ledger::suspend`](super::Ledger)) and this looks every few
+//! When the lease is not valid, leading is suspended ([`LeaderState::suspend`](crate::Ledger)) and this looks every few
 //! milliseconds whether it is valid again; nothing else does anything meanwhile. Outcomes that cannot be stored wait for
 //! that, and are stored then. The end of the term is not noticed here, but by `window`.
 //!
@@ -11,12 +11,20 @@
 //! its turn. A recurring task that has missed more than it may, or that overlaps itself, is moved on in the state
 //! first, and comes back from there.
 //!
-//! What is done without waiting is in [`steps`](super::steps); here is when, and what follows.
+//! What is done without waiting is in [`steps`](crate::steps); here is when, and what follows.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::clock::Clock;
+use boomerang_base::metrics::Metrics;
+use boomerang_callback::{Callbacks, Ticket};
+use boomerang_faults::Fault;
+use boomerang_raft::Group;
+use boomerang_schema::StoreError;
+use boomerang_shard::{OutAttempt, Reply, Rider, Settle};
+use boomerang_task::{GroupId, InstantMs, Outcome, TaskId};
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -24,19 +32,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::ledger::Handed;
-use super::steps::{Attempt, Departure, Dispatcher, Done, Down, Means, Move};
-use super::{FiringParts, answers};
-use crate::callback::{Callbacks, Ticket};
-use crate::clock::Clock;
-use crate::metrics::Metrics;
+use crate::leader_state::Handed;
 use crate::propose::planner::Standing;
 use crate::propose::{Ask, Refused};
-use crate::raft::Group;
-use crate::sabotage::Fault;
-use crate::shard::{OutAttempt, Reply, Rider, Settle};
-use crate::store::StoreError;
-use crate::task::{GroupId, InstantMs, Outcome, TaskId};
+use crate::steps::{Attempt, Departure, Dispatcher, Done, Down, Means, Move};
+use crate::{DispatchParts, settle_replies};
 
 /// The lease must last at least this much longer when a batch is handed to its receivers' connections.
 const LEASE_MARGIN: Duration = Duration::from_millis(100);
@@ -45,7 +45,7 @@ const LEASE_LOOK_EVERY: Duration = Duration::from_millis(20);
 /// A settled attempt that could not be stored is proposed again after this.
 const SETTLE_AGAIN_AFTER: Duration = Duration::from_millis(500);
 /// Messages of the ledger that are dealt with together.
-pub(super) const MESSAGES_AT_ONCE: usize = 256;
+pub(crate) const MESSAGES_AT_ONCE: usize = 256;
 /// Most deliveries that share a task of the runtime. The first waits until the last has begun, some microseconds for each.
 const DELIVERED_TOGETHER: usize = 32;
 /// Payload size above which a delivery waits for no further ones: reading and sending it costs more than a task does.
@@ -59,7 +59,7 @@ const FAILING_MAX: Duration = Duration::from_millis(500);
 type Ended = (Settle, Option<Box<Standing>>);
 
 /// Raises a shard's watermark when the driver asks for it.
-pub(super) fn armer(parts: Arc<FiringParts>) -> impl Fn(GroupId, u64, InstantMs) + Send + Sync + 'static {
+pub(crate) fn armer(parts: Arc<DispatchParts>) -> impl Fn(GroupId, u64, InstantMs) + Send + Sync + 'static {
     let runtime = tokio::runtime::Handle::current();
     move |group, term, up_to| {
         let (parts, deliveries) = (parts.clone(), parts.deliveries.clone());
@@ -84,7 +84,7 @@ pub(super) fn armer(parts: Arc<FiringParts>) -> impl Fn(GroupId, u64, InstantMs)
 }
 
 /// Dispatches what is due, whenever the lease is valid, until it is dropped: at the end of the term.
-pub(super) async fn run(group: &Group, term: u64, handed: mpsc::UnboundedReceiver<Handed>, parts: &Arc<FiringParts>) {
+pub(crate) async fn run(group: &Group, term: u64, handed: mpsc::UnboundedReceiver<Handed>, parts: &Arc<DispatchParts>) {
     let (group, parts, departures) = (group.clone(), parts.clone(), parts.departures.clone());
     let running = departures.spawn(async move {
         let _alarm = parts.groups.alarm("who dispatches what is due");
@@ -94,7 +94,7 @@ pub(super) async fn run(group: &Group, term: u64, handed: mpsc::UnboundedReceive
     let _ = AbortOnDropHandle::new(running).await;
 }
 
-async fn dispatch(group: &Group, term: u64, mut handed: mpsc::UnboundedReceiver<Handed>, parts: &Arc<FiringParts>) {
+async fn dispatch(group: &Group, term: u64, mut handed: mpsc::UnboundedReceiver<Handed>, parts: &Arc<DispatchParts>) {
     let mut dispatcher = dispatcher(group.id, term, parts);
     let mut messages = Vec::with_capacity(MESSAGES_AT_ONCE);
     while handed.recv_many(&mut messages, MESSAGES_AT_ONCE).await > 0 {
@@ -122,7 +122,7 @@ async fn be_suspended(
     dispatcher: &mut Dispatcher,
     messages: &mut Vec<Handed>,
     handed: &mut mpsc::UnboundedReceiver<Handed>,
-    parts: &Arc<FiringParts>,
+    parts: &Arc<DispatchParts>,
 ) -> Result<(), StoreError> {
     let (since, term) = (Instant::now(), dispatcher.term);
     let _ = parts.ledger.suspend(group.id, term);
@@ -159,14 +159,14 @@ async fn be_suspended(
     Ok(())
 }
 
-fn dispatcher(group: GroupId, term: u64, parts: &FiringParts) -> Dispatcher {
-    let FiringParts { ledger, clock, store, callbacks, metrics, .. } = parts;
+fn dispatcher(group: GroupId, term: u64, parts: &DispatchParts) -> Dispatcher {
+    let DispatchParts { ledger, clock, store, callbacks, metrics, .. } = parts;
     let (ledger, clock, store) = (ledger.clone(), clock.clone(), store.clone());
     Dispatcher::new(group, term, Means { ledger, clock, store, callbacks: callbacks.clone(), metrics: metrics.clone() })
 }
 
 /// Takes all steps there are, and sees to what comes of them. Returns who has failed, to be settled.
-fn work(dispatcher: &mut Dispatcher, parts: &Arc<FiringParts>) -> Result<Vec<Ended>, StoreError> {
+fn work(dispatcher: &mut Dispatcher, parts: &Arc<DispatchParts>) -> Result<Vec<Ended>, StoreError> {
     let Dispatcher { group, term, .. } = *dispatcher;
     let (mut failed, mut leaving) = (Vec::new(), Vec::new());
     // A node that stops must also wait for attempts that have begun and have no task yet.
@@ -207,7 +207,7 @@ fn work(dispatcher: &mut Dispatcher, parts: &Arc<FiringParts>) -> Result<Vec<End
 }
 
 /// Boxed, so that settling an ordinary task keeps no room for it.
-async fn plan(standing: &Standing, parts: &FiringParts) -> Option<Box<Rider>> {
+async fn plan(standing: &Standing, parts: &DispatchParts) -> Option<Box<Rider>> {
     let plan = Box::pin(standing.plan(parts.proposer.calendar(), parts.clock.now_ms())).await?;
     Some(Box::new(Rider::Plan(plan)))
 }
@@ -216,7 +216,7 @@ async fn plan(standing: &Standing, parts: &FiringParts) -> Option<Box<Rider>> {
 async fn plan_next(
     dispatched_ms: InstantMs,
     standing: Option<Box<Standing>>,
-    parts: &FiringParts,
+    parts: &DispatchParts,
 ) -> Option<Box<Rider>> {
     let mut standing = standing?;
     standing.timing.fire(dispatched_ms);
@@ -225,7 +225,7 @@ async fn plan_next(
 }
 
 /// Moves a task on in the state instead of delivering it, and gives it back if it has moved by itself.
-async fn go_on(group: GroupId, term: u64, id: TaskId, ask: impl Fn() -> Ask, parts: Arc<FiringParts>) {
+async fn go_on(group: GroupId, term: u64, id: TaskId, ask: impl Fn() -> Ask, parts: Arc<DispatchParts>) {
     let _alarm = parts.groups.alarm("who moves a task on");
     if propose_until_stored(&parts, group, term, id, ask, None).await == Some(Reply::Stale)
         && let Err(error) = parts.ledger.put_back(group, term, id)
@@ -237,7 +237,7 @@ async fn go_on(group: GroupId, term: u64, id: TaskId, ask: impl Fn() -> Ask, par
 /// Attempts that fail without being sent, because their destination is down. Thousands may have waited, and each costs
 /// the node as much as one that is delivered: so they are settled in small turns, one at a time for all shards and
 /// destinations, and after each the node rests from it for as long as it took. Their next attempts are due as far apart.
-async fn fail(tickets: Vec<Ticket>, down: Arc<Down>, group: GroupId, term: u64, parts: Arc<FiringParts>) {
+async fn fail(tickets: Vec<Ticket>, down: Arc<Down>, group: GroupId, term: u64, parts: Arc<DispatchParts>) {
     let _alarm = parts.groups.alarm("who settles attempts that were not sent");
     let mut dispatcher = dispatcher(group, term, &parts);
     for tickets in tickets.chunks(FAILED_AT_ONCE) {
@@ -267,7 +267,7 @@ async fn deliver(
     group: GroupId,
     term: u64,
     leaving: impl IntoIterator<Item = Box<Departure>>,
-    parts: Arc<FiringParts>,
+    parts: Arc<DispatchParts>,
 ) {
     let _alarm = parts.groups.alarm("a delivery");
     let out = FuturesUnordered::new();
@@ -285,7 +285,7 @@ async fn deliver(
     }
 }
 
-fn spawn_settling(parts: &Arc<FiringParts>, group: GroupId, term: u64, settles: Vec<Ended>) {
+fn spawn_settling(parts: &Arc<DispatchParts>, group: GroupId, term: u64, settles: Vec<Ended>) {
     if settles.is_empty() {
         return;
     }
@@ -298,13 +298,13 @@ fn spawn_settling(parts: &Arc<FiringParts>, group: GroupId, term: u64, settles: 
 }
 
 /// Proposes these as one message. Each that is refused goes on by itself, in [`settle`].
-async fn settle_all(parts: &FiringParts, group: GroupId, term: u64, settles: Vec<Ended>) {
+async fn settle_all(parts: &DispatchParts, group: GroupId, term: u64, settles: Vec<Ended>) {
     let mut planned = Vec::with_capacity(settles.len());
     for (ended, standing) in settles {
         let rider = plan_next(ended.dispatched_ms, standing, parts).await;
         planned.push((ended, rider));
     }
-    let (answers, refusals) = answers::gather(planned.len());
+    let (answers, refusals) = settle_replies::gather(planned.len());
     let mut admission = parts.proposer.admission();
     for ((ended, rider), answer) in planned.iter().zip(answers) {
         admission.put(group, Ask::Settle(ended.clone()).with(rider.as_deref().cloned()), answer).await;
@@ -321,7 +321,7 @@ async fn settle_all(parts: &FiringParts, group: GroupId, term: u64, settles: Vec
 
 /// Delivers to a queue, and settles when the job has ended. An attempt that is abandoned before stays unsettled: whoever delivers it
 /// next finds the same job.
-fn follow_job(group: GroupId, term: u64, mut departure: Box<Departure>, parts: Arc<FiringParts>) {
+fn follow_job(group: GroupId, term: u64, mut departure: Box<Departure>, parts: Arc<DispatchParts>) {
     let standing = departure.standing.take();
     let Attempt { id, occurrence, attempt: number, .. } = departure.attempt;
     let Some(abandoned) = parts.ledger.set_aside(group, term, OutAttempt { id, occurrence, attempt: number }) else {
@@ -340,7 +340,7 @@ fn follow_job(group: GroupId, term: u64, mut departure: Box<Departure>, parts: A
 }
 
 /// Returns how it ended.
-pub(super) async fn attempt(
+pub(crate) async fn attempt(
     departure: Box<Departure>,
     callbacks: &Callbacks,
     metrics: &Metrics,
@@ -365,7 +365,7 @@ pub(super) async fn attempt(
 /// Stores how an attempt ended, however long that takes: until then the task counts as out. If the lead was given away meanwhile, whoever
 /// has it now is told. `refused` is the answer to a first try, if one was made.
 async fn settle(
-    parts: &FiringParts,
+    parts: &DispatchParts,
     group: GroupId,
     term: u64,
     settle: Settle,
@@ -383,7 +383,11 @@ async fn settle(
 }
 
 /// Delivers again what an earlier leader has sent and does not tell of. Never ends.
-pub(super) async fn wait_for_others(group: GroupId, term: u64, parts: &FiringParts) -> Result<Infallible, StoreError> {
+pub(crate) async fn wait_for_others(
+    group: GroupId,
+    term: u64,
+    parts: &DispatchParts,
+) -> Result<Infallible, StoreError> {
     while let Some(until_ms) = parts.ledger.waits_until(group, term) {
         tokio::time::sleep(parts.clock.until(until_ms)).await;
         parts.ledger.wait_no_more(group, term)?;
@@ -394,7 +398,7 @@ pub(super) async fn wait_for_others(group: GroupId, term: u64, parts: &FiringPar
 /// `None` when this node leads no more in that term, or stops. While leading is suspended it waits: until then the task is
 /// out, and if the term ends the next leader knows nothing of this.
 async fn propose_until_stored(
-    parts: &FiringParts,
+    parts: &DispatchParts,
     group: GroupId,
     term: u64,
     id: TaskId,

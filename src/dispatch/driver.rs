@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
-use super::ledger::{Ledger, Turn};
-use crate::blocking;
-use crate::task::{GroupId, InstantMs};
-use crate::threads;
+use boomerang_base::{blocking, threads};
+use boomerang_task::{GroupId, InstantMs};
 
-pub(super) enum Driver {
+use crate::leader_state::{LeaderState, Turn};
+
+pub(crate) enum Driver {
     Thread(std::thread::JoinHandle<()>),
     Task(tokio::task::JoinHandle<()>),
 }
@@ -19,7 +19,7 @@ pub(super) enum Driver {
 impl Driver {
     /// `kept` is dropped with the driver, and also when it panics.
     pub fn start(
-        ledger: Arc<Ledger>,
+        ledger: Arc<LeaderState>,
         arm: impl Fn(GroupId, u64, InstantMs) + Send + Sync + 'static,
         kept: impl Send + 'static,
     ) -> Self {
@@ -30,7 +30,7 @@ impl Driver {
     }
 
     pub fn on_a_thread(
-        ledger: Arc<Ledger>,
+        ledger: Arc<LeaderState>,
         arm: impl Fn(GroupId, u64, InstantMs) + Send + 'static,
         kept: impl Send + 'static,
     ) -> Self {
@@ -63,7 +63,7 @@ impl Driver {
 }
 
 async fn run(
-    ledger: Arc<Ledger>,
+    ledger: Arc<LeaderState>,
     arm: impl Fn(GroupId, u64, InstantMs) + Send + Sync + 'static,
     _kept: impl Send + 'static,
 ) {

@@ -7,7 +7,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::hash::{Hash, Hasher};
 
-use crate::task::{ClientNumber, InstantMs, TaskId};
+use boomerang_task::{ClientNumber, InstantMs, TaskId};
 
 /// The line of what had its turn and was taken back, whoever's it is. It goes before all others.
 const TAKEN_BACK: u32 = u32::MAX;
@@ -22,7 +22,7 @@ const SAVED_MS_MAX: u64 = 4;
 
 /// A task in the wheel, by its id alone; and whose it is, as well as 32 bits tell: two clients may share a line.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Timer {
+pub(crate) struct Timer {
     pub id: TaskId,
     line: u32,
 }
@@ -56,7 +56,7 @@ impl Hash for Timer {
 }
 
 /// How fast the bursts of all shards of a node leave together.
-pub(super) struct Pace {
+pub(crate) struct Pace {
     tasks_per_ms: u64,
     /// Tasks that may still leave at `now_ms`.
     allowance: u64,
@@ -119,7 +119,7 @@ struct Line {
 /// Those of one shard. Tasks that end or move meanwhile stay in line until it is their turn: whoever hands them over looks them up
 /// anyway.
 #[derive(Default)]
-pub(super) struct Lines {
+pub(crate) struct FairQueue {
     taken_back: VecDeque<(InstantMs, TaskId)>,
     of: HashMap<u32, Line>,
     /// The next at the front; no line is there twice, and none that is empty.
@@ -127,7 +127,7 @@ pub(super) struct Lines {
     len: usize,
 }
 
-impl Lines {
+impl FairQueue {
     pub fn len(&self) -> usize {
         self.len
     }
@@ -198,8 +198,9 @@ impl Lines {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::Slot;
+
     use super::*;
-    use crate::task::Slot;
 
     fn id(n: u64) -> TaskId {
         TaskId::new(1, Slot(0), n)
@@ -207,7 +208,7 @@ mod tests {
 
     #[test]
     fn each_client_has_its_turn_and_its_own_go_in_their_order() {
-        let (mut lines, mut pace) = (Lines::default(), Pace::new(1_000_000));
+        let (mut lines, mut pace) = (FairQueue::default(), Pace::new(1_000_000));
         pace.advance(9);
         for n in 0..1_000 {
             lines.push(5, Timer::new(id(n), ClientNumber(1)));
@@ -225,7 +226,7 @@ mod tests {
 
     #[test]
     fn a_burst_is_paced_only_beside_other_clients_and_steady_load_never() {
-        let (mut shards, mut pace) = ([Lines::default(), Lines::default()], Pace::new(10_000));
+        let (mut shards, mut pace) = ([FairQueue::default(), FairQueue::default()], Pace::new(10_000));
         // Instant, shard, client and number of the tasks that come due, and how many leave with room for 500.
         let script = [
             (100, 1, 1, 1, 1, "its own task in another shard"),
@@ -246,7 +247,7 @@ mod tests {
 
     #[test]
     fn a_burst_is_alone_until_another_client_has_something_due() {
-        let (mut lines, mut pace) = (Lines::default(), Pace::new(10_000));
+        let (mut lines, mut pace) = (FairQueue::default(), Pace::new(10_000));
         let mut is_alone_after = |now_ms, client, due, room| {
             pace.advance(now_ms);
             lines.pass((0..due).map(|n| (now_ms, Timer::new(id(n), ClientNumber(client)))).collect(), room, &mut pace);

@@ -1,8 +1,9 @@
 //! The flags of this room: how precise, how far ahead, how much at a time.
 
-use super::{BURST_RATE_PER_CORE, FiringSettings};
-use crate::flags::{WrongFlag, duration_ms, within, wrong};
-use crate::threads;
+use boomerang_base::flags::{WrongFlag, duration_ms, within, wrong};
+use boomerang_base::threads;
+
+use crate::{BURST_RATE_PER_CORE, DispatchSettings};
 
 /// Whoever wants to look back further wants it somewhere else.
 const HISTORY_MS_MAX: u64 = 31 * 24 * 3_600_000;
@@ -16,7 +17,7 @@ const DEAD_LETTERS_EACH_MAX: u64 = 1 << 40;
 
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Firing")]
-pub struct FiringFlags {
+pub struct DispatchFlags {
     /// Tick of the timing wheel, in milliseconds [default: 1]
     #[arg(long, value_name = "MS", env = "BOOMERANG_TICK_MS")]
     pub tick_ms: Option<u64>,
@@ -61,9 +62,9 @@ pub struct FiringFlags {
     pub dead_letters_share: Option<u64>,
 }
 
-impl FiringFlags {
-    pub fn check(self) -> Result<FiringSettings, WrongFlag> {
-        let mut settings = FiringSettings::default();
+impl DispatchFlags {
+    pub fn check(self) -> Result<DispatchSettings, WrongFlag> {
+        let mut settings = DispatchSettings::default();
         settings.wheel.tick_ms = self.tick_ms.unwrap_or(settings.wheel.tick_ms);
         settings.wheel.levels = self.wheel_levels.unwrap_or(settings.wheel.levels);
         settings.wheel.validate().map_err(|error| wrong("--tick-ms, --wheel-levels", error.to_string()))?;
@@ -120,7 +121,7 @@ mod tests {
             let mut rights = capabilities(None).unwrap();
             rights.effective.remove(CapabilitySet::SYS_NICE);
             set_capabilities(None, rights).unwrap();
-            FiringFlags { driver_priority: Some(7), ..FiringFlags::default() }.check()
+            DispatchFlags { driver_priority: Some(7), ..DispatchFlags::default() }.check()
         });
         let refusal = checking.join().unwrap().unwrap_err().to_string();
         assert!(refusal.contains("--driver-priority") && refusal.contains("ulimit -r 7"), "{refusal}");

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::task::TaskId;
+use boomerang_task::TaskId;
 
 /// Tasks that are not to be dispatched, because a change of them is under way: from when it is asked for until it is applied
 /// or certainly is not in the log.
@@ -15,7 +15,7 @@ use crate::task::TaskId;
 /// - What is held in the term that is led is not in the wheel, unless it is read into it by a window that knew nothing of
 ///   it yet; so what leaves the wheel is asked for here. Whoever lets the last hold go puts the task back.
 #[derive(Default)]
-pub(super) struct Held {
+pub(crate) struct Held {
     /// By term. How many changes of each task are under way; never 0.
     terms: BTreeMap<u64, HashMap<TaskId, usize>>,
 }

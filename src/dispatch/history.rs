@@ -5,17 +5,19 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::FiringParts;
-use super::dead_letters::{NEARLY_FULL_PERCENT, audit_note};
-use crate::blocking;
+use boomerang_base::blocking;
+use boomerang_schema::keys::{Key, Parsed, history_hour, parse_state};
+use boomerang_schema::rows::HistoryUseRow;
+use boomerang_schema::{StoreError, codec};
+use boomerang_store::Store;
+use boomerang_task::{GroupId, InstantMs, Owner};
+
+use crate::DispatchParts;
+use crate::dead_letters::{NEARLY_FULL_PERCENT, audit_note};
 use crate::propose::part_of_shard;
-use crate::store::keys::{Key, Parsed, history_hour, parse_state};
-use crate::store::rows::HistoryUseRow;
-use crate::store::{Store, StoreError, codec};
-use crate::task::{GroupId, InstantMs, Owner};
 
 /// What was told of one shard for as long as this node leads it.
-pub(super) struct FullHistories {
+pub(crate) struct FullHistories {
     group: GroupId,
     hour: InstantMs,
     /// In this hour, and whether some were left out by then.
@@ -27,7 +29,7 @@ impl FullHistories {
         Self { group, hour: 0, of: HashMap::new() }
     }
 
-    pub fn look(&mut self, parts: &Arc<FiringParts>) -> Result<(), StoreError> {
+    pub fn look(&mut self, parts: &Arc<DispatchParts>) -> Result<(), StoreError> {
         let group = self.group;
         let each = part_of_shard(parts.ledger.settings().history_each, &*parts.proposer.slots().owned(group)?);
         let now_ms = parts.clock.now_ms();
@@ -49,7 +51,7 @@ impl FullHistories {
         self.of.insert(owner, are_left_out).is_none_or(|before| before != are_left_out)
     }
 
-    fn tell(&self, parts: &FiringParts, owner: Owner, ended: u64, recorded: u64) {
+    fn tell(&self, parts: &DispatchParts, owner: Owner, ended: u64, recorded: u64) {
         let (group, client) = (self.group, owner.client.0);
         let (action, why, count) = if ended <= recorded {
             let why = "nearly as many of its tasks have ended in this hour as are recorded";
@@ -89,11 +91,12 @@ fn fullest(group: GroupId, store: &Store, now_ms: InstantMs, each: u64) -> Resul
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::format::Format;
+    use boomerang_schema::overlay::Write;
+    use boomerang_store::memory::MemoryDisk;
+    use boomerang_task::ClientNumber;
+
     use super::*;
-    use crate::store::format::Format;
-    use crate::store::memory::MemoryDisk;
-    use crate::store::overlay::Write;
-    use crate::task::ClientNumber;
 
     const HOUR: InstantMs = 3_600_000;
 

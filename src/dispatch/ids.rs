@@ -4,17 +4,17 @@
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 
-use crate::task::TaskId;
+use boomerang_task::TaskId;
 
-pub(super) type IdMap<V> = HashMap<TaskId, V, BuildHasherDefault<IdHasher>>;
-pub(super) type IdSet = HashSet<TaskId, BuildHasherDefault<IdHasher>>;
+pub(crate) type IdMap<V> = HashMap<TaskId, V, BuildHasherDefault<IdHasher>>;
+pub(crate) type IdSet = HashSet<TaskId, BuildHasherDefault<IdHasher>>;
 
 /// 2^64 divided by the golden ratio: odd, with its bits well spread.
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A hasher for whole words of eight bytes; an id has two.
 #[derive(Default)]
-pub(super) struct IdHasher(u64);
+pub(crate) struct IdHasher(u64);
 
 impl Hasher for IdHasher {
     fn write(&mut self, bytes: &[u8]) {

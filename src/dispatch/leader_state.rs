@@ -16,28 +16,29 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_base::clock::Clock;
+use boomerang_callback::{DestinationName, Permit, Ticket, Waiters};
+use boomerang_faults::Fault;
+use boomerang_raft::Observer;
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_shard::{Claim, Effect, OutAttempt, StillOut};
+use boomerang_store::Store;
+use boomerang_task::locks::{Condvar, Mutex, MutexGuard};
+use boomerang_task::{Failure, Fence, GroupId, InstantMs, SHARDS_MAX, Slot, SlotSet, TaskId};
+use boomerang_wheel::Wheel;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::FiringSettings;
-use super::held::Held;
-use super::ids::{IdMap, IdSet};
-use super::lines::{Lines, Pace, Timer};
-use super::rows::{KEPT_BYTES_MAX, KeptRows};
-use crate::callback::{DestinationName, Permit, Ticket, Waiters};
-use crate::clock::Clock;
+use crate::DispatchSettings;
+use crate::fair_queue::{FairQueue, Pace, Timer};
+use crate::held::Held;
+use crate::ids::{IdMap, IdSet};
 use crate::propose::Dispatches;
-use crate::raft::Observer;
-use crate::sabotage::Fault;
-use crate::shard::{self, Claim, Effect, OutAttempt, StillOut};
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::ShardMetaRow;
-use crate::store::{Store, StoreError};
-use crate::task::locks::{Condvar, Mutex, MutexGuard};
-use crate::task::{Failure, Fence, GroupId, InstantMs, SHARDS_MAX, Slot, SlotSet, TaskId};
-use crate::wheel::Wheel;
+use crate::row_cache::{KEPT_BYTES_MAX, RowCache};
 
 /// Attempts that are given up at a time, under the lock.
 const GIVEN_UP_AT_ONCE: usize = 1_024;
@@ -66,7 +67,7 @@ pub type DueIds = Vec<(InstantMs, TaskId)>;
 
 /// What the dispatcher of a shard is handed.
 #[derive(Debug)]
-pub(super) enum Handed {
+pub(crate) enum Handed {
     Due(DueIds),
     /// They waited for their destination, and now there is room.
     Admitted(Vec<(Ticket, Permit)>),
@@ -106,7 +107,7 @@ fn is_before(due_ms: InstantMs, id: TaskId, horizon: Horizon) -> bool {
 
 /// Told to whoever reads the timeline ahead into the wheel of a shard.
 #[derive(Default)]
-pub(super) struct News {
+pub(crate) struct News {
     /// Timers have left the wheel.
     pub room: Notify,
     /// There were too many timers: the window ends earlier than it did.
@@ -118,7 +119,7 @@ struct Leading {
     term: u64,
     wheel: Wheel<Timer>,
     /// What is due and was not handed over yet.
-    lines: Lines,
+    lines: FairQueue,
     /// The lines wait for the pace and not for room: the driver comes back in a millisecond by itself.
     is_paced: bool,
     /// Handed over, and not looked at by the dispatcher.
@@ -137,7 +138,7 @@ struct Leading {
     /// Who waits for a destination, neither in the wheel nor in flight. Tasks that ended while they waited are kept until
     /// it would have been their turn. Released after they were held, they can be in line more than once.
     waiting: IdSet,
-    rows: KeptRows,
+    rows: RowCache,
     /// What lies in others is not dispatched, though it may be stored here still, or already: those that the shard owns, but
     /// for some that it is about to give away.
     slots: Arc<SlotSet>,
@@ -264,7 +265,7 @@ impl Leading {
 }
 
 /// What the driver does next.
-pub(super) enum Turn {
+pub(crate) enum Turn {
     Again,
     Sleep,
     Stop,
@@ -310,9 +311,9 @@ impl Sleep {
     }
 }
 
-pub struct Ledger {
+pub struct LeaderState {
     /// Whose turn it is to settle attempts that fail without being sent.
-    pub(super) failing: tokio::sync::Mutex<()>,
+    pub(crate) failing: tokio::sync::Mutex<()>,
     /// By the number of the group, the cluster's own at the front; of each that was heard of.
     shards: Vec<OnceLock<Mutex<Shard>>>,
     /// None of them has this number, or a larger one.
@@ -333,12 +334,12 @@ pub struct Ledger {
     stopping: CancellationToken,
     store: Store,
     clock: Arc<dyn Clock>,
-    settings: FiringSettings,
+    settings: DispatchSettings,
 }
 
-impl Ledger {
+impl LeaderState {
     /// Of a cluster that began with so many shards.
-    pub fn new(store: Store, clock: Arc<dyn Clock>, settings: FiringSettings, began_with: u16) -> Arc<Self> {
+    pub fn new(store: Store, clock: Arc<dyn Clock>, settings: DispatchSettings, began_with: u16) -> Arc<Self> {
         Arc::new(Self {
             failing: tokio::sync::Mutex::new(()),
             shards: (0..=SHARDS_MAX).map(|_| OnceLock::new()).collect(),
@@ -358,15 +359,15 @@ impl Ledger {
     }
 
     /// In which the cluster writes.
-    pub(super) fn format(&self) -> Format {
+    pub(crate) fn format(&self) -> Format {
         self.store.formats().written()
     }
 
-    pub(super) fn now_ms(&self) -> InstantMs {
+    pub(crate) fn now_ms(&self) -> InstantMs {
         self.clock.now_ms()
     }
 
-    pub fn settings(&self) -> &FiringSettings {
+    pub fn settings(&self) -> &DispatchSettings {
         &self.settings
     }
 
@@ -400,7 +401,7 @@ impl Ledger {
     }
 
     /// The dispatcher has done with so many of those that were due what there was to do.
-    pub(super) fn looked_at(&self, group: GroupId, term: u64, many: usize) {
+    pub(crate) fn looked_at(&self, group: GroupId, term: u64, many: usize) {
         let mut shard = self.shard(group);
         let Some(leading) = shard.led(term) else { return };
         leading.handed -= many;
@@ -410,7 +411,7 @@ impl Ledger {
     }
 
     /// The burst that this timer was part of leaves at full speed from now on.
-    pub(super) fn hurry(&self, group: GroupId, term: u64, timer: Timer) {
+    pub(crate) fn hurry(&self, group: GroupId, term: u64, timer: Timer) {
         if let Some(leading) = self.shard(group).led(term) {
             leading.lines.hurry(timer);
         }
@@ -442,7 +443,7 @@ impl Ledger {
 
     /// This node leads `group` in `term`, and has applied everything of earlier terms. Returns who hands over what is
     /// due, and who tells of room in the wheels; the window is still empty.
-    pub(super) fn lead(
+    pub(crate) fn lead(
         &self,
         group: GroupId,
         term: u64,
@@ -451,7 +452,7 @@ impl Ledger {
         let news = Arc::new(News::default());
         // Not from `meta`: nothing may have been applied since the start.
         let stored: Option<ShardMetaRow> = get_row(&self.store, &Key::shard_meta(group))?;
-        let owned = shard::owned(get_row(&self.store, &Key::owned(group))?, group, self.began_with);
+        let owned = boomerang_shard::owned(get_row(&self.store, &Key::owned(group))?, group, self.began_with);
         let owned = Owned { slots: Arc::new(owned.slots), fence_base: owned.fence_base };
         let now_ms = self.clock.now_ms();
         let mut shard = self.shard(group);
@@ -474,7 +475,7 @@ impl Ledger {
             term,
             // What is overdue in the wheel leaves it at once, so its clock begins where the watermark is.
             wheel: Wheel::new(self.settings.wheel, now_ms.min(armed_ms)),
-            lines: Lines::default(),
+            lines: FairQueue::default(),
             is_paced: false,
             handed: 0,
             horizon: begins,
@@ -483,7 +484,7 @@ impl Ledger {
             aside: IdMap::default(),
             awaits,
             waiting: IdSet::default(),
-            rows: KeptRows::default(),
+            rows: RowCache::default(),
             slots: owned.slots.clone(),
             owned,
             is_new_to_read: false,
@@ -507,7 +508,7 @@ impl Ledger {
     }
 
     /// This node no longer leads `group` in `term`; forgets what it knew. Those who wait until it goes on are told.
-    pub(super) fn unlead(&self, group: GroupId, term: u64) {
+    pub(crate) fn unlead(&self, group: GroupId, term: u64) {
         let mut shard = self.shard(group);
         if shard.led(term).is_some() {
             let gone = self.drop_leading(&mut shard);
@@ -518,7 +519,7 @@ impl Ledger {
 
     /// From now on, what is scheduled before `until` comes to the wheel by itself. Returns where to read on from; `None`
     /// when the term is over.
-    pub(super) fn widen(&self, group: GroupId, term: u64, until: Horizon) -> Option<Horizon> {
+    pub(crate) fn widen(&self, group: GroupId, term: u64, until: Horizon) -> Option<Horizon> {
         let mut shard = self.shard(group);
         let leading = shard.led(term)?;
         leading.horizon = leading.horizon.max(until);
@@ -528,7 +529,7 @@ impl Ledger {
 
     /// Puts rows of the timeline into the wheel, in due order: all there are before `upto`. Returns whether there is room for
     /// more; if there is none, the window ends there, or where it has moved in to meanwhile.
-    pub(super) fn load(&self, group: GroupId, term: u64, rows: &[(InstantMs, Timer)], upto: Horizon) -> Option<bool> {
+    pub(crate) fn load(&self, group: GroupId, term: u64, rows: &[(InstantMs, Timer)], upto: Horizon) -> Option<bool> {
         let mut shard = self.shard(group);
         let (leading, held) = shard.led_and_held(term)?;
         if leading.is_new_to_read {
@@ -570,7 +571,7 @@ impl Ledger {
 
     /// Whether enough of the shard's timers have gone since there was no room, or what follows is due soon; also when the term is
     /// over.
-    pub(super) fn has_room(&self, group: GroupId, term: u64) -> bool {
+    pub(crate) fn has_room(&self, group: GroupId, term: u64) -> bool {
         let (share, soon_ms) = (self.share(), self.clock.now_ms() + self.soon_ms());
         self.shard(group)
             .led(term)
@@ -603,19 +604,19 @@ impl Ledger {
         SOON_MS_MAX.min(self.settings.window_ms / 4)
     }
 
-    pub(super) fn leads(&self, group: GroupId, term: u64) -> bool {
+    pub(crate) fn leads(&self, group: GroupId, term: u64) -> bool {
         self.shard(group).led(term).is_some()
     }
 
     /// Whether this node leads `group` in any term.
-    pub(super) fn fires_for(&self, group: GroupId) -> bool {
+    pub(crate) fn fires_for(&self, group: GroupId) -> bool {
         self.shard(group).leading.is_some()
     }
 
     /// This node is not sure that it leads `group`, though the term goes on: nothing more is handed over or begins until
-    /// [`Ledger::resume`]. Returns what ends by an error when it goes on or the term is over; `None` when the term is over
+    /// [`LeaderState::resume`]. Returns what ends by an error when it goes on or the term is over; `None` when the term is over
     /// already, or the node stops and nobody would go on.
-    pub(super) fn suspend(&self, group: GroupId, term: u64) -> Option<watch::Receiver<()>> {
+    pub(crate) fn suspend(&self, group: GroupId, term: u64) -> Option<watch::Receiver<()>> {
         let mut shard = self.shard(group);
         // Under the lock: if it stops from here on, it looks at this shard afterwards.
         if self.sleep.is_stopped() {
@@ -634,12 +635,12 @@ impl Ledger {
         Some(goes_on)
     }
 
-    pub(super) fn is_suspended(&self, group: GroupId, term: u64) -> bool {
+    pub(crate) fn is_suspended(&self, group: GroupId, term: u64) -> bool {
         self.shard(group).led(term).is_some_and(|leading| leading.suspended.is_some())
     }
 
     /// This node is sure again that it leads `group` in `term`: it goes on where it was.
-    pub(super) fn resume(&self, group: GroupId, term: u64) {
+    pub(crate) fn resume(&self, group: GroupId, term: u64) {
         let mut shard = self.shard(group);
         let Some(leading) = shard.led(term) else { return };
         if leading.suspended.take().is_some() {
@@ -652,7 +653,7 @@ impl Ledger {
 
     /// What was handed over, in this order, has not begun and is not to begin now. It comes first when leading goes on, and
     /// is looked up again then.
-    pub(super) fn take_back(&self, group: GroupId, term: u64, due: &[(InstantMs, TaskId)]) {
+    pub(crate) fn take_back(&self, group: GroupId, term: u64, due: &[(InstantMs, TaskId)]) {
         let mut shard = self.shard(group);
         let Some((leading, held)) = shard.led_and_held(term) else { return };
         for (due_ms, id) in due.iter().rev() {
@@ -669,7 +670,7 @@ impl Ledger {
 
     /// One turn of the driver: hands over what is due and armed. `arm` asks for a higher watermark in a term; it must not
     /// block.
-    pub(super) fn turn(&self, arm: &dyn Fn(GroupId, u64, InstantMs)) -> Turn {
+    pub(crate) fn turn(&self, arm: &dyn Fn(GroupId, u64, InstantMs)) -> Turn {
         if self.sleep.is_stopped() {
             return Turn::Stop;
         }
@@ -729,7 +730,7 @@ impl Ledger {
     }
 
     /// Sleeps until the next turn is due.
-    pub(super) fn sleep(&self) {
+    pub(crate) fn sleep(&self) {
         let Sleep { until_ms: until, falling_asleep, thread, .. } = &self.sleep;
         while !self.sleep.is_stopped() {
             let until_ms = until.load(Ordering::SeqCst);
@@ -751,7 +752,7 @@ impl Ledger {
     }
 
     /// The same, for a driver without a thread.
-    pub(super) async fn slept(&self) {
+    pub(crate) async fn slept(&self) {
         loop {
             if self.sleep.is_stopped() {
                 return;
@@ -776,7 +777,7 @@ impl Ledger {
     }
 
     /// The watermark was not raised; the next turn asks again.
-    pub(super) fn arm_failed(&self, group: GroupId, term: u64) {
+    pub(crate) fn arm_failed(&self, group: GroupId, term: u64) {
         if let Some(leading) = self.shard(group).led(term) {
             leading.arming = false;
             self.sleep.wake_at(0);
@@ -784,7 +785,7 @@ impl Ledger {
     }
 
     /// The dispatcher is about to look these up.
-    pub(super) fn mark_read(&self, group: GroupId, term: u64, due: &[(InstantMs, TaskId)]) {
+    pub(crate) fn mark_read(&self, group: GroupId, term: u64, due: &[(InstantMs, TaskId)]) {
         let mut shard = self.shard(group);
         let Some(leading) = shard.led(term) else { return };
         for (_, id) in due {
@@ -794,9 +795,9 @@ impl Ledger {
         }
     }
 
-    /// Takes the rows that are kept of these tasks; the others are about to be read. `may_wait`: [`Ledger::keep_row`] may follow, until
+    /// Takes the rows that are kept of these tasks; the others are about to be read. `may_wait`: [`LeaderState::keep_row`] may follow, until
     /// the next such call. Only the shard's own dispatcher says so.
-    pub(super) fn take_rows(&self, group: GroupId, term: u64, due: &DueIds, may_wait: bool) -> Vec<Option<Vec<u8>>> {
+    pub(crate) fn take_rows(&self, group: GroupId, term: u64, due: &DueIds, may_wait: bool) -> Vec<Option<Vec<u8>>> {
         let mut shard = self.shard(group);
         let Some((leading, held)) = shard.led_and_held(term) else { return vec![None; due.len()] };
         if may_wait {
@@ -806,14 +807,14 @@ impl Ledger {
     }
 
     /// Keeps the row of a task that has to wait, if there is room and it cannot have changed since it was read.
-    pub(super) fn keep_row(&self, group: GroupId, term: u64, id: TaskId, row: Vec<u8>) {
+    pub(crate) fn keep_row(&self, group: GroupId, term: u64, id: TaskId, row: Vec<u8>) {
         if let Some(leading) = self.shard(group).led(term) {
             leading.rows.keep(id, row, KEPT_BYTES_MAX / self.led.load(Ordering::Relaxed).max(1));
         }
     }
 
     /// The attempt that is about to go out, and its fence: the place among the deliveries of this term. `None`: it must not.
-    pub(super) fn begin(&self, group: GroupId, term: u64, id: TaskId, occurrence: u64, attempt: u32) -> Option<Fence> {
+    pub(crate) fn begin(&self, group: GroupId, term: u64, id: TaskId, occurrence: u64, attempt: u32) -> Option<Fence> {
         let mut shard = self.shard(group);
         let leading = shard.led(term)?;
         if leading.resting.is_some() || leading.suspended.is_some() || !leading.slots.contains(id.slot()) {
@@ -830,7 +831,7 @@ impl Ledger {
 
     /// Takes an attempt that has begun, and becomes a job, out of those in flight. The token is cancelled when its outcome is no longer wanted
     /// from this node: the task has ended, its slot has left, the term is over, or the node stops. `None`: that is so already.
-    pub(super) fn set_aside(&self, group: GroupId, term: u64, out: OutAttempt) -> Option<CancellationToken> {
+    pub(crate) fn set_aside(&self, group: GroupId, term: u64, out: OutAttempt) -> Option<CancellationToken> {
         let mut shard = self.shard(group);
         let leading = shard.led(term).filter(|leading| leading.in_flight.get(&out.id) == Some(&Stage::of(out)))?;
         let abandoned = self.stopping.child_token();
@@ -842,12 +843,12 @@ impl Ledger {
     }
 
     /// Whether an earlier leader, or another shard, may have dispatched what was due at this instant; also when the term is over.
-    pub(super) fn was_armed_before(&self, group: GroupId, term: u64, due_ms: InstantMs) -> bool {
+    pub(crate) fn was_armed_before(&self, group: GroupId, term: u64, due_ms: InstantMs) -> bool {
         self.shard(group).led(term).is_none_or(|leading| due_ms <= leading.armed_before_ms)
     }
 
     /// What was handed over turned out not to be due: it was settled or removed meanwhile, or is due later.
-    pub(super) fn put_back(&self, group: GroupId, term: u64, id: TaskId) -> Result<(), StoreError> {
+    pub(crate) fn put_back(&self, group: GroupId, term: u64, id: TaskId) -> Result<(), StoreError> {
         {
             let mut shard = self.shard(group);
             let Some(leading) = shard.led(term) else { return Ok(()) };
@@ -867,7 +868,7 @@ impl Ledger {
     fn wait_in_wheel(&self, group: GroupId, term: u64, id: TaskId) -> Result<(), StoreError> {
         // Read only now: whoever resumed it before left it to us, whoever moves it from now on puts it into the wheel, where it
         // stays as it is.
-        let Some((task, cursor)) = shard::read_task(&self.store, group, id)? else { return Ok(()) };
+        let Some((task, cursor)) = boomerang_shard::read_task(&self.store, group, id)? else { return Ok(()) };
         let mut shard = self.shard(group);
         let Some((leading, held)) = shard.led_and_held(term) else { return Ok(()) };
         if is_before(cursor.due_ms, id, leading.horizon)
@@ -883,7 +884,7 @@ impl Ledger {
     }
 
     /// What is out now, so that the next leader need not deliver it.
-    pub(super) fn out(&self, group: GroupId, term: u64) -> Vec<OutAttempt> {
+    pub(crate) fn out(&self, group: GroupId, term: u64) -> Vec<OutAttempt> {
         let mut shard = self.shard(group);
         let Some(leading) = shard.led(term) else { return Vec::new() };
         let in_flight = leading.in_flight.iter();
@@ -900,7 +901,7 @@ impl Ledger {
 
     /// These are about to be named in the log, so the next leader is to be told how they end: even if the term is over before
     /// this node has applied that entry.
-    pub(super) fn will_tell(&self, group: GroupId, term: u64, named: &StillOut) {
+    pub(crate) fn will_tell(&self, group: GroupId, term: u64, named: &StillOut) {
         let mut shard = self.shard(group);
         for out in &named.attempts {
             if shard.led(term).is_some_and(|leading| leading.in_flight.get(&out.id) == Some(&Stage::of(*out))) {
@@ -910,18 +911,18 @@ impl Ledger {
     }
 
     /// For how long whoever leads the shard now waits to be told how this attempt ended; `None` when it does not.
-    pub(super) fn awaited_for(&self, group: GroupId, out: OutAttempt) -> Option<Duration> {
+    pub(crate) fn awaited_for(&self, group: GroupId, out: OutAttempt) -> Option<Duration> {
         let (known, until_ms) = *self.shard(group).awaited.get(&out.id)?;
         (known == out).then(|| self.clock.until(until_ms)).filter(|left| !left.is_zero())
     }
 
     /// When the first of those has been waited for long enough that somebody else has sent.
-    pub(super) fn waits_until(&self, group: GroupId, term: u64) -> Option<InstantMs> {
+    pub(crate) fn waits_until(&self, group: GroupId, term: u64) -> Option<InstantMs> {
         self.shard(group).led(term)?.awaits.values().map(|(_, until_ms)| *until_ms).min()
     }
 
     /// Nobody has told how some of those ended: they are delivered again.
-    pub(super) fn wait_no_more(&self, group: GroupId, term: u64) -> Result<(), StoreError> {
+    pub(crate) fn wait_no_more(&self, group: GroupId, term: u64) -> Result<(), StoreError> {
         let now_ms = self.clock.now_ms();
         let mut untold = Vec::new();
         {
@@ -944,7 +945,7 @@ impl Ledger {
     }
 
     /// What was handed over waits for its destination, and takes no room among what is in flight.
-    pub(super) fn wait(&self, group: GroupId, term: u64, id: TaskId) {
+    pub(crate) fn wait(&self, group: GroupId, term: u64, id: TaskId) {
         let mut shard = self.shard(group);
         let Some(leading) = shard.led(term) else { return };
         // Its turn may have come before we got here.
@@ -958,7 +959,7 @@ impl Ledger {
 
     /// The wait of these, which are of one shard, is over. Returns those that are still waited for; they are in flight
     /// from now on.
-    pub(super) fn end_wait(&self, tickets: &[Ticket]) -> DueIds {
+    pub(crate) fn end_wait(&self, tickets: &[Ticket]) -> DueIds {
         let Some(Ticket { group, .. }) = tickets.first() else { return DueIds::new() };
         let mut shard = self.shard(*group);
         let over = tickets.iter().filter(|ticket| self.wait_is_over(&mut shard, ticket));
@@ -1013,7 +1014,7 @@ impl Ledger {
 
     /// Nothing more of `group` is handed over in `term`. Returns who is told when nothing is out any more; `None` when
     /// that is so already, or the term is over.
-    pub(super) fn rest(&self, group: GroupId, term: u64) -> Option<Arc<Notify>> {
+    pub(crate) fn rest(&self, group: GroupId, term: u64) -> Option<Arc<Notify>> {
         let mut shard = self.shard(group);
         let leading = shard.led(term)?;
         let resting = leading.resting.get_or_insert_default().clone();
@@ -1022,7 +1023,7 @@ impl Ledger {
 
     /// Nothing more is dispatched in `term` that lies in `slots`, which are about to be given away. Returns who hears when
     /// something has come back, until the term is over; `None` when it is.
-    pub(super) fn keep_back(&self, group: GroupId, term: u64, slots: &SlotSet) -> Option<watch::Receiver<()>> {
+    pub(crate) fn keep_back(&self, group: GroupId, term: u64, slots: &SlotSet) -> Option<watch::Receiver<()>> {
         let mut shard = self.shard(group);
         let leading = shard.led(term)?;
         let mut left = (*leading.slots).clone();
@@ -1032,13 +1033,13 @@ impl Ledger {
     }
 
     /// Whether anything is out that lies in `slots`.
-    pub(super) fn is_out_of(&self, group: GroupId, term: u64, slots: &SlotSet) -> bool {
+    pub(crate) fn is_out_of(&self, group: GroupId, term: u64, slots: &SlotSet) -> bool {
         let mut shard = self.shard(group);
         shard.led(term).is_some_and(|leading| leading.in_flight.keys().any(|id| slots.contains(id.slot())))
     }
 
     /// What the shard still owns is dispatched again.
-    pub(super) fn keep_back_no_more(&self, group: GroupId, term: u64) {
+    pub(crate) fn keep_back_no_more(&self, group: GroupId, term: u64) {
         if let Some(leading) = self.shard(group).led(term)
             && leading.slots != leading.owned.slots
         {
@@ -1048,7 +1049,7 @@ impl Ledger {
     }
 
     /// Nothing is dispatched from now on, and nobody looks when leading goes on: those who wait for it try by themselves.
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.sleep.stopped.store(true, Ordering::SeqCst);
         self.stopping.cancel();
         for shard in self.shards().iter().filter_map(OnceLock::get) {
@@ -1063,28 +1064,28 @@ impl Ledger {
     }
 
     /// How much a client has of the dead letters that are kept of it, in percent, at most.
-    pub(super) fn set_fullest_letters(&self, group: GroupId, percent: u64) {
+    pub(crate) fn set_fullest_letters(&self, group: GroupId, percent: u64) {
         if let Some(leading) = &mut self.shard(group).leading {
             leading.letters_fullest = percent;
         }
     }
 
     /// How old the oldest dead letter is, in percent of the age up to which they are kept.
-    pub(super) fn set_oldest_letter(&self, group: GroupId, percent: u64) {
+    pub(crate) fn set_oldest_letter(&self, group: GroupId, percent: u64) {
         if let Some(leading) = &mut self.shard(group).leading {
             leading.letter_oldest = percent;
         }
     }
 
     /// How many tasks of a client have ended in this hour, of those that are recorded, in percent, at most.
-    pub(super) fn set_fullest_history(&self, group: GroupId, percent: u64) {
+    pub(crate) fn set_fullest_history(&self, group: GroupId, percent: u64) {
         if let Some(leading) = &mut self.shard(group).leading {
             leading.history_fullest = percent;
         }
     }
 
     /// Whether the shard has this slot, and dispatches what lies in it.
-    pub(super) fn has_slot(&self, group: GroupId, term: u64, slot: Slot) -> bool {
+    pub(crate) fn has_slot(&self, group: GroupId, term: u64, slot: Slot) -> bool {
         self.shard(group).led(term).is_some_and(|leading| leading.slots.contains(slot))
     }
 
@@ -1138,7 +1139,7 @@ pub struct Counts {
     pub history_fullest: u64,
 }
 
-impl Observer for Ledger {
+impl Observer for LeaderState {
     fn applied(&self, group: GroupId, meta: &ShardMetaRow, effects: &[Effect]) {
         let mut shard = self.shard(group);
         shard.meta = Some(*meta);
@@ -1177,7 +1178,7 @@ impl Observer for Ledger {
         let mut settled = 0;
         for effect in effects {
             if let Effect::Owns { slots, fence_base, armed_ms } = effect {
-                leading.rows = KeptRows::default();
+                leading.rows = RowCache::default();
                 leading.slots = slots.clone();
                 leading.owned = Owned { slots: slots.clone(), fence_base: *fence_base };
                 match armed_ms {
@@ -1248,7 +1249,7 @@ impl Observer for Ledger {
     }
 }
 
-impl Dispatches for Ledger {
+impl Dispatches for LeaderState {
     fn hold(&self, group: GroupId, term: u64, id: TaskId) -> Claim {
         let ignored = Fault::IgnoreWatermark.is_on();
         let known = {
@@ -1275,7 +1276,7 @@ impl Dispatches for Ledger {
             }
         };
         // Only this node's own tasks are read, which are applied here; a storage error shows itself to `apply` as well.
-        let cursor = match shard::read_task(&self.store, group, id) {
+        let cursor = match boomerang_shard::read_task(&self.store, group, id) {
             Ok(Some((_, cursor))) => cursor,
             Ok(None) => return Claim::NotDispatched,
             Err(error) => {
@@ -1292,7 +1293,7 @@ impl Dispatches for Ledger {
 
     fn release(&self, group: GroupId, term: u64, id: TaskId) {
         // The state, not the ledger, says when it is due: it may not have been in the wheel, or have moved.
-        let due = match shard::read_task(&self.store, group, id) {
+        let due = match boomerang_shard::read_task(&self.store, group, id) {
             Ok(found) => found.map(|(task, cursor)| (cursor.due_ms, Timer::new(id, task.owner.client))),
             Err(error) => {
                 tracing::error!(%error, "cannot read a task");
@@ -1321,7 +1322,7 @@ impl Dispatches for Ledger {
     }
 }
 
-impl Waiters for Ledger {
+impl Waiters for LeaderState {
     fn go(&self, admitted: Vec<(Ticket, Permit)>) {
         let mut turns: BTreeMap<GroupId, Vec<(Ticket, Permit)>> = BTreeMap::new();
         for (ticket, permit) in admitted {

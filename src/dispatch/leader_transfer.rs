@@ -13,16 +13,16 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_raft::types::Command;
+use boomerang_raft::{Group, LEASE, ReplicaId};
+use boomerang_schema::format::Format;
+use boomerang_shard::{Batch, Request, StillOut};
+use boomerang_task::{GroupId, SlotSet};
 use openraft::ServerState;
 use openraft::rt::WatchReceiver as _;
 use tokio::time::{sleep, timeout};
 
-use super::Ledger;
-use crate::raft::types::Command;
-use crate::raft::{Group, LEASE, ReplicaId};
-use crate::shard::{Batch, Request, StillOut};
-use crate::store::format::Format;
-use crate::task::{GroupId, SlotSet};
+use crate::LeaderState;
 
 /// Whoever is due meanwhile waits for it.
 const SETTLE_WITHIN: Duration = Duration::from_millis(150);
@@ -37,7 +37,7 @@ const COME_BACK_WITHIN: Duration = Duration::from_secs(3);
 const TRANSFER_WITHIN: Duration = LEASE.saturating_mul(3);
 
 #[derive(Debug, thiserror::Error)]
-pub enum HandOverError {
+pub enum LeaderTransferError {
     #[error("this node does not lead {0}")]
     NotLeader(GroupId),
     #[error("nobody else has stored enough to lead {0}")]
@@ -52,14 +52,14 @@ pub enum HandOverError {
 /// `None`, and `work` is not done, unless this node fires for the shard in `term`. A new leader can propose a moment before it
 /// begins to fire, and would then send what is overdue in `slots` while they leave.
 pub async fn without<T>(
-    ledger: &Ledger,
+    ledger: &LeaderState,
     group: GroupId,
     term: u64,
     slots: &SlotSet,
     work: impl Future<Output = T>,
 ) -> Option<T> {
     /// Also when whoever asked for it waits no more.
-    struct KeptBack<'a>(&'a Ledger, GroupId, u64);
+    struct KeptBack<'a>(&'a LeaderState, GroupId, u64);
     impl Drop for KeptBack<'_> {
         fn drop(&mut self) {
             self.0.keep_back_no_more(self.1, self.2);
@@ -73,8 +73,8 @@ pub async fn without<T>(
 }
 
 /// Returns when `write` has stored an entry that names what is out, or nothing is out any more.
-pub(super) async fn name_what_is_out<T, E: Display, F: Future<Output = Result<T, E>>>(
-    ledger: &Ledger,
+pub(crate) async fn name_what_is_out<T, E: Display, F: Future<Output = Result<T, E>>>(
+    ledger: &LeaderState,
     group: GroupId,
     term: u64,
     write: impl Fn(Command) -> F,
@@ -97,17 +97,17 @@ pub(super) async fn name_what_is_out<T, E: Display, F: Future<Output = Result<T,
 }
 
 /// Returns when another replica leads `group`: `to`, or whoever is best prepared and not on an `unfit` node. After
-/// [`HandOverError::NotTaken`] this one does not lead in its term either.
+/// [`LeaderTransferError::NotTaken`] this one does not lead in its term either.
 pub async fn hand_over(
-    ledger: &Arc<Ledger>,
+    ledger: &Arc<LeaderState>,
     group: &Group,
     to: Option<ReplicaId>,
     unfit: &BTreeSet<u64>,
-) -> Result<(), HandOverError> {
-    let term = group.leads(Duration::ZERO).ok_or(HandOverError::NotLeader(group.id))?;
+) -> Result<(), LeaderTransferError> {
+    let term = group.leads(Duration::ZERO).ok_or(LeaderTransferError::NotLeader(group.id))?;
     // Rather to one that will not keep it than to nobody.
     let heir = || group.best_heir(unfit).or_else(|| group.best_heir(&BTreeSet::new()));
-    let to = to.or_else(heir).ok_or(HandOverError::NobodyReady(group.id))?;
+    let to = to.or_else(heir).ok_or(LeaderTransferError::NobodyReady(group.id))?;
     if let Some(idle) = ledger.rest(group.id, term)
         && timeout(SETTLE_WITHIN, idle.notified()).await.is_err()
     {
@@ -117,7 +117,7 @@ pub async fn hand_over(
         }
     }
     let mut server = group.raft.server_metrics();
-    let not_taken = || HandOverError::NotTaken { group: group.id, to };
+    let not_taken = || LeaderTransferError::NotTaken { group: group.id, to };
     let taken = async {
         group.transfer(term, to).await.map_err(|_| not_taken())?;
         loop {

@@ -15,7 +15,7 @@
 //! be sure, and the term goes on, all of this stands still and stays: within a term no attempt leaves twice.
 //!
 //! None of these tasks ends before the node does. A panic in one of them would leave a leader that does nothing, so it is
-//! the node's end ([`Alarm`](crate::raft::groups::Alarm)).
+//! the node's end ([`Alarm`](boomerang_raft::groups::Alarm)).
 //!
 //! - [`ledger`]: what this node knows as leader, shard by shard; it hears what is applied. [`held`]: what is held back
 //! - [`ids`]: tables by task id; [`rows`]: what was read of tasks that wait for their destination
@@ -28,52 +28,50 @@
 //! - [`review`]: plans of timetables, when zones or date lists have changed
 //! - [`hand_over`]: when another replica is to lead; [`flags`]: its settings
 
-mod answers;
+mod calendar_review;
 pub mod dead_letters;
-mod dispatch;
+pub mod disk;
+mod dispatcher;
 mod driver;
+mod fair_queue;
 pub mod flags;
-mod forget;
-pub mod hand_over;
 mod held;
 mod history;
 mod ids;
-mod ledger;
-mod lines;
-#[cfg(test)]
-mod panics;
-#[cfg(test)]
-mod races;
-mod review;
-mod rows;
-pub mod runs;
+mod leader_state;
+pub mod leader_transfer;
+pub mod propose;
+mod retention;
+mod row_cache;
+mod settle_replies;
 mod steps;
 #[cfg(test)]
 mod tests;
 mod window;
+pub mod workflows;
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::clock::Clock;
+use boomerang_base::metrics::Metrics;
+use boomerang_callback::Callbacks;
+use boomerang_raft::Groups;
+use boomerang_schema::keys::HISTORY_BUCKET_MS;
+use boomerang_shard::Settle;
+use boomerang_store::Store;
+use boomerang_store::space::DiskSpace;
+use boomerang_task::GroupId;
+use boomerang_wheel::WheelConfig;
 use dead_letters::{AuditNotes, DeadLettersKept};
 use driver::Driver;
 use futures::future::BoxFuture;
-pub use ledger::Ledger;
-
-use crate::callback::Callbacks;
-use crate::clock::Clock;
-use crate::metrics::Metrics;
-use crate::propose::Proposer;
-use crate::raft::Groups;
-use crate::shard::Settle;
-use crate::store::Store;
-use crate::store::keys::HISTORY_BUCKET_MS;
-use crate::store::space::DiskSpace;
-use crate::task::GroupId;
-use crate::wheel::WheelConfig;
+pub use leader_state::LeaderState;
 use tokio::runtime::Handle;
 use tokio_util::task::TaskTracker;
+
+use crate::propose::Proposer;
 
 /// How long it is kept what became of occurrences, unless somebody wants it otherwise.
 const HISTORY_MS: u64 = 24 * 3600 * 1000;
@@ -86,7 +84,7 @@ const BURST_RATE_PER_CORE: u64 = 2_000;
 
 /// How far ahead, how much and how fine.
 #[derive(Debug, Clone, Copy)]
-pub struct FiringSettings {
+pub struct DispatchSettings {
     pub wheel: WheelConfig,
     /// The `SCHED_FIFO` priority of the driver, 1 to 99; without one it is an ordinary thread.
     pub driver_priority: Option<u8>,
@@ -107,7 +105,7 @@ pub struct FiringSettings {
     pub letters: DeadLettersKept,
 }
 
-impl FiringSettings {
+impl DispatchSettings {
     /// Of a node whose data lies in `folder`.
     pub fn on_disk_of(mut self, folder: &Path) -> Self {
         // Some file systems say that they have no size.
@@ -121,7 +119,7 @@ impl FiringSettings {
     }
 }
 
-impl Default for FiringSettings {
+impl Default for DispatchSettings {
     fn default() -> Self {
         Self {
             wheel: WheelConfig::default(),
@@ -146,8 +144,8 @@ pub trait NextLeader: Send + Sync + 'static {
 }
 
 /// What the parts of this room share.
-pub struct FiringParts {
-    pub ledger: Arc<Ledger>,
+pub struct DispatchParts {
+    pub ledger: Arc<LeaderState>,
     pub clock: Arc<dyn Clock>,
     pub store: Store,
     pub groups: Groups,
@@ -166,22 +164,22 @@ pub struct FiringParts {
 }
 
 /// Runs until it is dropped: then nothing more is dispatched.
-pub struct Firing {
-    ledger: Arc<Ledger>,
+pub struct Dispatch {
+    ledger: Arc<LeaderState>,
     driver: Option<Driver>,
     deliveries: TaskTracker,
     followers: tokio::task::JoinSet<()>,
 }
 
-impl Firing {
-    pub fn start(parts: FiringParts) -> Self {
+impl Dispatch {
+    pub fn start(parts: DispatchParts) -> Self {
         parts.callbacks.set_waiters(parts.ledger.clone());
         let parts = Arc::new(parts);
         let mut followers = tokio::task::JoinSet::new();
         followers.spawn(window::follow_all(parts.clone()));
         let (ledger, deliveries) = (parts.ledger.clone(), parts.deliveries.clone());
         let alarm = parts.groups.alarm("the driver of the wheels");
-        let driver = Driver::start(ledger.clone(), dispatch::armer(parts), alarm);
+        let driver = Driver::start(ledger.clone(), dispatcher::armer(parts), alarm);
         Self { ledger, driver: Some(driver), deliveries, followers }
     }
 
@@ -201,7 +199,7 @@ impl Firing {
     }
 }
 
-impl Drop for Firing {
+impl Drop for Dispatch {
     fn drop(&mut self) {
         self.stop_dispatching();
     }

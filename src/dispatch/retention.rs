@@ -1,5 +1,5 @@
 //! Looks for what has been kept long enough, and asks for it to be removed: expired deduplication keys, senders of
-//! registrations that were not seen for long, old history, expired workflow runs, and what [`dead_letters`](super::dead_letters) finds. Has [`history`](super::history)
+//! registrations that were not seen for long, old history, expired workflow runs, and what [`dead_letters`](crate::dead_letters) finds. Has [`history`](crate::history)
 //! look along the way, which only tells.
 //!
 //! Finding is done here, from what is stored; whether each of them goes is decided by the state machine.
@@ -8,18 +8,20 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::FiringParts;
-use super::dead_letters::DeadLetterExpiry;
-use super::history::FullHistories;
-use crate::blocking;
+use boomerang_base::blocking;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{SenderRow, ShardMetaRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::{Forget, Look, Request};
+use boomerang_store::Store;
+use boomerang_task::{DedupHash, GroupId, InstantMs};
+
+use crate::DispatchParts;
+use crate::dead_letters::DeadLetterExpiry;
+use crate::history::FullHistories;
 use crate::propose::Ask;
-use crate::shard::{Forget, Look, Request};
-use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::{SenderRow, ShardMetaRow};
-use crate::store::{Store, StoreError, codec};
-use crate::task::{DedupHash, GroupId, InstantMs};
 
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 /// Removed by one request: rows of the index of expiries, each with the keys of one log entry.
@@ -34,7 +36,7 @@ const FIRST_FAR_MS: u64 = 10_000;
 const SENDER_KEPT_MS: u64 = 10 * 60_000;
 
 /// Runs as long as this node leads the shard.
-pub(super) async fn run(group: GroupId, parts: &Arc<FiringParts>) -> Result<Infallible, StoreError> {
+pub(crate) async fn run(group: GroupId, parts: &Arc<DispatchParts>) -> Result<Infallible, StoreError> {
     let mut from = Key::dedup_end_range(group, 0).0;
     let mut letters = DeadLetterExpiry::of(group, parts);
     let mut runs_from = None;
@@ -62,7 +64,7 @@ pub(super) async fn run(group: GroupId, parts: &Arc<FiringParts>) -> Result<Infa
             }
         };
         let more_letters = letters.look(parts).await?;
-        let more_runs = super::runs::forget_expired(group, parts, &mut runs_from).await?;
+        let more_runs = crate::workflows::forget_expired(group, parts, &mut runs_from).await?;
         told.look(parts)?;
         if let Some(look) = blocking::in_place(|| look_for_first(group, &parts.store, FIRST_FAR_MS))? {
             // Whoever reads the timeline walks over a little more until it is done.
@@ -75,7 +77,7 @@ pub(super) async fn run(group: GroupId, parts: &Arc<FiringParts>) -> Result<Infa
 }
 
 /// `None` when the timeline begins where it is said to, or later by less than `far_ms`.
-pub(super) fn look_for_first(group: GroupId, store: &Store, far_ms: u64) -> Result<Option<Look>, StoreError> {
+pub(crate) fn look_for_first(group: GroupId, store: &Store, far_ms: u64) -> Result<Option<Look>, StoreError> {
     // Before the look: what is scheduled after it is not forgotten.
     let meta: ShardMetaRow = get_row(store, &Key::shard_meta(group))?.unwrap_or_default();
     if store.formats().written() < Format::PAYLOADS_APART {
@@ -93,7 +95,7 @@ pub(super) fn look_for_first(group: GroupId, store: &Store, far_ms: u64) -> Resu
 }
 
 /// `from` is where the first key that may expire next is: what lies before it has been removed, and only slows a look.
-fn find(group: GroupId, parts: &FiringParts, from: &mut Key) -> Result<Option<Forget>, StoreError> {
+fn find(group: GroupId, parts: &DispatchParts, from: &mut Key) -> Result<Option<Forget>, StoreError> {
     let now_ms = parts.clock.now_ms();
     let (_, until) = Key::dedup_end_range(group, now_ms);
     let mut dedup = Vec::new();
@@ -126,7 +128,7 @@ fn find(group: GroupId, parts: &FiringParts, from: &mut Key) -> Result<Option<Fo
 }
 
 /// Those that were seen last before then. There are as many in all as clients that have registered since.
-fn find_senders(group: GroupId, parts: &FiringParts, before_ms: u64) -> Result<Vec<(DedupHash, u64)>, StoreError> {
+fn find_senders(group: GroupId, parts: &DispatchParts, before_ms: u64) -> Result<Vec<(DedupHash, u64)>, StoreError> {
     let (mut from, until) = Key::sender_range(group);
     let mut senders = Vec::new();
     loop {

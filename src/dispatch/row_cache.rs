@@ -3,31 +3,32 @@
 //! A row is kept only if its task was watched from before it was read. Whatever may change a task ends both the watch and the keeping:
 //! that it is held back, that `apply` tells of it, or that slots move. Tasks that can change in other ways are not [`is_keepable`].
 
-use super::ids::{IdMap, IdSet};
-use crate::store::rows::TaskRow;
-use crate::task::TaskId;
+use boomerang_schema::rows::TaskRow;
+use boomerang_task::TaskId;
+
+use crate::ids::{IdMap, IdSet};
 
 /// Bytes for the rows of all led shards, in equal parts: some 60,000 tasks with payloads of 100 bytes. Further ones are read again.
-pub(super) const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub(crate) const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// About the bytes that a row's place in the table takes.
 const ENTRY_BYTES: usize = 96;
 
 /// Whether the row of a task without a cursor may be kept. A schedule is replaced without the ledger hearing of it, and so is a
 /// cursor marked when time is set back, which matters only to what recurs.
-pub(super) fn is_keepable(task: &TaskRow) -> bool {
+pub(crate) fn is_keepable(task: &TaskRow) -> bool {
     task.schedule.is_none() && task.recurrence.is_none() && task.timed().is_none()
 }
 
 /// The rows of one shard in one term, as they are stored.
 #[derive(Default)]
-pub(super) struct KeptRows {
+pub(crate) struct RowCache {
     /// The unchanged tasks of the dispatcher's latest batch.
     watched: IdSet,
     rows: IdMap<Vec<u8>>,
     bytes: usize,
 }
 
-impl KeptRows {
+impl RowCache {
     /// Watches these tasks, and no others.
     pub fn watch(&mut self, ids: impl Iterator<Item = TaskId>) {
         self.watched.clear();
@@ -58,13 +59,14 @@ impl KeptRows {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::Slot;
+
     use super::*;
-    use crate::task::Slot;
 
     #[test]
     fn a_row_is_kept_only_if_it_is_unchanged_and_fits() {
         let ids = [0, 1, 2, 3].map(|n| TaskId::new(0, Slot(0), n));
-        let mut kept = KeptRows::default();
+        let mut kept = RowCache::default();
         kept.watch(ids.into_iter());
         kept.forget(ids[0]);
         for id in ids {

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use boomerang_shard::Reply;
+use boomerang_task::locks::Mutex;
 use tokio::sync::oneshot;
 
 use crate::propose::{Answer, Refused};
-use crate::shard::Reply;
-use crate::task::locks::Mutex;
 
 /// For each settle, why it was not stored; `None` if it was.
 type Refusals = Vec<Option<Refused>>;
@@ -26,7 +26,7 @@ impl Drop for Gathered {
 }
 
 /// An answer for each of `count` settles, and what they come to. One that is dropped uncalled counts as [`Refused::Stopping`].
-pub(super) fn gather(count: usize) -> (Vec<Answer>, impl Future<Output = Refusals>) {
+pub(crate) fn gather(count: usize) -> (Vec<Answer>, impl Future<Output = Refusals>) {
     let (done, refusals) = oneshot::channel();
     let gathered = Arc::new(Gathered { refusals: Mutex::new(vec![Some(Refused::Stopping); count]), done: Some(done) });
     let answer = |index: usize| -> Answer {

@@ -15,30 +15,30 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-
-use super::ledger::{DueIds, Handed, Ledger};
-use super::lines::Timer;
-use super::rows::is_keepable;
-use crate::blocking;
-use crate::callback::{Callbacks, DestinationName, JobOrigin, Permit, StepOrigin, Ticket};
-use crate::clock::Clock;
-use crate::events::{Details, Events, Subject, What};
-use crate::metrics::Metrics;
-use crate::propose::Ask;
-use crate::propose::planner::Standing;
-use crate::shard::{self, CatchUp, Request, Settle};
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::{ClientRow, CursorRow, Payload, PolicyRow, Role, TaskRow};
-use crate::store::run_rows::{Duty, StepDuty};
-use crate::store::timetable_rows::Timed;
-use crate::store::{Store, codec};
-use crate::task::{
+use boomerang_base::blocking;
+use boomerang_base::clock::Clock;
+use boomerang_base::events::{Details, Events, Subject, What};
+use boomerang_base::metrics::Metrics;
+use boomerang_callback::{Callbacks, DestinationName, JobOrigin, Permit, StepOrigin, Ticket};
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::schedules::Timed;
+use boomerang_schema::rows::workflows::{Duty, StepDuty};
+use boomerang_schema::rows::{ClientRow, CursorRow, Payload, PolicyRow, Role, TaskRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::{CatchUp, Request, Settle};
+use boomerang_store::Store;
+use boomerang_task::{
     DeadLetterNotice, Delivery, Failure, FailureClass, Fence, GroupId, InstantMs, Outcome, Owner, Policy, PolicyId,
     TaskId,
 };
+use bytes::Bytes;
+
+use crate::fair_queue::Timer;
+use crate::leader_state::{DueIds, Handed, LeaderState};
+use crate::propose::Ask;
+use crate::propose::planner::Standing;
+use crate::row_cache::is_keepable;
 
 /// The wait of so many tasks ends in one step, under one lock.
 const WAITS_AT_ONCE: usize = 1_024;
@@ -51,7 +51,7 @@ const POLICIES_MAX: usize = 1_024;
 const NOWHERE: &str = "nobody has said where it goes: its client is registered without a callback";
 
 /// Of one shard, in one term.
-pub(super) struct Dispatcher {
+pub(crate) struct Dispatcher {
     pub group: GroupId,
     pub term: u64,
     with: Means,
@@ -61,8 +61,8 @@ pub(super) struct Dispatcher {
 }
 
 /// What steps are done with.
-pub(super) struct Means {
-    pub ledger: Arc<Ledger>,
+pub(crate) struct Means {
+    pub ledger: Arc<LeaderState>,
     pub clock: Arc<dyn Clock>,
     pub store: Store,
     pub callbacks: Callbacks,
@@ -70,7 +70,7 @@ pub(super) struct Means {
 }
 
 /// One step.
-pub(super) enum Work {
+pub(crate) enum Work {
     /// The ledger is told that these are about to be looked up.
     MarkRead(DueIds, Vec<How>),
     Read(DueIds, Vec<How>),
@@ -92,7 +92,7 @@ pub(super) enum Work {
 }
 
 /// How a task comes to be looked up.
-pub(super) enum How {
+pub(crate) enum How {
     Due,
     /// It waited for its destination, and has a place there now.
     Admitted(Permit),
@@ -101,14 +101,14 @@ pub(super) enum How {
 }
 
 /// Why attempts fail without being sent, and which: those that still go to this destination.
-pub(super) struct Down {
+pub(crate) struct Down {
     pub failure: Failure,
     pub destination: DestinationName,
 }
 
 /// A task whose time has come, as it stands.
 #[derive(Clone)]
-pub(super) struct Ready {
+pub(crate) struct Ready {
     pub id: TaskId,
     /// The instant that was handed over.
     pub due_ms: InstantMs,
@@ -120,7 +120,7 @@ pub(super) struct Ready {
 }
 
 /// What comes of a step, for whoever can wait for what follows.
-pub(super) enum Done {
+pub(crate) enum Done {
     /// Nothing to wait for.
     Here,
     Leaves(Box<Departure>),
@@ -133,7 +133,7 @@ pub(super) enum Done {
 }
 
 /// An attempt on its way to its receiver.
-pub(super) struct Departure {
+pub(crate) struct Departure {
     pub attempt: Attempt,
     pub delivery: Delivery,
     pub permit: Permit,
@@ -147,7 +147,7 @@ pub(super) struct Departure {
 }
 
 /// Whom the events of an attempt are about.
-pub(super) struct EventsOfAttempt {
+pub(crate) struct EventsOfAttempt {
     owner: Owner,
     /// `None` when there was no room to say it.
     subject: Option<Subject>,
@@ -170,7 +170,7 @@ impl EventsOfAttempt {
             return None;
         }
         let CursorRow { occurrence, attempt, .. } = *at;
-        let (shown, shown_occurrence) = shard::shown_as(id, task, occurrence);
+        let (shown, shown_occurrence) = boomerang_shard::shown_as(id, task, occurrence);
         let subject = || Subject::new(shown, task.owner, &task.client, task.tags.as_ref());
         Some(Self {
             owner: task.owner,
@@ -178,7 +178,7 @@ impl EventsOfAttempt {
             details: Details {
                 occurrence: shown_occurrence,
                 attempt,
-                due_ms: shard::shown_due(task, at),
+                due_ms: boomerang_shard::shown_due(task, at),
                 ..Details::default()
             },
             is_last: attempt >= policy.retry.attempts_max,
@@ -198,7 +198,7 @@ impl EventsOfAttempt {
 
 /// What is settled when it is over.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Attempt {
+pub(crate) struct Attempt {
     pub id: TaskId,
     pub occurrence: u64,
     pub attempt: u32,
@@ -207,7 +207,7 @@ pub(super) struct Attempt {
 
 /// How a task goes on in the state instead of being delivered.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Move {
+pub(crate) enum Move {
     Wake(TaskId),
     CatchUp(CatchUp),
     Detach { id: TaskId, occurrence: u64 },
@@ -346,7 +346,7 @@ impl Dispatcher {
                 // An occurrence whose job may be running was not missed: the next one must not start beside it.
                 let may_have_job =
                     callback.is_long() && !overlaps && ledger.was_armed_before(group, term, at.armed_by_ms());
-                if !may_have_job && shard::must_catch_up(task, at, now_ms) {
+                if !may_have_job && boomerang_shard::must_catch_up(task, at, now_ms) {
                     return Ok(Some(Done::Moves(id, Move::CatchUp(CatchUp { id, occurrence }))));
                 }
                 if overlaps && at.attempt == 1 {
@@ -420,7 +420,7 @@ impl Dispatcher {
     /// How a task with a timetable moves on, if it does not leave.
     fn judge_timed(&self, ready: &Ready, now_ms: InstantMs) -> Option<Move> {
         let Ready { id, due_ms, ref task, ref at, .. } = *ready;
-        let timing = shard::timing_of(task, at).filter(|_| at.attempt == 1)?;
+        let timing = boomerang_shard::timing_of(task, at).filter(|_| at.attempt == 1)?;
         let (ledger, occurrence) = (&self.with.ledger, at.occurrence);
         // Its grace is to it what the interval is to other tasks.
         if timing.needs_plan(due_ms + now_ms.saturating_sub(due_ms) * PACED_PART_OF_INTERVAL) {
@@ -446,8 +446,8 @@ impl Dispatcher {
         let (group, store, id) = (self.group, &self.with.store, ready.id);
         let is_here = || self.with.ledger.has_slot(group, self.term, id.slot());
         let was_here = is_here();
-        let again = || Ok(shard::read_task(store, group, id)?.map(|(task, _)| task.payload));
-        match blocking::in_place(|| shard::with_payload(store, group, payload, |payload| payload, again)) {
+        let again = || Ok(boomerang_shard::read_task(store, group, id)?.map(|(task, _)| task.payload));
+        match blocking::in_place(|| boomerang_shard::with_payload(store, group, payload, |payload| payload, again)) {
             // Its rows come and go one after the other.
             Err(_) if !(was_here && is_here()) => Ok(None),
             read => Ok(read?.map(|(_, payload)| payload)),
@@ -464,7 +464,7 @@ impl Dispatcher {
         let late = Duration::from_micros(now_us.saturating_sub(due_ms * 1000));
         metrics.lateness.observe(late.as_secs_f64());
         metrics.dispatches.inc();
-        let (shown, shown_occurrence) = shard::shown_as(id, &task, occurrence);
+        let (shown, shown_occurrence) = boomerang_shard::shown_as(id, &task, occurrence);
         let now_ms = now_us / 1000;
         let told = EventsOfAttempt::about(id, &task, &at, &policy, now_ms, &metrics.events);
         if let Some(EventsOfAttempt { owner, subject, details, .. }) = &told {
@@ -498,7 +498,7 @@ impl Dispatcher {
         });
         let delivery = Delivery {
             task: shown,
-            due_ms: shard::shown_due(&task, &at),
+            due_ms: boomerang_shard::shown_due(&task, &at),
             client: task.client,
             name: task.tags.as_ref().and_then(|tags| tags.name().map(str::to_owned)),
             payload,
@@ -563,7 +563,7 @@ fn read(
         let row = (cursor.is_none() && is_keepable(&task)).then_some(row);
         let at: CursorRow = match cursor {
             Some(cursor) => codec::decode(&cursor)?,
-            None => shard::first_cursor(&task),
+            None => boomerang_shard::first_cursor(&task),
         };
         let policy = policies.get(store, group, task.policy)?.filter(|_| at.due_ms <= due_ms);
         let policy = match policy {
@@ -605,21 +605,21 @@ impl Policies {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_base::clock::ManualClock;
+    use boomerang_callback::{CallbackSettings, Carrier};
+    use boomerang_raft::Observer;
+    use boomerang_schema::format::Format;
+    use boomerang_schema::overlay::Write;
+    use boomerang_schema::rows::ShardMetaRow;
+    use boomerang_shard::Effect;
+    use boomerang_store::memory::MemoryDisk;
+    use boomerang_task::{Callback, Missed, Owner, Policy, Recurrence, Retry, Slot};
     use futures::FutureExt;
     use futures::future::{BoxFuture, pending};
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::callback::{CallbackSettings, Carrier};
-    use crate::clock::ManualClock;
-    use crate::firing::FiringSettings;
-    use crate::raft::Observer;
-    use crate::shard::Effect;
-    use crate::store::format::Format;
-    use crate::store::memory::MemoryDisk;
-    use crate::store::overlay::Write;
-    use crate::store::rows::ShardMetaRow;
-    use crate::task::{Callback, Missed, Owner, Policy, Recurrence, Retry, Slot};
+    use crate::DispatchSettings;
 
     const GROUP: GroupId = GroupId(1);
     const TERM: u64 = 3;
@@ -637,7 +637,7 @@ mod tests {
 
     /// A dispatcher of a shard that is led, with room for one attempt at its only destination.
     struct Bench {
-        ledger: Arc<Ledger>,
+        ledger: Arc<LeaderState>,
         store: Store,
         dispatcher: Dispatcher,
         handed: mpsc::UnboundedReceiver<Handed>,
@@ -651,7 +651,7 @@ mod tests {
         fn to(url: &str) -> Self {
             let store = MemoryDisk::default().open();
             let clock = Arc::new(ManualClock::at_ms(NOW_MS));
-            let ledger = Ledger::new(store.clone(), clock.clone(), FiringSettings::default(), 1);
+            let ledger = LeaderState::new(store.clone(), clock.clone(), DispatchSettings::default(), 1);
             let settings = CallbackSettings { connections_max: 1, in_flight_max: 1, ..CallbackSettings::default() };
             let callbacks = Callbacks::carried(settings, Arc::new(Silence));
             callbacks.set_waiters(ledger.clone());
@@ -695,7 +695,7 @@ mod tests {
             let meta = ShardMetaRow { armed_ms: InstantMs::MAX, ..ShardMetaRow::default() };
             let scheduled: Vec<Effect> = ids
                 .iter()
-                .map(|id| Effect::Scheduled { id: *id, due_ms: first_due_ms, client: crate::task::ClientNumber(0) })
+                .map(|id| Effect::Scheduled { id: *id, due_ms: first_due_ms, client: boomerang_task::ClientNumber(0) })
                 .collect();
             self.ledger.applied(GROUP, &meta, &scheduled);
             ids
@@ -733,7 +733,7 @@ mod tests {
             let Some(Done::Leaves(first)) = bench.dispatch().pop() else { panic!("there is room for one") };
             let waits = ids.into_iter().find(|id| *id != first.attempt.id).unwrap();
             // As a pause does it, which `apply` does not tell of.
-            let (_, at) = shard::read_task(&bench.store, GROUP, waits).unwrap().unwrap();
+            let (_, at) = boomerang_shard::read_task(&bench.store, GROUP, waits).unwrap().unwrap();
             let later = codec::encode(Format::NEWEST, &CursorRow { due_ms: NOW_MS + 1_000, ..at });
             bench.store.write_state([(Key::cursor(GROUP, waits), Write::Put(later))]).unwrap();
             if was_held {
@@ -784,7 +784,8 @@ mod tests {
         let Some(Done::Leaves(departure)) = bench.dispatch().pop() else { panic!("it was taken for missed") };
         assert_eq!(departure.job.as_ref().unwrap().key, format!("{id}/0/1"));
 
-        let abandoned = ledger.set_aside(GROUP, term, shard::OutAttempt { id, occurrence: 0, attempt: 1 }).unwrap();
+        let abandoned =
+            ledger.set_aside(GROUP, term, boomerang_shard::OutAttempt { id, occurrence: 0, attempt: 1 }).unwrap();
         ledger.release(GROUP, term, id);
         assert!(bench.dispatch().is_empty(), "it left twice in one term");
         assert!(ledger.rest(GROUP, term).is_none(), "a hand-over would wait for the job");

@@ -3,7 +3,7 @@
 //! The window may begin to fire when the state holds every entry of earlier terms: openraft's linearizable read waits
 //! for just that. Reading starts at the beginning of the timeline, so a new leader meets overdue tasks first.
 //!
-//! While the lease is not valid and the term goes on, nothing ends here: see [`super::dispatch`].
+//! While the lease is not valid and the term goes on, nothing ends here: see [`crate::dispatcher`].
 //!
 //! Reading runs beside `apply`. So the horizon is moved *before* the rows are read: a task that is scheduled meanwhile
 //! comes to the wheel by itself, or by the rows, or both ways, which is the same.
@@ -12,23 +12,23 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::ReadPolicy;
-use openraft::ServerState;
+use boomerang_base::blocking;
+use boomerang_base::events::What;
+use boomerang_faults::Fault;
+use boomerang_raft::Group;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{ShardMetaRow, TimelineRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_store::Store;
+use boomerang_task::{GroupId, InstantMs};
 use openraft::rt::WatchReceiver as _;
+use openraft::{ReadPolicy, ServerState};
 use tokio::task::JoinSet;
 
-use super::ledger::{Horizon, Ledger, News};
-use super::lines::Timer;
-use super::{FiringParts, dispatch, forget, review};
-use crate::blocking;
-use crate::events::What;
-use crate::raft::Group;
-use crate::sabotage::Fault;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::{ShardMetaRow, TimelineRow};
-use crate::store::{Store, StoreError, codec};
-use crate::task::{GroupId, InstantMs};
+use crate::fair_queue::Timer;
+use crate::leader_state::{Horizon, LeaderState, News};
+use crate::{DispatchParts, calendar_review, dispatcher, retention};
 
 /// Rows read and handed to the wheel at a time: the lock is held for well below a millisecond.
 const ROWS_PER_CHUNK: usize = 2_048;
@@ -39,7 +39,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const LATE: Duration = Duration::from_secs(20);
 
 /// Follows each group that this node holds, or will hold, as long as the node dispatches.
-pub(super) async fn follow_all(parts: Arc<FiringParts>) {
+pub(crate) async fn follow_all(parts: Arc<DispatchParts>) {
     let _alarm = parts.groups.alarm("who looks for new shards");
     let mut changes = parts.groups.changes();
     let mut followers = JoinSet::new();
@@ -58,7 +58,7 @@ pub(super) async fn follow_all(parts: Arc<FiringParts>) {
 }
 
 /// Runs as long as the node dispatches, whether the group is still here or not.
-async fn follow(id: GroupId, parts: Arc<FiringParts>) {
+async fn follow(id: GroupId, parts: Arc<DispatchParts>) {
     let _alarm = parts.groups.alarm("who fires for a shard");
     let mut changes = parts.groups.changes();
     loop {
@@ -73,7 +73,7 @@ async fn follow(id: GroupId, parts: Arc<FiringParts>) {
     }
 }
 
-async fn follow_replica(group: &Group, parts: &Arc<FiringParts>) {
+async fn follow_replica(group: &Group, parts: &Arc<DispatchParts>) {
     let mut server = group.raft.server_metrics();
     // openraft's last words may be that it leads: a group that was built again is another one.
     while parts.groups.get(group.id).is_some_and(|now| now.life == group.life) {
@@ -95,12 +95,12 @@ async fn follow_replica(group: &Group, parts: &Arc<FiringParts>) {
 }
 
 type ServerMetrics = openraft::alias::WatchReceiverOf<
-    crate::raft::TypeConfig,
-    openraft::metrics::RaftServerMetrics<crate::raft::TypeConfig>,
+    boomerang_raft::TypeConfig,
+    openraft::metrics::RaftServerMetrics<boomerang_raft::TypeConfig>,
 >;
 
 /// Returns when this node does not lead in `term` any more, as openraft says, or cannot begin yet.
-async fn lead(group: &Group, term: u64, server: &mut ServerMetrics, parts: &Arc<FiringParts>) {
+async fn lead(group: &Group, term: u64, server: &mut ServerMetrics, parts: &Arc<DispatchParts>) {
     // Until it may act as the leader, there is nothing to begin with.
     let mut metrics = group.raft.metrics();
     let has_lease = async {
@@ -152,15 +152,15 @@ async fn lead(group: &Group, term: u64, server: &mut ServerMetrics, parts: &Arc<
             }
         }
         // Ends when the storage has failed.
-        () = dispatch::run(group, term, dues, parts) => {}
-        Err(error) = Box::pin(review::run(group.id, parts)) => parts.groups.fail(&error.to_string()),
-        Err(error) = forget::run(group.id, parts) => parts.groups.fail(&error.to_string()),
-        Err(error) = dispatch::wait_for_others(group.id, term, parts) => parts.groups.fail(&error.to_string()),
+        () = dispatcher::run(group, term, dues, parts) => {}
+        Err(error) = Box::pin(calendar_review::run(group.id, parts)) => parts.groups.fail(&error.to_string()),
+        Err(error) = retention::run(group.id, parts) => parts.groups.fail(&error.to_string()),
+        Err(error) = dispatcher::wait_for_others(group.id, term, parts) => parts.groups.fail(&error.to_string()),
     }
 }
 
 /// Keeps the window filled; returns when the term is over.
-async fn read_ahead(group: GroupId, term: u64, parts: &Arc<FiringParts>, news: &News) -> Result<(), StoreError> {
+async fn read_ahead(group: GroupId, term: u64, parts: &Arc<DispatchParts>, news: &News) -> Result<(), StoreError> {
     let window_ms = parts.ledger.settings().window_ms;
     loop {
         let until: Horizon = (parts.clock.now_ms() + window_ms, None);
@@ -180,7 +180,7 @@ async fn read_ahead(group: GroupId, term: u64, parts: &Arc<FiringParts>, news: &
 }
 
 /// Never [`Loaded::More`].
-async fn load(mut reading: Reading, parts: &Arc<FiringParts>) -> Result<Loaded, StoreError> {
+async fn load(mut reading: Reading, parts: &Arc<DispatchParts>) -> Result<Loaded, StoreError> {
     loop {
         let (store, next) = (parts.store.clone(), reading.clone());
         let rows = blocking::aside(move || next.read(&store)).await.expect("a scan does not panic")?;
@@ -194,7 +194,7 @@ async fn load(mut reading: Reading, parts: &Arc<FiringParts>) -> Result<Loaded, 
 /// A part of the timeline on its way into the wheel, in single steps: begun, then read and loaded, row by row. The
 /// simulation of races takes them with anything in between.
 #[derive(Clone)]
-pub(super) struct Reading {
+pub(crate) struct Reading {
     group: GroupId,
     term: u64,
     from: Key,
@@ -205,7 +205,7 @@ pub(super) struct Reading {
 
 /// What a step came to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Loaded {
+pub(crate) enum Loaded {
     /// There is more to read.
     More,
     /// Everything is loaded, or the term is over.
@@ -217,7 +217,7 @@ pub(super) enum Loaded {
 impl Reading {
     /// What is scheduled before `until` comes to the wheel by itself from now on; what is stored already is to be read.
     /// `None` when the term is over.
-    pub fn begin(ledger: &Ledger, group: GroupId, term: u64, until: Horizon, rows_max: usize) -> Option<Self> {
+    pub fn begin(ledger: &LeaderState, group: GroupId, term: u64, until: Horizon, rows_max: usize) -> Option<Self> {
         let from = match ledger.widen(group, term, until)? {
             (due_ms, None) => Key::timeline_from(group, due_ms),
             (due_ms, Some(id)) => Key::timeline(group, due_ms, id),
@@ -246,7 +246,7 @@ impl Reading {
         rows.iter().map(|(key, value)| timer(key, value)).collect()
     }
 
-    pub fn load(&mut self, ledger: &Ledger, rows: &[(InstantMs, Timer)]) -> Loaded {
+    pub fn load(&mut self, ledger: &LeaderState, rows: &[(InstantMs, Timer)]) -> Loaded {
         let more = rows.last().filter(|_| rows.len() == self.rows_max);
         let upto = more.map_or(self.until, |(due_ms, timer)| (*due_ms, Some(timer.id)));
         match (ledger.load(self.group, self.term, rows, upto), more) {

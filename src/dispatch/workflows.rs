@@ -2,29 +2,29 @@
 
 use std::sync::Arc;
 
+use boomerang_base::blocking;
+use boomerang_base::events::{Details, Subject, What};
+use boomerang_base::metrics::Metrics;
+use boomerang_raft::Observer;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::workflows::RunPrefix;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_shard::workflows::{RunNews, RunRequest};
+use boomerang_shard::{Effect, Request};
+use boomerang_task::workflow::StepState;
+use boomerang_task::{GroupId, InstantMs, Tags};
 use futures::future::join_all;
 
-use super::FiringParts;
-use super::ledger::Ledger;
-use crate::blocking;
-use crate::events::{Details, Subject, What};
-use crate::metrics::Metrics;
+use crate::DispatchParts;
+use crate::leader_state::LeaderState;
 use crate::propose::Ask;
-use crate::raft::Observer;
-use crate::shard::runs::{RunNews, RunRequest};
-use crate::shard::{Effect, Request};
-use crate::store::StoreError;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::rows::ShardMetaRow;
-use crate::store::run_keys::RunPrefix;
-use crate::task::workflow::StepState;
-use crate::task::{GroupId, InstantMs, Tags};
 
 const FORGOTTEN_AT_ONCE: usize = 64;
 
 /// The source of the events and metrics of runs, for the shards that this node leads.
 pub struct RunReporter {
-    pub ledger: Arc<Ledger>,
+    pub ledger: Arc<LeaderState>,
     pub metrics: Arc<Metrics>,
 }
 
@@ -72,9 +72,9 @@ impl Observer for RunReporter {
 
 /// Has rows of some expired runs removed, and returns whether there may be more. `from` is where the look before found the first: what
 /// was removed before it would only slow this one.
-pub(super) async fn forget_expired(
+pub(crate) async fn forget_expired(
     group: GroupId,
-    parts: &FiringParts,
+    parts: &DispatchParts,
     from: &mut Option<Key>,
 ) -> Result<bool, StoreError> {
     let (first, _) = Key::run_range(group, RunPrefix::Expiries);

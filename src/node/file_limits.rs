@@ -4,11 +4,10 @@
 //! whom nothing is led; and callbacks and clients, whose number others decide about, share the rest. What is being closed
 //! takes a moment to be gone, so a part of all is nobody's.
 
+use boomerang_base::flags::{WrongFlag, wrong};
+use boomerang_server::connection_limiter::ConnectionLimits;
+use boomerang_server::http;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-use crate::flags::{WrongFlag, wrong};
-use crate::server::guests::GuestLimits;
-use crate::server::http;
 
 /// Threads, listeners, the lock, one log of a job, certificates that are read, and names that are looked up, 64 at a time.
 const OWN: usize = 160;
@@ -36,7 +35,7 @@ pub struct Wanted {
     pub in_a_cluster: bool,
     /// Sockets for callbacks, as many as these could ever use.
     pub callbacks: usize,
-    pub clients: GuestLimits,
+    pub clients: ConnectionLimits,
     /// Somebody has asked for that many clients: fewer are not what was meant.
     pub clients_are_given: bool,
 }
@@ -46,8 +45,8 @@ pub struct Wanted {
 pub struct Shares {
     pub tables: usize,
     pub callbacks: usize,
-    pub http: GuestLimits,
-    pub clients: GuestLimits,
+    pub http: ConnectionLimits,
+    pub clients: ConnectionLimits,
 }
 
 /// Takes whatever may be had without asking anybody: most systems begin with 1,024. Returns how many that is.
@@ -73,7 +72,7 @@ pub fn share_out(limit: usize, wanted: Wanted) -> Result<Shares, WrongFlag> {
     let http = (left / HTTP).min(http::GUESTS_MAX);
     left -= http;
     let clients_max = left - (left / CALLBACKS).min(wanted.callbacks);
-    let GuestLimits { all, of_an_address } = wanted.clients;
+    let ConnectionLimits { all, of_an_address } = wanted.clients;
     if all > clients_max && wanted.clients_are_given {
         let why = format!(
             "{all} connections, and the {limit} files that the system lets this process have open leave room for \
@@ -83,14 +82,14 @@ pub fn share_out(limit: usize, wanted: Wanted) -> Result<Shares, WrongFlag> {
     }
     let clients = if all > clients_max {
         tracing::warn!(files = limit, connections_max = clients_max, "fewer client connections: 'ulimit -n' is low");
-        GuestLimits { all: clients_max, of_an_address: of_an_address.min(clients_max.div_ceil(2)) }
+        ConnectionLimits { all: clients_max, of_an_address: of_an_address.min(clients_max.div_ceil(2)) }
     } else {
         wanted.clients
     };
     Ok(Shares {
         tables,
         callbacks: (left - clients.all).min(wanted.callbacks),
-        http: GuestLimits { all: http, of_an_address: http.div_ceil(2) },
+        http: ConnectionLimits { all: http, of_an_address: http.div_ceil(2) },
         clients,
     })
 }
@@ -102,7 +101,7 @@ mod tests {
     fn wanted(in_a_cluster: bool, clients: Option<usize>) -> Wanted {
         let all = clients.unwrap_or(10_000);
         let clients_are_given = clients.is_some();
-        let clients = GuestLimits { all, of_an_address: all.div_ceil(2) };
+        let clients = ConnectionLimits { all, of_an_address: all.div_ceil(2) };
         Wanted { in_a_cluster, callbacks: 16_384, clients, clients_are_given }
     }
 

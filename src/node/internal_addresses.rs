@@ -2,20 +2,20 @@
 
 use std::net::SocketAddr;
 
-use crate::callback::guard::{Place, Untouchable};
-use crate::placement::{Cluster, Placement};
+use boomerang_callback::guard::{Place, Untouchable};
+use boomerang_cluster::{Cluster, Placement};
+
+use crate::StartLine;
 use crate::settings::Settings;
 
-use super::StartLine;
-
-pub struct OurPlaces {
+pub struct InternalAddresses {
     here: Vec<SocketAddr>,
     /// Host and port of each.
     etcd: Vec<(String, u16)>,
     cluster: Cluster,
 }
 
-impl OurPlaces {
+impl InternalAddresses {
     pub fn new(settings: &Settings, listeners: &StartLine, cluster: &Cluster) -> Self {
         let here = [Some(listeners.tcp), Some(listeners.http), listeners.peer, listeners.faktory]
             .into_iter()
@@ -29,7 +29,7 @@ impl OurPlaces {
     }
 }
 
-impl Untouchable for OurPlaces {
+impl Untouchable for InternalAddresses {
     fn at(&self, port: u16) -> Vec<Place> {
         let place = |address: &SocketAddr| match address.ip() {
             ip if ip.is_unspecified() => Place::ThisMachine,

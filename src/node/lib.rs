@@ -5,16 +5,70 @@
 //! leads is handed over, no new requests, no new dispatches, what is out settles, the port for nodes closes, the state is
 //! flushed. A process that is killed instead loses nothing, it only replays more.
 
-pub mod assembly;
-mod damage;
-pub mod files;
-mod ours;
+pub mod file_limits;
+mod internal_addresses;
+mod recovery;
+pub mod settings;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::clock::{Clock, SystemClock};
+use boomerang_base::flags::WrongFlag;
+use boomerang_base::metrics::Metrics;
+use boomerang_base::threads::{READERS, Threads};
+use boomerang_callback::Callbacks;
+use boomerang_callback::guard::Guard;
+use boomerang_cluster::assembly::{Components, Foundation};
+use boomerang_cluster::nodes::format_known_by_all;
+use boomerang_cluster::rebalance::leaders::{Answering, Everywhere};
+use boomerang_cluster::rebalance::local::Here;
+use boomerang_cluster::verify::Marks;
+use boomerang_cluster::{Cluster, NodeInfo, NodesService, Placement, PlacementError, rebalance};
+use boomerang_dispatch::disk::DiskGuard;
+use boomerang_dispatch::leader_transfer::hand_over;
+use boomerang_dispatch::propose::{Ask, DiskState, Proposer, Refused};
+use boomerang_dispatch::{Dispatch, LeaderState, disk};
+use boomerang_raft::groups::GroupError;
+use boomerang_raft::peer_credentials::{CredentialsError, PeerCredentials};
+use boomerang_raft::{Groups, PeerNetwork, PeerService, peer_service};
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_server::compat::faktory;
+use boomerang_server::connection_limiter::ConnectionLimiter;
+use boomerang_server::http::HttpSettings;
+use boomerang_server::peer::Forwarding;
+use boomerang_server::rest::RestSettings;
+use boomerang_server::tls::Tls;
+use boomerang_server::{http, tcp};
+use boomerang_service::admin::liveness;
+use boomerang_service::alerts::Alerts;
+use boomerang_service::auth::audit_buffer::AuditBuffer;
+use boomerang_service::auth::authenticator::{Auth, random_bytes, random_hex};
+use boomerang_service::auth::jwt::Tokens;
+use boomerang_service::auth::sealing_key::SealingKeyError;
+use boomerang_service::auth::sessions::{Ending, Sessions};
+use boomerang_service::auth::{audit_buffer, sealing_key};
+use boomerang_service::bulk::runner;
+use boomerang_service::jobs::logs::local::{Logs, rotate};
+use boomerang_service::jobs::{Work, maintenance};
+use boomerang_service::quotas::Quotas;
+use boomerang_service::read_pool::ReadPool;
+use boomerang_service::routing::Router;
+use boomerang_service::targets::TaskJobs;
+use boomerang_service::{Service, alerts, quotas};
+use boomerang_shard::{Act, Administer, PutClient, Reply, Request};
+use boomerang_store::Store;
+use boomerang_store::data_dir::{DataDir, DataDirError, Identity};
+use boomerang_store::writer::{Writer, WriterThreads};
+use boomerang_task::{ClientId, Grants, GroupId, InstantMs};
+use file_limits::Shares;
 use futures::StreamExt;
+use internal_addresses::InternalAddresses;
 use openraft::ReadPolicy;
 use serde::Serialize;
 use tokio::net::TcpListener;
@@ -24,57 +78,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use crate::callback::Callbacks;
-use crate::callback::guard::Guard;
-use crate::clock::{Clock, SystemClock};
-use crate::disk::{self, DiskGuard};
-use crate::firing::hand_over::hand_over;
-use crate::firing::{Firing, Ledger};
-use crate::flags::WrongFlag;
-use crate::metrics::Metrics;
-use crate::placement::nodes::format_known_by_all;
-use crate::placement::verify::Marks;
-use crate::placement::{self, Cluster, NodeInfo, NodesService, Placement, PlacementError};
-use crate::propose::{Ask, DiskState, Proposer, Refused};
-use crate::raft::groups::GroupError;
-use crate::raft::peer_credentials::{CredentialsError, PeerCredentials};
-use crate::raft::{Groups, PeerNetwork, PeerService, peer_service};
-use crate::rebalance;
-use crate::rebalance::here::Here;
-use crate::rebalance::leaders::{Answering, Everywhere};
-use crate::server::access::auth::{Auth, random_bytes, random_hex};
-use crate::server::access::sealing_key::{self, SealingKeyError};
-use crate::server::access::sessions::{Ending, Sessions};
-use crate::server::access::sightings::{self, Sightings};
-use crate::server::access::tokens::Tokens;
-use crate::server::bulk;
-use crate::server::guests::Guests;
-use crate::server::http::HttpSettings;
-use crate::server::logs::local::{Logs, rotate};
-use crate::server::notices::{self, Notices};
-use crate::server::peer::Forwarding;
-use crate::server::quotas::{self, Quotas};
-use crate::server::readers::Readers;
-use crate::server::rest::RestSettings;
-use crate::server::routing::Router;
-use crate::server::task_jobs::TaskJobs;
-use crate::server::tls::Tls;
-use crate::server::work::{Work, upkeep};
-use crate::server::{Service, faktory, http, liveness, tcp};
 use crate::settings::Settings;
-use crate::shard::{Act, Administer, PutClient, Reply, Request};
-use crate::store::folder::{DataFolder, FolderError, Identity};
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::ShardMetaRow;
-use crate::store::writer::{Writer, WriterThreads};
-use crate::store::{Store, StoreError};
-use crate::task::{ClientId, Grants, GroupId, InstantMs};
-use crate::threads::{READERS, Threads};
-use assembly::{Foundation, Rooms};
-use files::Shares;
-use ours::OurPlaces;
 
 /// A node that is alone leads within milliseconds, and applies what its log is ahead of its state in seconds.
 const READY_WITHIN: Duration = Duration::from_secs(120);
@@ -109,7 +113,7 @@ pub enum NodeError {
     #[error(transparent)]
     Flag(#[from] WrongFlag),
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] DataDirError),
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
@@ -155,11 +159,11 @@ pub struct StartLine {
 pub struct Node {
     pub start_line: StartLine,
     groups: Groups,
-    ledger: Arc<Ledger>,
+    ledger: Arc<LeaderState>,
     cluster: Cluster,
     proposer: Proposer,
-    placement: placement::Running,
-    firing: Firing,
+    placement: boomerang_cluster::Running,
+    firing: Dispatch,
     store: Store,
     writer: WriterThreads,
     digests: RunningDigests,
@@ -173,7 +177,7 @@ pub struct Node {
     peers: Listening,
     helpers: JoinSet<()>,
     /// Released last.
-    _folder: DataFolder,
+    _folder: DataDir,
 }
 
 /// Listeners that end together.
@@ -210,7 +214,7 @@ impl Node {
             node_id: settings.node_id,
             shards: settings.shards,
         };
-        let folder = DataFolder::open(&settings.data_dir, &identity, known)?;
+        let folder = DataDir::open(&settings.data_dir, &identity, known)?;
         // Bound before anything is built, so that a port in use is said at once; accepted from when all is ready.
         let tcp_listener = listen("--tcp-addr", settings.tcp_addr).await?;
         let http_listener = listen("--http-addr", settings.http_addr).await?;
@@ -230,7 +234,7 @@ impl Node {
             faktory: faktory_listener.as_ref().zip(settings.faktory_addr).map(|(listener, at)| bound(listener, at)),
         };
 
-        let damage::Opened { store, damaged } = damage::open(&settings, &folder, files.tables).await?;
+        let recovery::Opened { store, damaged } = recovery::open(&settings, &folder, files.tables).await?;
         let (writer, writer_threads) = Writer::start(store.clone());
         let system_clock = Arc::new(match &settings.test_clock {
             None => SystemClock::new(),
@@ -270,10 +274,10 @@ impl Node {
         let sessions = Arc::new(Sessions::new(settings.server.session_lifetime_ms, settings.server.sessions_max));
         let keyring = settings.server.keyring.clone();
         let ending = Ending { sessions: sessions.clone(), store: store.clone(), keyring: keyring.clone() };
-        let (quotas, notices) = (Quotas::new(store.clone())?, Arc::new(Notices::default()));
+        let (quotas, notices) = (Quotas::new(store.clone())?, Arc::new(Alerts::default()));
         let queues = Work::new();
         let (audit, mut to_audit) = mpsc::unbounded_channel();
-        let mut foundation = Foundation::lay(assembly::NodeParts {
+        let mut foundation = Foundation::lay(boomerang_cluster::assembly::NodeParts {
             cluster: settings.cluster.clone(),
             node_id: settings.node_id,
             shards: settings.shards,
@@ -314,7 +318,7 @@ impl Node {
             let served = serve_peers(listener, service, others, credentials, stop_peers.clone());
             urgent.handle().spawn(foundation.groups.alarmed("who hears the other nodes", served))
         });
-        let placed = placement::start(placement::PlacementParts {
+        let placed = boomerang_cluster::start(boomerang_cluster::PlacementParts {
             placement: settings.placement.clone(),
             slots: foundation.slots.clone(),
             data_dir: settings.data_dir.clone(),
@@ -325,10 +329,10 @@ impl Node {
         });
         let placement = unless_failed(&foundation.groups, Box::pin(async { Ok(placed.await?) })).await?;
         // Whatever this node leads fires, though other groups may be waiting for their nodes still.
-        let ours = Arc::new(OurPlaces::new(&settings, &start_line, &cluster));
+        let ours = Arc::new(InternalAddresses::new(&settings, &start_line, &cluster));
         let callbacks =
             Callbacks::new(settings.callback, Guard::new(settings.callback_allowed.clone(), ours), keyring.clone());
-        let Rooms { groups, cluster, ledger, proposer, firing, mut helpers } =
+        let Components { groups, cluster, ledger, proposer, firing, mut helpers } =
             foundation.build(disk.clone(), callbacks.clone(), departures.handle().clone());
         marks.propose_with(proposer.clone());
         let here =
@@ -351,7 +355,7 @@ impl Node {
         }
         let service = Arc::new(Service {
             store: store.clone(),
-            readers: Readers::new(readers.handle().clone(), READERS),
+            readers: ReadPool::new(readers.handle().clone(), READERS),
             logs,
             clock,
             proposer: proposer.clone(),
@@ -360,7 +364,7 @@ impl Node {
             sessions,
             router: Router::new(cluster.clone(), proposer.slots().clone()),
             auth,
-            sightings: Sightings::default(),
+            audit_buffer: AuditBuffer::default(),
             throttle: Default::default(),
             tokens,
             keyring,
@@ -394,7 +398,7 @@ impl Node {
         });
         let tcp_listener = front.take_over(tcp_listener).map_err(NodeError::Threads)?;
         let http_listener = front.take_over(http_listener).map_err(NodeError::Threads)?;
-        let guests = Guests::new(settings.server.tcp.connections);
+        let guests = ConnectionLimiter::new(settings.server.tcp.connections);
         let faktory_listener = faktory_listener.map(|listener| front.take_over(listener)).transpose();
         let faktory = faktory_listener.map_err(NodeError::Threads)?.map(|listener| {
             let (own, limits) = (settings.faktory.clone(), settings.server.tcp);
@@ -418,16 +422,16 @@ impl Node {
         helpers.spawn(groups.alarmed("who moves slots", rebalance::run(leaders)));
         helpers.spawn(groups.alarmed("who rotates the logs of jobs", rotate(service.clone())));
         helpers.spawn(groups.alarmed("who looks after the sealing key", sealing_key::run(service.clone())));
-        helpers.spawn(groups.alarmed("who looks after the queues", upkeep::run(service.clone())));
-        helpers.spawn(groups.alarmed("who tells operators", notices::run(service.clone())));
-        helpers.spawn(groups.alarmed("who carries out bulk changes", bulk::run(service.clone())));
+        helpers.spawn(groups.alarmed("who looks after the queues", maintenance::run(service.clone())));
+        helpers.spawn(groups.alarmed("who tells operators", alerts::run(service.clone())));
+        helpers.spawn(groups.alarmed("who carries out bulk changes", runner::run(service.clone())));
         helpers.spawn(groups.alarmed("who tells which nodes are up", liveness::run(service.clone())));
-        let reports = sightings::run(service.clone(), settings.server.audit);
+        let reports = audit_buffer::run(service.clone(), settings.server.audit);
         helpers.spawn(groups.alarmed("who reports what was seen", reports));
         let noting = service.clone();
         let notes = async move {
             while let Some(entry) = to_audit.recv().await {
-                sightings::note(&noting, entry).await;
+                audit_buffer::note(&noting, entry).await;
             }
         };
         helpers.spawn(groups.alarmed("who notes what was removed", notes));
@@ -492,14 +496,14 @@ impl Node {
 }
 
 fn share_out_files(settings: &Settings) -> Result<Shares, WrongFlag> {
-    let wanted = files::Wanted {
+    let wanted = file_limits::Wanted {
         in_a_cluster: settings.placement != Placement::Alone,
         // Most attempts need a socket each, and as many connections may be kept besides.
         callbacks: 2 * settings.firing.in_flight_max,
         clients: settings.server.tcp.connections,
         clients_are_given: settings.server.connections_are_given,
     };
-    files::share_out(files::take_all(), wanted)
+    file_limits::share_out(file_limits::take_all(), wanted)
 }
 
 /// The same settings, as far as there are files for them.
@@ -641,8 +645,11 @@ async fn begin_with_newest(cluster: Cluster, proposer: Proposer) {
     let (told, why) = match known.await {
         Ok(known) if known <= written => return,
         Ok(known) => {
-            let entry =
-                sightings::done_by_node("cluster.upgrade", "", format!("the cluster begins with format {}", known.0));
+            let entry = audit_buffer::done_by_node(
+                "cluster.upgrade",
+                "",
+                format!("the cluster begins with format {}", known.0),
+            );
             let administer = Administer { act: Act::Upgrade(known), entry, within: None };
             let asked = proposer.ask(GroupId::CLUSTER, Ask::Plain(Request::Administer(Box::new(administer)))).await;
             (asked.is_ok(), "it could not be stored")
@@ -676,14 +683,14 @@ async fn make_admin(settings: &Settings, auth: &Auth, proposer: &Proposer) -> Re
         limits: Default::default(),
         first: Some(random_bytes(CLUSTER_SECRET_BYTES)),
     };
-    let entry = sightings::done_by_node("client.register", ClientId::ADMIN, "the first client of the cluster");
+    let entry = audit_buffer::done_by_node("client.register", ClientId::ADMIN, "the first client of the cluster");
     let administer = Administer { act: Act::PutClient(put), entry, within: None };
     let stored = proposer.ask(GroupId::CLUSTER, Ask::Plain(Request::Administer(Box::new(administer)))).await;
     stored.map(|reply| reply == Reply::Stored).map_err(NodeError::Admin)
 }
 
 /// Others lead from now on what this node leads, as far as there are others.
-async fn hand_everything_over(cluster: &Cluster, ledger: &Arc<Ledger>) {
+async fn hand_everything_over(cluster: &Cluster, ledger: &Arc<LeaderState>) {
     // Twice: another node that stops at the same time may have handed something to this one.
     for _ in 0..2 {
         let unfit = &cluster.unfit();
@@ -763,7 +770,7 @@ async fn keep_house(service: Arc<Service>, clock: Arc<SystemClock>) {
 /// The node as its HTTP listener shows it.
 struct Watched {
     groups: Groups,
-    ledger: Arc<Ledger>,
+    ledger: Arc<LeaderState>,
     callbacks: Callbacks,
     store: Store,
     writer: Writer,

@@ -1,6 +1,6 @@
 //! The server. Parses, builds, runs until it is told to stop; the code is in the library.
 //!
-//! Exit codes: 0 stopped in order, 1 failed, 2 wrong usage. A panic of a thread or task in `boomerang::vital` ends it by SIGABRT.
+//! Exit codes: 0 stopped in order, 1 failed, 2 wrong usage. A panic of a thread or task in `boomerang_base::critical` ends it by SIGABRT.
 
 use std::ffi::OsString;
 use std::io::{BufWriter, IsTerminal, Write};
@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use boomerang::certs::make as certs;
-use boomerang::flags::{ShownSetting, WrongFlag};
-use boomerang::inspect::{Asked, inspect};
-use boomerang::node::{Node, NodeError, files};
 use boomerang::settings::{Given, Settings, flags_in_file, shown};
+use boomerang::{Node, NodeError, file_limits};
+use boomerang_base::certs::generate as certs;
+use boomerang_base::flags::{ShownSetting, WrongFlag};
+use boomerang_raft::inspect::{Asked, inspect};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
@@ -35,7 +35,7 @@ Try it:
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// What to log, for example 'info' or 'boomerang::firing=debug'
+    /// What to log, for example 'info' or 'boomerang_dispatch=debug'
     #[arg(long, global = true, value_name = "FILTER", env = "BOOMERANG_LOG", default_value = "info,openraft=error")]
     log: String,
     /// TOML file with settings; flags and BOOMERANG_* variables win over it
@@ -129,7 +129,7 @@ fn main() -> ExitCode {
     // RocksDB makes a thread wait when it has too much to flush: a few more threads than cores keep the rest going.
     let threads = std::thread::available_parallelism().map_or(THREADS_MIN, |cores| cores.get().max(THREADS_MIN));
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    runtime.worker_threads(threads).on_thread_start(boomerang::threads::give_way).enable_all();
+    runtime.worker_threads(threads).on_thread_start(boomerang_base::threads::give_way).enable_all();
     let runtime = match runtime.build() {
         Ok(runtime) => runtime,
         Err(error) => return failed(&format!("cannot start the runtime: {error}")),
@@ -173,7 +173,7 @@ fn failed(error: &str) -> ExitCode {
 
 fn look_into(asked: &Asked) -> ExitCode {
     // All files of the store are open at once.
-    files::take_all();
+    file_limits::take_all();
     let shown = inspect(asked, &mut BufWriter::new(std::io::stdout()));
     match shown {
         Ok(()) => ExitCode::SUCCESS,

@@ -8,13 +8,15 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use super::NodeError;
-use crate::placement::etcd::lost::Lost;
-use crate::placement::{Placement, PlacementError};
+use boomerang_cluster::etcd::lost::Lost;
+use boomerang_cluster::{Placement, PlacementError};
+use boomerang_schema::StoreError;
+use boomerang_store::data_dir::DataDir;
+use boomerang_store::formats::Formats;
+use boomerang_store::{Means, Store};
+
+use crate::NodeError;
 use crate::settings::Settings;
-use crate::store::folder::DataFolder;
-use crate::store::format::Formats;
-use crate::store::{Means, Store, StoreError};
 
 /// The write-ahead log as it was before a damaged database was opened; and before that is known.
 const FOUND_LOG: &str = "log-as-found";
@@ -28,7 +30,7 @@ pub struct Opened {
 }
 
 /// Returns as soon as it is opened, or has been put aside for an empty one.
-pub async fn open(settings: &Settings, folder: &DataFolder, tables_open_max: usize) -> Result<Opened, NodeError> {
+pub async fn open(settings: &Settings, folder: &DataDir, tables_open_max: usize) -> Result<Opened, NodeError> {
     let opening = Opening {
         path: folder.path().to_owned(),
         database: folder.database(),
@@ -197,11 +199,12 @@ fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
 mod tests {
     use std::time::Duration;
 
+    use boomerang_cluster::etcd::access::AccessSettings;
+    use boomerang_schema::keys::Key;
+    use boomerang_store::LogWrite;
+    use boomerang_task::GroupId;
+
     use super::*;
-    use crate::placement::etcd::access::AccessSettings;
-    use crate::store::LogWrite;
-    use crate::store::keys::Key;
-    use crate::task::GroupId;
 
     const ROWS: u64 = 100;
 

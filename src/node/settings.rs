@@ -12,24 +12,23 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use boomerang_base::flags::{ShownSetting, WrongFlag, within, wrong};
+use boomerang_callback::CallbackSettings;
+use boomerang_callback::flags::CallbackFlags;
+use boomerang_callback::guard::Allowed;
+use boomerang_cluster::Placement;
+use boomerang_cluster::flags::PlacementFlags;
+use boomerang_dispatch::DispatchSettings;
+use boomerang_dispatch::flags::DispatchFlags;
+use boomerang_raft::flags::{CatchUpFlags, PeerFlags, PeerSettings};
+use boomerang_raft::log_retention::LogRetention;
+use boomerang_server::compat::faktory::flags::{FaktoryFlags, FaktorySettings};
+use boomerang_server::flags::{ServerFlags, ServerSettings};
+use boomerang_server::tls::TlsSettings;
+use boomerang_store::flags::{StoreFlags, StoreSettings};
+use boomerang_task::SHARDS_MAX;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _};
-
-use crate::callback::CallbackSettings;
-use crate::callback::flags::CallbackFlags;
-use crate::callback::guard::Allowed;
-use crate::firing::FiringSettings;
-use crate::firing::flags::FiringFlags;
-use crate::flags::{ShownSetting, WrongFlag, within, wrong};
-use crate::placement::Placement;
-use crate::placement::flags::PlacementFlags;
-use crate::raft::flags::{CatchUpFlags, PeerFlags, PeerSettings};
-use crate::raft::log_kept::LogKept;
-use crate::server::faktory::flags::{FaktoryFlags, FaktorySettings};
-use crate::server::flags::{ServerFlags, ServerSettings};
-use crate::server::tls::TlsSettings;
-use crate::store::flags::{StoreFlags, StoreSettings};
-use crate::task::SHARDS_MAX;
 
 const SHARDS_DEFAULT: u16 = 16;
 const CLUSTER_DEFAULT: &str = "boomerang";
@@ -73,7 +72,7 @@ pub struct Given {
     #[command(flatten)]
     pub faktory: FaktoryFlags,
     #[command(flatten)]
-    pub firing: FiringFlags,
+    pub firing: DispatchFlags,
     #[command(flatten)]
     pub callback: CallbackFlags,
     #[command(flatten)]
@@ -175,20 +174,20 @@ pub struct Settings {
     pub placement: Placement,
     pub zone: String,
     pub peers: PeerSettings,
-    pub log_kept: LogKept,
+    pub log_kept: LogRetention,
     pub shards: u16,
     /// Lets every name in as administrator, on loopback only.
     pub open: bool,
     pub server: ServerSettings,
-    pub firing: FiringSettings,
+    pub firing: DispatchSettings,
     pub callback: CallbackSettings,
     /// What callbacks may go to besides the public network.
     pub callback_allowed: Vec<Allowed>,
     pub store: StoreSettings,
-    /// See [`crate::clock::SystemClock::follow_wall`].
+    /// See [`boomerang_base::clock::SystemClock::follow_wall`].
     pub accept_clock_jump: bool,
     pub accept_loss: bool,
-    /// See [`crate::clock::SystemClock::skewed_by`].
+    /// See [`boomerang_base::clock::SystemClock::skewed_by`].
     pub test_clock: Option<PathBuf>,
     /// The newest format that this node knows, as if it were of an older release.
     pub test_format: Option<u8>,

@@ -1,6 +1,6 @@
 //! How one node gets a connection to another.
 //!
-//! Over TCP, see [`super::peer_credentials`]. A simulation connects nodes by bytes of its own, on which everything else
+//! Over TCP, see [`crate::peer_credentials`]. A simulation connects nodes by bytes of its own, on which everything else
 //! runs as it always does.
 
 use std::io;
@@ -31,13 +31,13 @@ impl Wire {
 
 /// Who makes connections.
 pub trait Dial: Send + Sync + 'static {
-    /// Node and `address` as they were given to [`super::PeerNetwork::set`].
+    /// Node and `address` as they were given to [`crate::PeerNetwork::set`].
     fn dial(&self, node_id: u64, address: &str) -> BoxFuture<'static, io::Result<Wire>>;
 }
 
 /// A [`Dial`] to one node, as tonic takes it.
 #[derive(Clone)]
-pub(super) struct Dialer {
+pub(crate) struct Dialer {
     pub dial: Arc<dyn Dial>,
     pub node_id: u64,
     pub address: String,

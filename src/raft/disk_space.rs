@@ -11,14 +11,14 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::task::locks::RwLock;
+use boomerang_task::locks::RwLock;
 
 /// As far as this node knows.
 #[derive(Default)]
-pub(super) struct Disks {
+pub(crate) struct Disks {
     /// That of this node.
     is_full: AtomicBool,
-    /// Of this node too; see [`Store::merges_behind`](crate::store::Store::merges_behind).
+    /// Of this node too; see [`Store::merges_behind`](boomerang_store::Store::merges_behind).
     merges_behind: AtomicBool,
     low: RwLock<BTreeSet<u64>>,
     /// Looked at with each request.

@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::log_kept::LogKept;
-use crate::certs::files::{PemFile, TlsFiles};
-use crate::flags::{WrongFlag, duration_ms, within, wrong};
+use boomerang_base::certs::files::{PemFile, TlsFiles};
+use boomerang_base::flags::{WrongFlag, duration_ms, within, wrong};
+
+use crate::log_retention::LogRetention;
 
 /// The log is counted in pieces of seconds.
 const CATCH_UP_MS_MAX: u64 = 6 * 3_600_000;
@@ -52,12 +53,12 @@ pub struct CatchUpFlags {
 }
 
 impl CatchUpFlags {
-    pub fn check(self) -> Result<LogKept, WrongFlag> {
-        let default = LogKept::default();
+    pub fn check(self) -> Result<LogRetention, WrongFlag> {
+        let default = LogRetention::default();
         let time_ms = duration_ms("--catch-up", self.catch_up.as_deref())?;
         let time_ms = time_ms.map(|ms| within("--catch-up", ms, 0, CATCH_UP_MS_MAX)).transpose()?;
         let mib = self.catch_up_max.map(|mib| within("--catch-up-max", mib, 0, CATCH_UP_MIB_MAX)).transpose()?;
-        Ok(LogKept {
+        Ok(LogRetention {
             time: time_ms.map_or(default.time, Duration::from_millis),
             bytes: mib.map_or(default.bytes, |mib| mib * 1024 * 1024),
         })

@@ -3,7 +3,7 @@
 //! Besides starting them, one task looks after all of them, once a second:
 //!
 //! - *Marker*: after a flush it tells each group up to where its state is durable. openraft takes that for a snapshot.
-//! - *Log*: below the marker, entries go that are kept for nobody any more (see [`super::log_kept`]); this is the only way
+//! - *Log*: below the marker, entries go that are kept for nobody any more (see [`crate::log_retention`]); this is the only way
 //!   they go.
 //! - *Cache*: it grows with what is stored.
 //! - *Flush*: state that has been waiting in memory for long is flushed, so that a restart replays little.
@@ -17,33 +17,34 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_faults::Fault;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::{Key, parse_log};
+use boomerang_schema::overlay::Write;
+use boomerang_schema::{StoreError, codec};
+use boomerang_store::formats::Formats;
+use boomerang_store::writer::Writer;
+use boomerang_store::{LogWrite, Store};
+use boomerang_task::locks::{Mutex, RwLock};
+use boomerang_task::{GroupId, SHARDS_MAX};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use openraft::SnapshotPolicy;
 use openraft::errors::Fatal;
 use openraft::rt::{Instant as _, WatchReceiver as _};
-use openraft::{Config, ServerState};
+use openraft::{Config, ServerState, SnapshotPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::lease::{Promise, Proof};
-use super::log_kept::{LogKept, Pieces};
-use super::log_store::LogStore;
-use super::network::PeerNetwork;
-use super::rebuilds::Rebuilds;
-use super::room::Disks;
-use super::state_machine::{Observer, StateLease, StateMachine};
-use super::types::{LogId, Member, Raft, ReplicaId, term_of};
-use super::{HEARTBEAT, LEASE, STALLED_AFTER, pacer};
-use crate::blocking;
-use crate::sabotage::{self, Fault};
-use crate::store::format::{Format, Formats};
-use crate::store::keys::{Key, parse_log};
-use crate::store::overlay::Write;
-use crate::store::writer::Writer;
-use crate::store::{LogWrite, Store, StoreError, codec};
-use crate::task::locks::{Mutex, RwLock};
-use crate::task::{GroupId, SHARDS_MAX};
+use crate::disk_space::Disks;
+use crate::lease::{Promise, Proof};
+use crate::log_retention::{LogRetention, Pieces};
+use crate::log_store::LogStore;
+use crate::network::PeerNetwork;
+use crate::rebuilds::Rebuilds;
+use crate::state_machine::{Observer, StateLease, StateMachine};
+use crate::types::{LogId, Member, Raft, ReplicaId, term_of};
+use crate::{HEARTBEAT, LEASE, STALLED_AFTER, ticker};
 
 /// Entries below the marker that stay whatever they take, where there are other replicas; each may hold a thousand requests.
 const ENTRIES_KEPT: u64 = 128;
@@ -83,14 +84,14 @@ pub struct Group {
     pub raft: Raft,
     /// Differs from one start of the group in this process to the next.
     pub life: u64,
-    pub(super) promise: Promise,
-    pub(super) proof: Proof,
+    pub(crate) promise: Promise,
+    pub(crate) proof: Proof,
     /// The term in which leadership was given to another replica: that one may lead before this one knows.
     giving_away: Arc<AtomicU64>,
     /// Of the node: then it does not act as a leader, whatever the others say.
     clock_wrong: Arc<AtomicBool>,
     /// It was in the group before it was started here, and may have promised its leader to vote for nobody else.
-    pub(super) bound_until: Option<Instant>,
+    pub(crate) bound_until: Option<Instant>,
     log: Arc<Mutex<Pieces>>,
     /// Nodes whose replica had a backlog when they last told of it; see [`UNAPPLIED_MAX`].
     backlogged: Arc<Mutex<BTreeSet<u64>>>,
@@ -127,7 +128,7 @@ impl Group {
 
     /// How long ago a majority was heard that has bound itself to this replica as the leader; `None` where it does not lead,
     /// needs nobody, or has just been elected.
-    pub(super) fn lease_age(&self) -> Option<Duration> {
+    pub(crate) fn lease_age(&self) -> Option<Duration> {
         let receiver = self.raft.metrics();
         let metrics = receiver.borrow_watched();
         if metrics.state != ServerState::Leader || metrics.membership_config.voter_ids().eq([self.replica]) {
@@ -140,7 +141,7 @@ impl Group {
     }
 
     /// The term in which this replica asks others for their promise, and of whom: all other members.
-    pub(super) fn wishes_bound(&self) -> Option<(u64, Vec<(ReplicaId, u64)>)> {
+    pub(crate) fn wishes_bound(&self) -> Option<(u64, Vec<(ReplicaId, u64)>)> {
         let receiver = self.raft.metrics();
         let metrics = receiver.borrow_watched();
         let lives = metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < STALLED_AFTER);
@@ -157,7 +158,7 @@ impl Group {
     }
 
     /// Whether it may ask for votes.
-    pub(super) fn may_lead(&self) -> bool {
+    pub(crate) fn may_lead(&self) -> bool {
         !self.clock_wrong.load(Ordering::Acquire)
     }
 
@@ -227,7 +228,7 @@ impl Group {
     }
 
     /// Whether this replica has much of its log left to apply.
-    pub(super) fn has_backlog(&self) -> bool {
+    pub(crate) fn has_backlog(&self) -> bool {
         let receiver = self.raft.metrics();
         let metrics = receiver.borrow_watched();
         metrics.last_log_index.unwrap_or(0) > metrics.last_applied.map_or(0, |id| id.index) + UNAPPLIED_MAX
@@ -356,7 +357,7 @@ pub struct GroupsParts {
     pub staging: PathBuf,
     pub network: PeerNetwork,
     pub observer: Arc<dyn Observer>,
-    pub log_kept: LogKept,
+    pub log_kept: LogRetention,
 }
 
 /// See [`StateLease`].
@@ -396,15 +397,15 @@ pub struct Groups {
 }
 
 /// The groups, for somebody who must not keep them alive.
-pub(super) struct WeakGroups(Weak<GroupsInner>);
+pub(crate) struct WeakGroups(Weak<GroupsInner>);
 
 impl WeakGroups {
     /// `None` when nobody needs them any more.
-    pub(super) fn all(&self) -> Option<Vec<Group>> {
+    pub(crate) fn all(&self) -> Option<Vec<Group>> {
         Some(Groups { inner: self.0.upgrade()? }.all())
     }
 
-    pub(super) fn set_lease_age(&self, age: Duration) {
+    pub(crate) fn set_lease_age(&self, age: Duration) {
         if let Some(inner) = self.0.upgrade() {
             inner.lease_age_ms.store(millis(age), Ordering::Relaxed);
         }
@@ -436,7 +437,7 @@ impl Groups {
             lease_age_ms: AtomicU64::new(0),
         };
         let groups = Self { inner: Arc::new(inner) };
-        let paced = pacer::run(WeakGroups(Arc::downgrade(&groups.inner)), groups.inner.parts.network.clone());
+        let paced = ticker::run(WeakGroups(Arc::downgrade(&groups.inner)), groups.inner.parts.network.clone());
         groups.inner.parts.network.spawn_urgent(groups.alarmed("who beats for all groups", paced));
         let starts = held.into_iter().map(|(id, replica)| groups.start_group(id, replica, None));
         for started in futures::future::join_all(starts).await {
@@ -511,7 +512,7 @@ impl Groups {
         self.inner.clock_wrong.store(wrong, Ordering::Release);
     }
 
-    /// How long ago the others were heard by whose promises this node leads, where that is longest; see [`super::lease`].
+    /// How long ago the others were heard by whose promises this node leads, where that is longest; see [`crate::lease`].
     /// Looked at every few milliseconds.
     pub fn lease_age(&self) -> Duration {
         Duration::from_millis(self.inner.lease_age_ms.load(Ordering::Relaxed))
@@ -527,7 +528,7 @@ impl Groups {
 
     /// To be called before something of this format is stored that came from another node. One that this node does not know is
     /// refused, and no more: what ends a node that is too old is the entry of group 0 that leaves it behind.
-    pub(super) fn meet(&self, format: Format) -> Result<(), StoreError> {
+    pub(crate) fn meet(&self, format: Format) -> Result<(), StoreError> {
         self.inner.parts.store.meet(format)
     }
 
@@ -539,7 +540,7 @@ impl Groups {
         self.inner.groups.read().values().cloned().collect()
     }
 
-    pub(super) fn parts(&self) -> &GroupsParts {
+    pub(crate) fn parts(&self) -> &GroupsParts {
         &self.inner.parts
     }
 
@@ -693,7 +694,7 @@ impl Groups {
         self.inner.disks.set_merges_behind(behind);
     }
 
-    pub(super) fn is_disk_full(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         self.inner.disks.is_full()
     }
 
@@ -718,7 +719,7 @@ impl Groups {
     /// For a task or thread that must not panic.
     pub fn alarm(&self, who: &'static str) -> Alarm {
         let alarm = Alarm { groups: Arc::downgrade(&self.inner), who };
-        sabotage::panic_if_named(who);
+        boomerang_faults::panic_if_named(who);
         alarm
     }
 
@@ -731,7 +732,7 @@ impl Groups {
         let alarm = Alarm { groups: Arc::downgrade(&self.inner), who };
         let watched = async move {
             let _alarm = alarm;
-            sabotage::panic_if_named(who);
+            boomerang_faults::panic_if_named(who);
             work.await;
         };
         watched.boxed()
@@ -767,7 +768,7 @@ impl Groups {
     async fn purge_logs(&self) {
         let (groups, now, kept) = (self.all(), Instant::now(), self.inner.parts.log_kept);
         let pieces: Vec<_> = groups.iter().flat_map(|group| group.log.lock().ages(now).collect::<Vec<_>>()).collect();
-        let lagging = LogKept { time: Duration::MAX, bytes: kept.bytes.saturating_mul(KEPT_FOR_LAGGING) };
+        let lagging = LogRetention { time: Duration::MAX, bytes: kept.bytes.saturating_mul(KEPT_FOR_LAGGING) };
         let (age_max, lagging_age_max) = (kept.age_max(pieces.clone()), lagging.age_max(pieces));
         for group in groups {
             if let Some(upto) = group.log_to_purge(age_max, lagging_age_max)

@@ -9,16 +9,16 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use boomerang_base::critical;
+use boomerang_wire::peer;
+use boomerang_wire::peer::beat_answer::Result as Answer;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::HEARTBEAT;
-use super::network::client;
-use crate::vital;
-use crate::wire::peer;
-use crate::wire::peer::beat_answer::Result as Answer;
+use crate::HEARTBEAT;
+use crate::network::client;
 
 /// Those of one moment come within less. It is taken from the lease.
 const GATHER: Duration = Duration::from_millis(2);
@@ -31,7 +31,7 @@ struct Waiting {
 }
 
 /// To one node; its task ends with this handle.
-pub(super) struct Heartbeats {
+pub(crate) struct Heartbeats {
     waiting: mpsc::UnboundedSender<Waiting>,
 }
 
@@ -39,7 +39,7 @@ impl Heartbeats {
     /// Must be called within the runtime.
     pub fn start(channel: Channel, messages: Arc<AtomicU64>) -> Self {
         let (waiting, gathered) = mpsc::unbounded_channel();
-        vital::spawn("who gathers heartbeats", gather(channel, gathered, messages));
+        critical::spawn("who gathers heartbeats", gather(channel, gathered, messages));
         Self { waiting }
     }
 

@@ -3,7 +3,7 @@
 //! A leader acts only while a majority of its voters have promised, within [`LEASE`], to vote for nobody else. openraft
 //! has such promises too, but they travel with log entries and heartbeats through the task of each group, and wait there
 //! behind everything that a busy node has to store and apply. So nodes also ask each other to be *bound*, on a connection and
-//! threads of their own (see [`crate::threads`]): one message from node to node names every group that the sender leads,
+//! threads of their own (see [`boomerang_base::threads`]): one message from node to node names every group that the sender leads,
 //! and is answered from what stands here, without asking the group.
 //!
 //! ```text
@@ -19,7 +19,7 @@
 //! 2. A replica that is about to vote promises nothing: both of them bar [`Promise::bind`] until it is known how that
 //!    ended, and the vote itself is noted before it is stored ([`Promise::voted`]), which is before anybody hears of it.
 //! 3. A promise to the leader of one term is none to that of an earlier one.
-//! 4. A leader counts itself, and so is bound as well: while it leads it gives no vote ([`super::peer_service`]), and once
+//! 4. A leader counts itself, and so is bound as well: while it leads it gives no vote ([`crate::peer_service`]), and once
 //!    it has voted in a later term it does not lead, whatever openraft says still.
 //! 5. The leader counts from when it sent what was answered, so it is never surer than its followers.
 //!
@@ -28,11 +28,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use boomerang_task::locks::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use super::LEASE;
-use super::types::ReplicaId;
-use crate::task::locks::{Mutex, MutexGuard};
+use crate::LEASE;
+use crate::types::ReplicaId;
 
 /// What one replica has promised; cheap to clone.
 #[derive(Debug, Clone)]

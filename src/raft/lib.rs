@@ -1,7 +1,7 @@
 //! Consensus: every group is an openraft group over this node's store.
 //!
 //! This room moves bytes between disks and peers and never decides what they mean: a log entry holds an encoded
-//! [`crate::shard::Batch`], which [`crate::shard::apply`] understands. It gives the rooms above three things: a
+//! [`boomerang_shard::Batch`], which [`boomerang_shard::apply`] understands. It gives the rooms above three things: a
 //! [`Group`] to propose to, the replies, and an [`Observer`] that hears what was applied.
 //!
 //! - [`types`]: openraft's type parameters and the stored form of an entry
@@ -10,7 +10,7 @@
 //! - [`state_machine`]: from committed entries to `apply` to one batch in the `state` family
 //! - [`groups`]: the groups of this node: start, marker of durable state, stop; [`room`]: on whose disks there is some
 //! - [`pacer`]: heartbeats and elections of all groups, by one clock; [`lease`]: what followers have promised a leader; both on
-//!   [threads](crate::threads) of their own
+//!   [threads](boomerang_base::threads) of their own
 //! - [`heartbeats`]: what is sent to one node at one moment, in one message
 //! - [`network`]: what a replica sends to those on other nodes; [`peer_service`]: what it hears from them;
 //!   [`peer_messages`]: openraft's messages as those of `proto/peer.proto`, and back
@@ -26,28 +26,29 @@
 //! - A replica id is used once in a group: it is stored with the log and goes with it.
 
 pub mod dial;
+mod disk_space;
 pub mod flags;
 pub mod groups;
 mod heartbeats;
+pub mod inspect;
 mod lease;
-pub mod log_kept;
+pub mod log_retention;
 pub mod log_store;
 pub mod network;
-mod pacer;
 pub mod peer_credentials;
 mod peer_messages;
 pub mod peer_secret;
 pub mod peer_service;
 mod peer_tls;
 mod rebuilds;
-mod room;
 pub mod state_machine;
+mod ticker;
 pub mod types;
 
 use std::time::Duration;
 
-#[cfg(test)]
-pub(crate) mod alone;
+#[cfg(any(test, feature = "test-util"))]
+pub mod test_util;
 #[cfg(test)]
 mod tests;
 

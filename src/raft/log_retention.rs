@@ -16,19 +16,19 @@ const PIECE_TIME: Duration = Duration::from_secs(5);
 
 /// The limits, for all groups of a node together.
 #[derive(Debug, Clone, Copy)]
-pub struct LogKept {
+pub struct LogRetention {
     pub time: Duration,
     /// Bytes of entries as they are written; they take less on disk.
     pub bytes: u64,
 }
 
-impl Default for LogKept {
+impl Default for LogRetention {
     fn default() -> Self {
         Self { time: Duration::from_secs(600), bytes: 1024 * 1024 * 1024 }
     }
 }
 
-impl LogKept {
+impl LogRetention {
     /// The age at which pieces go, given the age and the size of all there are.
     pub fn age_max(&self, mut pieces: Vec<(Duration, u64)>) -> Duration {
         pieces.sort_unstable();
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const KEPT: LogKept = LogKept { time: Duration::from_secs(60), bytes: 100 };
+    const KEPT: LogRetention = LogRetention { time: Duration::from_secs(60), bytes: 100 };
 
     /// One entry of so many bytes every ten seconds from `begun` on, each in a piece of its own.
     fn pieces(bytes: &[u64], begun: Instant) -> Pieces {

@@ -15,6 +15,15 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_schema::codec::Stored;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::Applied;
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::Batch;
+use boomerang_store::writer::Writer;
+use boomerang_store::{LogWrite, Store};
+use boomerang_task::locks::{Mutex, MutexGuard};
+use boomerang_task::{GroupId, InstantMs};
 use futures::Stream;
 use openraft::OptionalSend;
 use openraft::entry::{EntryPayload, RaftEntry};
@@ -22,17 +31,9 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::lease::Promise;
-use super::log_kept::Pieces;
-use super::types::{LogEntry, LogId, TypeConfig, Vote, VoteRow, decode_entry, encode_entry, log_id, term_of};
-use crate::shard::Batch;
-use crate::store::codec::Stored;
-use crate::store::keys::Key;
-use crate::store::rows::Applied;
-use crate::store::writer::Writer;
-use crate::store::{LogWrite, Store, StoreError, codec};
-use crate::task::locks::{Mutex, MutexGuard};
-use crate::task::{GroupId, InstantMs};
+use crate::lease::Promise;
+use crate::log_retention::Pieces;
+use crate::types::{LogEntry, LogId, TypeConfig, Vote, VoteRow, decode_entry, encode_entry, log_id, term_of};
 
 /// What stays in memory per group: enough for entries on their way, little against everything else.
 const RECENT_BYTES_MAX: usize = 128 * 1024;
@@ -41,7 +42,7 @@ const CHUNK_ENTRIES: usize = 64;
 /// At a start, the log is dated at so many places: of what is too old, at most one part in so many is kept.
 const DATED_AT_START: u64 = 8;
 /// The most one message to a follower carries, well below what a peer accepts; one entry always goes.
-pub(super) const REPLICATED_BYTES_MAX: usize = 1024 * 1024;
+pub(crate) const REPLICATED_BYTES_MAX: usize = 1024 * 1024;
 
 #[derive(Clone)]
 pub struct LogStore {
@@ -165,7 +166,7 @@ impl LogStore {
     }
 
     /// What there is of it, and since when.
-    pub(super) fn pieces(&self) -> Arc<Mutex<Pieces>> {
+    pub(crate) fn pieces(&self) -> Arc<Mutex<Pieces>> {
         self.pieces.clone()
     }
 

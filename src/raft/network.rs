@@ -38,6 +38,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_schema::StoreError;
+use boomerang_store::export::Export;
+use boomerang_task::GroupId;
+use boomerang_task::locks::{Mutex, RwLock};
+use boomerang_wire::peer;
+use boomerang_wire::peer::peer_client::PeerClient;
+use boomerang_wire::peer::snapshot_request::Part;
 use futures::{Stream, StreamExt, TryStreamExt};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{ErrorSource, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -56,21 +63,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status, Streaming};
 
-use super::dial::{Dial, Dialer};
-use super::heartbeats::Heartbeats;
-use super::peer_messages::{
+use crate::dial::{Dial, Dialer};
+use crate::heartbeats::Heartbeats;
+use crate::peer_messages::{
     MESSAGE_BYTES_MAX, from_append_response, from_vote, from_vote_response, to_append, to_snapshot_header, to_transfer,
     to_vote_request,
 };
-use super::state_machine::SnapshotData;
-use super::types::{LogId, Member, ReplicaId, TypeConfig, Vote};
-use crate::store::StoreError;
-use crate::store::export::Export;
-use crate::task::GroupId;
-use crate::task::locks::{Mutex, RwLock};
-use crate::wire::peer;
-use crate::wire::peer::peer_client::PeerClient;
-use crate::wire::peer::snapshot_request::Part;
+use crate::state_machine::SnapshotData;
+use crate::types::{LogId, Member, ReplicaId, TypeConfig, Vote};
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 /// A node that could not be connected to is not tried again before. Below the time between two heartbeats.
@@ -124,7 +124,7 @@ struct NetworkInner {
     node_id: u64,
     /// `None` on a node that is alone.
     dial: Option<Arc<dyn Dial>>,
-    /// See [`crate::threads`].
+    /// See [`boomerang_base::threads`].
     urgent: OnceLock<Threads>,
     /// Sent so far: log entries, beats, requests to be bound, votes; answers not counted.
     messages: Arc<AtomicU64>,
@@ -202,7 +202,7 @@ impl PeerNetwork {
     }
 
     /// Runs what leading hangs on.
-    pub(super) fn spawn_urgent(&self, future: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_urgent(&self, future: impl Future<Output = ()> + Send + 'static) {
         match self.inner.urgent.get() {
             Some(threads) => threads.urgent.spawn(future),
             None => tokio::spawn(future),
@@ -210,7 +210,7 @@ impl PeerNetwork {
     }
 
     /// Asks a node for its promises; they are of no use after the time that `within` allows.
-    pub(super) async fn bind(&self, node_id: u64, binds: Vec<peer::Bind>, within: Duration) -> Option<Vec<bool>> {
+    pub(crate) async fn bind(&self, node_id: u64, binds: Vec<peer::Bind>, within: Duration) -> Option<Vec<bool>> {
         let remote = self.remote(node_id).ok()?;
         remote.check_reachable().ok()?;
         let mut client = client(&remote.connections().ok()?.control);
@@ -344,7 +344,7 @@ impl Remote {
     }
 }
 
-pub(super) fn client(channel: &Channel) -> PeerClient<Channel> {
+pub(crate) fn client(channel: &Channel) -> PeerClient<Channel> {
     PeerClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 

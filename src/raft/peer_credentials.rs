@@ -20,24 +20,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use boomerang_base::certs::files::TlsFiles;
+use boomerang_base::certs::reload::Current;
+use boomerang_base::critical;
+use boomerang_base::dial::connect_to_one_of;
+use boomerang_base::flags::WrongFlag;
+use boomerang_base::metrics::Metrics;
+use boomerang_faults::Fault;
+use boomerang_task::locks::Mutex;
 use futures::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::dial::{Dial, Wire};
-use super::flags::{PeerSettings, SecretFrom};
-use super::peer_secret::{Called, ClusterSecret, SECRET_BYTES_MIN};
-use super::peer_tls::{PeerTls, error_chain};
-use crate::certs::current::Current;
-use crate::certs::files::TlsFiles;
-use crate::dialing::connect_to_one_of;
-use crate::flags::WrongFlag;
-use crate::metrics::Metrics;
-use crate::sabotage::Fault;
-use crate::task::locks::Mutex;
-use crate::vital;
+use crate::dial::{Dial, Wire};
+use crate::flags::{PeerSettings, SecretFrom};
+use crate::peer_secret::{Called, ClusterSecret, SECRET_BYTES_MIN};
+use crate::peer_tls::{PeerTls, error_chain};
 
 /// Two ways there and back, and a signature, on a busy machine.
 const SHOWN_WITHIN: Duration = Duration::from_secs(5);
@@ -187,7 +187,7 @@ fn secret_in(path: &std::path::Path) -> Result<ClusterSecret, CredentialsError> 
 /// The connections of nodes of this cluster that come to `listener`, until what is returned is dropped.
 pub fn incoming(listener: TcpListener, credentials: PeerCredentials) -> mpsc::Receiver<Wire> {
     let (known, wires) = mpsc::channel(WIRES_AHEAD);
-    vital::spawn("who accepts connections of nodes", take_in(listener, credentials, known));
+    critical::spawn("who accepts connections of nodes", take_in(listener, credentials, known));
     wires
 }
 

@@ -4,19 +4,20 @@
 //! openraft takes for granted about a message (and asserts) is checked here, so that a peer can be wrong without harm.
 //! Whether the message is meant for this replica is for `peer_service` to say.
 
+use boomerang_schema::codec;
+use boomerang_schema::format::Format;
+use boomerang_wire::peer;
 use openraft::entry::RaftEntry;
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
-use super::log_store::REPLICATED_BYTES_MAX;
-use super::types::{
-    self, LogEntry, LogId, Membership, MembershipRow, ReplicaId, SnapshotMeta, StoredMembership, TypeConfig, Vote,
+use crate::log_store::REPLICATED_BYTES_MAX;
+use crate::types;
+use crate::types::{
+    LogEntry, LogId, Membership, MembershipRow, ReplicaId, SnapshotMeta, StoredMembership, TypeConfig, Vote,
     decode_entry, encode_entry, log_id, term_of,
 };
-use crate::store::codec;
-use crate::store::format::Format;
-use crate::wire::peer;
 
 /// The largest message a peer takes. Far above what is replicated in one go, because one entry always goes, however
 /// large: a limit that an entry exceeds would stop its group for good.

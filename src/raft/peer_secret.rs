@@ -21,7 +21,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::dial::Bytes;
+use crate::dial::Bytes;
 
 const MAGIC: &[u8; 8] = b"boompeer";
 const VERSION: u8 = 1;

@@ -20,6 +20,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_schema::format::{Format, FormatError};
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::Applied;
+use boomerang_schema::{StoreError, codec};
+use boomerang_store::Row;
+use boomerang_store::export::{Staged, Staging};
+use boomerang_task::GroupId;
+use boomerang_task::locks::Mutex;
+use boomerang_wire::peer;
+use boomerang_wire::peer::peer_server::{Peer, PeerServer};
+use boomerang_wire::peer::snapshot_request::Part;
 use futures::{Stream, StreamExt};
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteResponse};
 use openraft::rt::WatchReceiver as _;
@@ -35,27 +47,16 @@ use tonic::transport::Server;
 use tonic::transport::server::Router;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::dial::Wire;
-use super::groups::{Group, Groups};
-use super::pacer;
-use super::peer_credentials::{PeerCredentials, incoming};
-use super::peer_messages::{
+use crate::dial::Wire;
+use crate::groups::{Group, Groups};
+use crate::peer_credentials::{PeerCredentials, incoming};
+use crate::peer_messages::{
     MESSAGE_BYTES_MAX, Malformed, from_append, from_snapshot_header, from_transfer, from_vote_request,
     to_append_response, to_vote, to_vote_response,
 };
-use super::state_machine::SnapshotData;
-use super::types::{LogId, Raft, SnapshotMeta, TypeConfig, Vote};
-use crate::blocking;
-use crate::store::export::{Staged, Staging};
-use crate::store::format::{Format, FormatError};
-use crate::store::keys::Key;
-use crate::store::rows::Applied;
-use crate::store::{Row, StoreError, codec};
-use crate::task::GroupId;
-use crate::task::locks::Mutex;
-use crate::wire::peer;
-use crate::wire::peer::peer_server::{Peer, PeerServer};
-use crate::wire::peer::snapshot_request::Part;
+use crate::state_machine::SnapshotData;
+use crate::ticker;
+use crate::types::{LogId, Raft, SnapshotMeta, TypeConfig, Vote};
 
 /// What one stream may have on its way to us: more than a message of entries usually takes.
 const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
@@ -309,7 +310,7 @@ impl Peer for PeerService {
             }
             let transferred = group.raft.handle_transfer_leader(request).await;
             if stands {
-                pacer::stood(group);
+                ticker::stood(group);
             }
             transferred
         });
@@ -577,7 +578,7 @@ fn find_applied(group: GroupId, rows: &[Row]) -> Result<Option<LogId>, Status> {
     let found = rows.binary_search_by(|(found, _)| found.as_slice().cmp(key.as_ref()));
     let Ok(position) = found else { return Ok(None) };
     let applied: Applied = codec::decode(&rows[position].1).map_err(|error| in_store(&error))?;
-    Ok(Some(applied.into()))
+    Ok(Some(crate::state_machine::from_row(applied)))
 }
 
 /// Blocking work on files, where it holds nobody up.

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::sync::Arc;
 
+use boomerang_base::certs::files::TlsParts;
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::ring;
 use rustls::pki_types::{ServerName, UnixTime};
@@ -13,8 +14,7 @@ use tokio::io;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::dial::Wire;
-use crate::certs::files::TlsParts;
+use crate::dial::Wire;
 
 /// Both sides of it.
 pub struct PeerTls {
@@ -59,7 +59,7 @@ impl PeerTls {
 }
 
 /// An error with what it came from, which is where TLS says what it does not like.
-pub(super) fn error_chain(error: &dyn Error) -> String {
+pub(crate) fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(inner) = source {

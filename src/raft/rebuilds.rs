@@ -4,9 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use boomerang_task::GroupId;
 use tokio::time::Instant;
-
-use crate::task::GroupId;
 
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -15,7 +14,7 @@ const FORGIVEN_AFTER: Duration = Duration::from_secs(600);
 
 /// Of each group, when it was last built again, and the pause since then.
 #[derive(Default)]
-pub(super) struct Rebuilds(BTreeMap<GroupId, (Instant, Duration)>);
+pub(crate) struct Rebuilds(BTreeMap<GroupId, (Instant, Duration)>);
 
 impl Rebuilds {
     /// `None` while the group has to wait. Otherwise this counts as a try, and the pause before the next is returned.

@@ -1,4 +1,4 @@
-//! From committed entries to the state on disk: the shell around [`crate::shard::apply`].
+//! From committed entries to the state on disk: the shell around [`boomerang_shard::apply`].
 //!
 //! The order is what counts. All entries openraft hands over in one go become one batch in the store, together with
 //! `last applied`; then the [`Observer`] hears of the effects; then the replies go out. So whoever has an answer can rely
@@ -12,6 +12,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use boomerang_faults::Fault;
+use boomerang_schema::codec::stored;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::{Overlay, Write, get_row};
+use boomerang_schema::rows::{Applied, ShardMetaRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::{Batch, Effect};
+use boomerang_store::Store;
+use boomerang_store::export::{Export, Staging, export};
+use boomerang_store::writer::Writer;
+use boomerang_task::GroupId;
 use futures::{Stream, TryStreamExt};
 use openraft::OptionalSend;
 use openraft::entry::EntryPayload;
@@ -19,20 +31,9 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedMutexGuard;
 
-use super::types::{
+use crate::types::{
     LogId, Membership, MembershipRow, Replies, SnapshotMeta, StoredMembership, TypeConfig, log_id, term_of,
 };
-use crate::sabotage::Fault;
-use crate::shard::{self, Batch, Effect};
-use crate::store::codec::stored;
-use crate::store::export::{Export, Staging, export};
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::{Overlay, Write, get_row};
-use crate::store::rows::{Applied, ShardMetaRow};
-use crate::store::writer::Writer;
-use crate::store::{Store, StoreError, codec};
-use crate::task::GroupId;
 
 /// While catching up, this many requests are gathered into one write.
 const REQUESTS_PER_WRITE: usize = 8192;
@@ -62,7 +63,7 @@ pub enum SnapshotData {
     /// Read from here, at one moment.
     Outgoing(Export),
     /// Received, in files.
-    Staged(crate::store::export::Staged),
+    Staged(boomerang_store::export::Staged),
     /// Only the number was asked for.
     Marker,
 }
@@ -118,22 +119,18 @@ struct AppliedMembershipRow {
 
 stored! { AppliedMembershipRow: "a membership" }
 
-impl From<LogId> for Applied {
-    fn from(id: LogId) -> Self {
-        Applied { term: term_of(&id), index: id.index }
-    }
+pub(crate) fn to_row(id: LogId) -> Applied {
+    Applied { term: term_of(&id), index: id.index }
 }
 
-impl From<Applied> for LogId {
-    fn from(row: Applied) -> Self {
-        log_id(row.term, row.index)
-    }
+pub(crate) fn from_row(row: Applied) -> LogId {
+    log_id(row.term, row.index)
 }
 
 /// Reads the row under [`Key::membership`].
 pub fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, StoreError> {
     let row: AppliedMembershipRow = codec::decode(bytes)?;
-    Ok(StoredMembership::new(row.log_id.map(LogId::from), row.membership.into_membership()?))
+    Ok(StoredMembership::new(row.log_id.map(from_row), row.membership.into_membership()?))
 }
 
 impl StateMachine {
@@ -174,7 +171,7 @@ impl StateMachine {
     /// Takes over what the store says.
     fn load(&mut self) -> Result<(), StoreError> {
         let applied: Option<Applied> = get_row(&self.store, &Key::applied(self.group))?;
-        self.applied = applied.map(LogId::from);
+        self.applied = applied.map(from_row);
         self.membership = match self.store.get_state(&Key::membership(self.group))? {
             Some(bytes) => decode_membership(&bytes)?,
             None => StoredMembership::default(),
@@ -193,11 +190,11 @@ impl StateMachine {
             Some(bytes) => decode_membership(bytes)?,
             None => StoredMembership::default(),
         };
-        let meta = SnapshotMeta { last_log_id: Some(applied.into()), last_membership };
+        let meta = SnapshotMeta { last_log_id: Some(from_row(applied)), last_membership };
         Ok(Some(Snapshot { meta, snapshot: SnapshotData::Outgoing(export) }))
     }
 
-    async fn stage(&self, mut export: Export) -> Result<crate::store::export::Staged, StoreError> {
+    async fn stage(&self, mut export: Export) -> Result<boomerang_store::export::Staged, StoreError> {
         let mut staging = Staging::begin(&self.store, self.group, self.staging.join(format!("{}-own", self.group)))?;
         while let Some(chunk) = export.chunks.recv().await {
             staging.add(&chunk?)?;
@@ -245,9 +242,9 @@ impl StateMachine {
         let replies = match entry.payload {
             EntryPayload::Blank => Vec::new(),
             EntryPayload::Normal(command) => {
-                let batch = Batch { entry: entry.log_id.into(), ..Batch::decode(&command.0)? };
+                let batch = Batch { entry: to_row(entry.log_id), ..Batch::decode(&command.0)? };
                 pending.requests += batch.requests.len();
-                let applied = shard::apply(self.group, &mut pending.rows, &mut self.meta, batch)?;
+                let applied = boomerang_shard::apply(self.group, &mut pending.rows, &mut self.meta, batch)?;
                 pending.effects.extend(applied.effects);
                 applied.replies
             }
@@ -275,11 +272,11 @@ impl StateMachine {
         let mut writes = pending.rows.into_writes();
         let mut put = |key, value| writes.insert(key, Write::Put(value));
         if let Some(applied) = applied {
-            put(Key::applied(self.group), codec::encode(format, &Applied::from(applied)));
+            put(Key::applied(self.group), codec::encode(format, &to_row(applied)));
         }
         put(Key::shard_meta(self.group), codec::encode(format, &self.meta));
         if let Some((log_id, membership, format)) = pending.membership {
-            let row = AppliedMembershipRow { log_id: Some(log_id.into()), membership: (&membership).into() };
+            let row = AppliedMembershipRow { log_id: Some(to_row(log_id)), membership: (&membership).into() };
             put(Key::membership(self.group), codec::encode(format, &row));
             self.membership = StoredMembership::new(Some(log_id), membership);
         }
@@ -335,7 +332,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             SnapshotData::Marker => return Err(io::Error::other("a marker holds no rows to install")),
         };
         // Before anything is lost. An empty group has no rows, and so none that says what was applied.
-        let holds = staged.applied().map(LogId::from);
+        let holds = staged.applied().map(from_row);
         if holds != meta.last_log_id {
             let why = format!("it says it holds {:?} and holds {holds:?}", meta.last_log_id);
             return Err(StoreError::damaged("a snapshot", why).into());
@@ -378,7 +375,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let Some(durable) = durable else { return Ok(empty()) };
         // The membership may be a little newer than the marker: openraft takes it only as a hint, as the log above the
         // marker, where it comes from, is still there.
-        let meta = SnapshotMeta { last_log_id: Some(durable.into()), last_membership: machine.membership };
+        let meta = SnapshotMeta { last_log_id: Some(from_row(durable)), last_membership: machine.membership };
         Ok(Snapshot { meta, snapshot: SnapshotData::Marker })
     }
 }

@@ -3,26 +3,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::groups::{Begin, Groups, GroupsParts};
-use super::log_kept::LogKept;
-use super::{Observer, PeerNetwork};
-use crate::store::Store;
-use crate::store::writer::{Writer, WriterThreads};
-use crate::task::GroupId;
+use boomerang_store::Store;
+use boomerang_store::writer::{Writer, WriterThreads};
+use boomerang_task::GroupId;
+
+use crate::groups::{Begin, Groups, GroupsParts};
+use crate::log_retention::LogRetention;
+use crate::{Observer, PeerNetwork};
 
 /// Nothing here takes this long, on any machine.
 pub const NEVER: Duration = Duration::from_secs(30);
 /// The one with tasks.
 pub const GROUP: GroupId = GroupId(1);
 
-pub struct Alone {
+pub struct SingleReplica {
     pub groups: Groups,
     /// To be dropped after the groups have stopped.
     pub writer: (Writer, WriterThreads),
     _temp: tempfile::TempDir,
 }
 
-impl Alone {
+impl SingleReplica {
     /// `observer` may want to read the database as well.
     pub async fn start<O: Observer>(observer: impl FnOnce(&Store) -> Arc<O>) -> Self {
         let temp = tempfile::tempdir().unwrap();
@@ -35,7 +36,7 @@ impl Alone {
             staging: temp.path().join("staging"),
             network: PeerNetwork::alone("test", 1),
             observer: observer(&store),
-            log_kept: LogKept::default(),
+            log_kept: LogRetention::default(),
             store,
         });
         let groups = groups.await.unwrap();

@@ -2,7 +2,7 @@
 //!
 //! openraft's own ticks are off. Every few milliseconds this looks at every group at once: where this node leads it
 //! has a heartbeat sent when one is due, and where it follows and has heard nobody for a lease it asks for an election.
-//! All groups beat at the same moment, and the beats to one node share a message (see [`super::heartbeats`]).
+//! All groups beat at the same moment, and the beats to one node share a message (see [`crate::heartbeats`]).
 //!
 //! ```text
 //!   leader killed                          lease over      votes are granted
@@ -16,19 +16,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use boomerang_base::random;
+use boomerang_task::GroupId;
+use boomerang_wire::peer;
 use openraft::ServerState;
 use openraft::rt::WatchReceiver as _;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::groups::{Group, WeakGroups};
-use super::lease::Proof;
-use super::network::PeerNetwork;
-use super::{HEARTBEAT, LEASE};
-use crate::random;
-use crate::task::GroupId;
-use crate::wire::peer;
+use crate::groups::{Group, WeakGroups};
+use crate::lease::Proof;
+use crate::network::PeerNetwork;
+use crate::{HEARTBEAT, LEASE};
 
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// How often the other nodes are asked for their promises: often enough for three to be lost in a row.
@@ -51,7 +51,7 @@ struct Pace {
 }
 
 /// Runs as long as the groups do.
-pub(super) async fn run(groups: WeakGroups, network: PeerNetwork) {
+pub(crate) async fn run(groups: WeakGroups, network: PeerNetwork) {
     let mut paces: BTreeMap<GroupId, Pace> = BTreeMap::new();
     let mut beats = Beats { beginning: Instant::now(), random: random::source() };
     let mut bind_at = Instant::now();
@@ -95,7 +95,7 @@ pub(super) async fn run(groups: WeakGroups, network: PeerNetwork) {
 }
 
 /// Waits until the group has dealt with what it was asked for before, and says that its candidacy has begun.
-pub(super) fn stood(group: Group) {
+pub(crate) fn stood(group: Group) {
     tokio::spawn(async move {
         // It deals with one after the other. When it is gone, it will not vote any more.
         let _ = group.raft.with_raft_state(|_| ()).await;

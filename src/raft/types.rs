@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use boomerang_schema::codec::stored;
+use boomerang_schema::format::Format;
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::Reply;
 use bytes::Bytes;
 use openraft::entry::{Entry, EntryPayload};
 use openraft::impls::leader_id_std;
 use serde::{Deserialize, Serialize};
 
-use super::state_machine::StateMachine;
-use crate::shard::Reply;
-use crate::store::StoreError;
-use crate::store::codec::{self, stored};
-use crate::store::format::Format;
+use crate::state_machine::StateMachine;
 
 /// One of the copies of a group. Allocated once, never used again within its group.
 pub type ReplicaId = u64;

@@ -5,14 +5,14 @@
 //!
 //! To change a stored type, or one that is within it: raise [`Format::NEWEST`], and have [`Stored::read`] and
 //! [`Stored::write`] of each type that holds it go by the format they are given, with the fields as they were before. Enums are
-//! append only: a new variant is a new format, too, which an older release must not meet. `src/inspect/frozen.rs`
+//! append only: a new variant is a new format, too, which an older release must not meet. `src/raft/inspect/tests/golden.rs`
 //! has rows of each format, and fails when one is not read, or is not written as it was.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::error::StoreError;
-use super::format::Format;
+use crate::error::StoreError;
+use crate::format::Format;
 
 /// What is stored, replicated or sent to another node as a value of its own.
 pub trait Stored: Serialize + DeserializeOwned {
@@ -31,14 +31,21 @@ pub trait Stored: Serialize + DeserializeOwned {
 }
 
 /// Types whose fields have been the same since [`Format::OLDEST`], with their names.
+#[macro_export]
 macro_rules! stored {
     ($($type:ty: $name:literal),+ $(,)?) => {
-        $(impl $crate::store::codec::Stored for $type {
+        $(impl $crate::codec::Stored for $type {
             const NAME: &'static str = $name;
         })+
     };
 }
-pub(crate) use stored;
+pub use stored;
+
+stored! { boomerang_task::SlotSet: "a slot set" }
+
+impl<T: Stored> Stored for Option<T> {
+    const NAME: &'static str = T::NAME;
+}
 
 fn config() -> impl bincode::config::Config {
     bincode::config::standard()
@@ -81,7 +88,7 @@ pub fn decode<T: Stored>(bytes: &[u8]) -> Result<T, StoreError> {
 
 /// Of what is only sent from node to node: `value` has had these fields in every format so far. Whatever is stored has its rows in
 /// `tests/data`.
-#[cfg(test)]
+#[cfg(any(test, feature = "test-util"))]
 pub fn assert_fields_are<T: Stored>(value: &T, fields: &str) {
     for format in (Format::OLDEST.0..=Format::NEWEST.0).map(Format) {
         let bytes = encode(format, value);
@@ -95,7 +102,7 @@ pub fn assert_fields_are<T: Stored>(value: &T, fields: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::rows::Applied;
+    use crate::rows::Applied;
 
     #[test]
     fn damage_is_named_and_never_a_panic() {

@@ -2,14 +2,18 @@
 
 use std::path::Path;
 
-use super::folder::FolderError;
-use super::format::FormatError;
+use crate::format::FormatError;
 
 /// A storage error is the node's end: whoever meets one stops rather than answers.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("cannot {verb} {what}: {source}")]
-    Rocks { verb: &'static str, what: &'static str, source: rocksdb::Error },
+    Engine {
+        verb: &'static str,
+        what: &'static str,
+        is_corruption: bool,
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
     #[error("{what} is damaged: {why}")]
     Damaged { what: &'static str, why: String },
     #[error("the store is closed, and writes nothing more")]
@@ -18,25 +22,23 @@ pub enum StoreError {
     File { verb: &'static str, path: String, source: std::io::Error },
     #[error(transparent)]
     Format(#[from] FormatError),
-    #[error(transparent)]
-    Folder(#[from] FolderError),
 }
 
 impl StoreError {
-    pub(crate) fn damaged(what: &'static str, why: impl Into<String>) -> Self {
+    pub fn damaged(what: &'static str, why: impl Into<String>) -> Self {
         Self::Damaged { what, why: why.into() }
     }
 
     /// Whether something that is stored cannot be read as it was written.
     pub fn is_damage(&self) -> bool {
         match self {
-            Self::Rocks { source, .. } => source.kind() == rocksdb::ErrorKind::Corruption,
+            Self::Engine { is_corruption, .. } => *is_corruption,
             Self::Damaged { .. } => true,
-            Self::Closed | Self::File { .. } | Self::Format(_) | Self::Folder(_) => false,
+            Self::Closed | Self::File { .. } | Self::Format(_) => false,
         }
     }
 
-    pub(crate) fn file(verb: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Self {
+    pub fn file(verb: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.display().to_string();
         move |source| Self::File { verb, path, source }
     }

@@ -2,7 +2,7 @@
 //!
 //! Whatever is stored, replicated or sent to another node begins with the number of its [`Format`]. All types share one
 //! row of numbers: a change of any of them is a new number, and the type goes on reading and writing the older ones (see
-//! [`Stored`](super::codec::Stored)).
+//! [`Stored`](crate::codec::Stored)).
 //!
 //! A newer release writes what the older ones read, until an administrator says that there is no way back
 //! (`boomtool cluster upgrade`): an entry in the log of group 0, which every node follows. What is written from then on may be of
@@ -13,12 +13,7 @@
 //! 3. A node that meets something newer than what it knows refuses it, and never applies a part of it. When it comes from group 0,
 //!    the node stops and says why: the cluster has left its release behind.
 
-use std::sync::atomic::{AtomicU8, Ordering};
-
 use serde::{Deserialize, Serialize};
-
-use super::folder::FormatOfFolder;
-use crate::sabotage::Fault;
 
 /// The number of a format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -80,62 +75,4 @@ pub enum FormatError {
     Newer { met: u8, known: u8 },
     #[error("cannot note a newer format in the data folder: {0}")]
     Folder(std::io::Error),
-}
-
-/// Those of one node.
-#[derive(Debug)]
-pub struct Formats {
-    known: Format,
-    written: AtomicU8,
-    /// Where it is kept; `None` is nowhere.
-    folder: Option<FormatOfFolder>,
-}
-
-impl Formats {
-    /// Of a node that has written up to `written`, and knows those up to `known`.
-    pub fn new(known: Format, written: Format, folder: Option<FormatOfFolder>) -> Self {
-        Self { known, written: AtomicU8::new(written.0), folder }
-    }
-
-    /// The newest that this node can read.
-    pub fn known(&self) -> Format {
-        self.known
-    }
-
-    /// What is written from now on.
-    pub fn written(&self) -> Format {
-        if Fault::WriteUnagreed.is_on() {
-            return self.known;
-        }
-        Format(self.written.load(Ordering::Acquire))
-    }
-
-    /// Refuses a format that this node cannot read.
-    pub fn check(&self, format: Format) -> Result<(), FormatError> {
-        if format > self.known {
-            return Err(FormatError::Newer { met: format.0, known: self.known.0 });
-        }
-        Ok(())
-    }
-
-    /// To be called before something of this format is stored: writes it as well from now on. Refuses what is not known.
-    /// Waits for the disk, once for each format in the life of a data folder.
-    pub fn meet(&self, format: Format) -> Result<(), FormatError> {
-        if format <= self.written() {
-            return Ok(());
-        }
-        self.check(format)?;
-        if let Some(folder) = &self.folder {
-            folder.raise(format).map_err(FormatError::Folder)?;
-        }
-        self.written.fetch_max(format.0, Ordering::AcqRel);
-        Ok(())
-    }
-}
-
-/// Of what nobody keeps: all that this release knows.
-impl Default for Formats {
-    fn default() -> Self {
-        Self::new(Format::NEWEST, Format::NEWEST, None)
-    }
 }

@@ -11,10 +11,11 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-use super::codec::{self, Stored};
-use super::error::StoreError;
-use super::format::Format;
-use super::keys::Key;
+use crate::codec;
+use crate::codec::Stored;
+use crate::error::StoreError;
+use crate::format::Format;
+use crate::keys::Key;
 
 /// Where stored values are read from.
 pub trait Rows: Send + Sync {
@@ -216,18 +217,18 @@ impl<'a> Overlay<'a> {
 }
 
 /// A store in memory, for tests of whatever reads [`Rows`].
-#[cfg(test)]
+#[cfg(any(test, feature = "test-util"))]
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemoryRows(pub std::collections::BTreeMap<Key, Vec<u8>>);
 
-#[cfg(test)]
+#[cfg(any(test, feature = "test-util"))]
 impl Rows for MemoryRows {
     fn get(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
         Ok(self.0.get(key).cloned())
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "test-util"))]
 impl MemoryRows {
     /// Stores `writes`, and checks what SingleDelete asks for.
     pub fn store(&mut self, writes: Writes) {
@@ -257,8 +258,9 @@ impl MemoryRows {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::{GroupId, Slot, TaskId};
+
     use super::*;
-    use crate::task::{GroupId, Slot, TaskId};
 
     #[test]
     fn what_is_put_into_a_range_after_it_was_emptied_stays() {

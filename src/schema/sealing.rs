@@ -12,14 +12,13 @@
 
 use std::fmt;
 
+use boomerang_task::locks::RwLock;
+use boomerang_task::{Callback, Secret};
 use data_encoding::{BASE64, HEXLOWER, HEXLOWER_PERMISSIVE};
 use hmac::{Hmac, KeyInit, Mac};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-
-use crate::task::locks::RwLock;
-use crate::task::{Callback, Secret};
 
 const KEY_BYTES: usize = 32;
 
@@ -170,8 +169,9 @@ impl Keyring {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::{CallbackOptions, Protocol};
+
     use super::*;
-    use crate::task::{CallbackOptions, Protocol};
 
     fn key(digit: char) -> String {
         digit.to_string().repeat(64)

@@ -12,13 +12,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_service::auth::source_network;
+use boomerang_task::ClientNumber;
+use boomerang_task::locks::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-use crate::task::ClientNumber;
-use crate::task::locks::Mutex;
 
 /// Connections of one listener that were shown out and are still open, at most. They use the spare files of `node::files`, of
 /// which there are at least 32.
@@ -30,15 +30,15 @@ const TOLD_EVERY: Duration = Duration::from_secs(10);
 
 /// How many there may be.
 #[derive(Debug, Clone, Copy)]
-pub struct GuestLimits {
+pub struct ConnectionLimits {
     pub all: usize,
     pub of_an_address: usize,
 }
 
 /// Of one listener. Cheap to clone.
 #[derive(Clone)]
-pub struct Guests {
-    limits: GuestLimits,
+pub struct ConnectionLimiter {
+    limits: ConnectionLimits,
     counted: Arc<Mutex<Counted>>,
 }
 
@@ -69,8 +69,8 @@ struct Stranger {
 }
 
 /// A connection, as long as it is open: to be dropped after its socket.
-pub struct Guest {
-    guests: Guests,
+pub struct ConnectionPermit {
+    guests: ConnectionLimiter,
     number: u64,
     address: IpAddr,
     out: CancellationToken,
@@ -78,13 +78,13 @@ pub struct Guest {
     client: Option<ClientNumber>,
 }
 
-impl Guests {
-    pub fn new(limits: GuestLimits) -> Self {
+impl ConnectionLimiter {
+    pub fn new(limits: ConnectionLimits) -> Self {
         Self { limits, counted: Arc::default() }
     }
 
     /// The next connection that there is room for. Cancelling this loses none.
-    pub async fn accept(&self, listener: &TcpListener) -> (TcpStream, SocketAddr, Guest) {
+    pub async fn accept(&self, listener: &TcpListener) -> (TcpStream, SocketAddr, ConnectionPermit) {
         let mut closing = self.counted.lock().closing.subscribe();
         loop {
             closing.wait_for(|closing| *closing < CLOSING_MAX).await.expect("the sender is ours");
@@ -107,8 +107,8 @@ impl Guests {
     }
 
     /// A stranger. `None`: there is no room, and no stranger who could make it.
-    fn admit(&self, ip: IpAddr) -> Option<Guest> {
-        let address = whose(ip);
+    fn admit(&self, ip: IpAddr) -> Option<ConnectionPermit> {
+        let address = source_network(ip);
         let mut counted = self.counted.lock();
         let of_address = counted.by_address.get(&address);
         if of_address.is_some_and(|of_address| of_address.all >= self.limits.of_an_address) {
@@ -126,7 +126,7 @@ impl Guests {
         let of_address = counted.by_address.entry(address).or_default();
         of_address.all += 1;
         of_address.strangers.insert(number);
-        Some(Guest { guests: self.clone(), number, address, out, client: None })
+        Some(ConnectionPermit { guests: self.clone(), number, address, out, client: None })
     }
 }
 
@@ -170,7 +170,7 @@ impl Counted {
     }
 }
 
-impl Guest {
+impl ConnectionPermit {
     /// It has shown who it is, and stays: unless half of all connections are of this client already.
     pub fn is_known(&mut self, client: ClientNumber) {
         let mut counted = self.guests.counted.lock();
@@ -201,7 +201,7 @@ impl Guest {
     }
 }
 
-impl Drop for Guest {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut counted = self.guests.counted.lock();
         if self.out.is_cancelled() {
@@ -217,36 +217,25 @@ impl Drop for Guest {
     }
 }
 
-/// Of IPv6, whoever has one address has as many as there are in the same network.
-pub(super) fn whose(ip: IpAddr) -> IpAddr {
-    match ip.to_canonical() {
-        IpAddr::V6(ip) => {
-            let [a, b, c, d, ..] = ip.segments();
-            IpAddr::from([a, b, c, d, 0, 0, 0, 0])
-        }
-        v4 => v4,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
 
     use super::*;
 
-    fn guests(all: usize, of_an_address: usize) -> Guests {
-        Guests::new(GuestLimits { all, of_an_address })
+    fn guests(all: usize, of_an_address: usize) -> ConnectionLimiter {
+        ConnectionLimiter::new(ConnectionLimits { all, of_an_address })
     }
 
-    fn admit(guests: &Guests, address: &str) -> Option<Guest> {
+    fn admit(guests: &ConnectionLimiter, address: &str) -> Option<ConnectionPermit> {
         guests.admit(address.parse().unwrap())
     }
 
-    fn know(guest: &mut Guest, client: &str) {
+    fn know(guest: &mut ConnectionPermit, client: &str) {
         guest.is_known(ClientNumber(client.as_bytes()[0].into()));
     }
 
-    fn is_out(guest: &Guest) -> bool {
+    fn is_out(guest: &ConnectionPermit) -> bool {
         guest.shown_out().now_or_never().is_some()
     }
 
@@ -306,7 +295,7 @@ mod tests {
     #[test]
     fn one_client_does_not_take_all() {
         let guests = guests(4, 4);
-        let mut of_a: Vec<Guest> = (0..4).map(|_| admit(&guests, "10.0.0.1").unwrap()).collect();
+        let mut of_a: Vec<ConnectionPermit> = (0..4).map(|_| admit(&guests, "10.0.0.1").unwrap()).collect();
         of_a.iter_mut().for_each(|guest| know(guest, "a"));
         let (mut b, mut c) = (admit(&guests, "10.0.0.2").unwrap(), admit(&guests, "10.0.0.2").unwrap());
         know(&mut b, "b");

@@ -5,21 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::HeaderValue;
+use boomerang_base::certs::files::{PemFile, TlsFiles};
+use boomerang_base::flags::{WrongFlag, duration_ms, within, wrong};
+use boomerang_schema::sealing::Keyring;
+use boomerang_service::auth::audit_buffer::AuditLimits;
+use boomerang_service::auth::authenticator::PASSWORD_BYTES_MAX;
+use boomerang_service::auth::flags::TokenFlags;
+use boomerang_service::auth::jwt::TokenSettings;
+use boomerang_service::jobs::logs::LogSettings;
+use boomerang_task::{Limits, Retry};
 
-use super::access::auth::PASSWORD_BYTES_MAX;
-use super::access::flags::TokenFlags;
-use super::access::sightings::AuditLimits;
-use super::access::tokens::TokenSettings;
-use super::guests::GuestLimits;
-use super::logs::LogSettings;
-use super::rest::RestSettings;
-use super::rest::panel_flags::PanelFlags;
-use super::tcp::TcpSettings;
-use super::tls::TlsSettings;
-use crate::certs::files::{PemFile, TlsFiles};
-use crate::flags::{WrongFlag, duration_ms, within, wrong};
-use crate::sealing::Keyring;
-use crate::task::{Limits, Retry};
+use crate::connection_limiter::ConnectionLimits;
+use crate::rest::RestSettings;
+use crate::rest::panel::flags::PanelFlags;
+use crate::tcp::TcpSettings;
+use crate::tls::TlsSettings;
 
 const SESSION_DEFAULT: Duration = Duration::from_secs(30 * 60);
 /// Sessions of a node at a time.
@@ -169,7 +169,7 @@ impl ServerFlags {
         let all = within("--connections-max", all, 1, 1_000_000)?;
         let of_an_address = self.connections_per_address_max.unwrap_or(all.div_ceil(2));
         let of_an_address = within("--connections-per-address-max", of_an_address, 1, all)?;
-        tcp.connections = GuestLimits { all, of_an_address };
+        tcp.connections = ConnectionLimits { all, of_an_address };
         let files = match (self.tls_cert, self.tls_key) {
             (Some(cert), Some(key)) => Some(TlsFiles {
                 cert: PemFile::new("--tls-cert", cert),

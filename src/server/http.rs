@@ -17,6 +17,10 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
+use boomerang_service::Service;
+use boomerang_service::auth::Origin;
+use boomerang_service::routing::Router;
+use boomerang_task::{GroupId, ShardId};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hyper::service::{Service as _, service_fn};
@@ -29,14 +33,12 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::access::Origin;
-use super::guests::{Guest, GuestLimits, Guests};
-use super::rest::RestSettings;
-use super::rest::asker::Connected;
-use super::routing::Router;
-use super::tls::{Inside, Tls};
-use super::{Service, health, rest};
-use crate::task::{GroupId, ShardId};
+use crate::connection_limiter::{ConnectionLimiter, ConnectionLimits, ConnectionPermit};
+use crate::grpc::health;
+use crate::rest;
+use crate::rest::RestSettings;
+use crate::rest::auth::caller::Connected;
+use crate::tls::{Inside, Tls};
 
 /// An election takes about a second.
 const RETRY_AFTER_SECONDS: &str = "1";
@@ -67,7 +69,7 @@ pub trait Watched: Send + Sync + 'static {
 /// What this listener runs with.
 #[derive(Debug, Clone)]
 pub struct HttpSettings {
-    pub connections: GuestLimits,
+    pub connections: ConnectionLimits,
     pub rest: RestSettings,
 }
 
@@ -91,9 +93,9 @@ pub async fn serve(
         .merge(health::routes(node))
         .merge(rest::routes(service, rest))
         .fallback(rest::nothing);
-    let router = rest::layers::numbered(router);
+    let router = rest::middleware::numbered(router);
     let router = if open { router.layer(middleware::from_fn(only_this_machine)) } else { router };
-    let (guests, connections) = (Guests::new(limits), TaskTracker::new());
+    let (guests, connections) = (ConnectionLimiter::new(limits), TaskTracker::new());
     while let Some((stream, peer, guest)) = stop.run_until_cancelled(guests.accept(&listener)).await {
         connections.spawn(connection(stream, peer, guest, router.clone(), tls.clone(), stop.clone()));
     }
@@ -108,7 +110,7 @@ struct Scheme(&'static str);
 async fn connection(
     stream: TcpStream,
     peer: SocketAddr,
-    mut guest: Guest,
+    mut guest: ConnectionPermit,
     router: axum::Router,
     tls: Tls,
     stop: CancellationToken,

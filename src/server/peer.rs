@@ -6,34 +6,33 @@
 
 use std::sync::{Arc, OnceLock};
 
+use boomerang_base::blocking;
+use boomerang_schema::{StoreError, codec};
+use boomerang_service::auth::audit_buffer;
+use boomerang_service::auth::authenticator::Who;
+use boomerang_service::auth::handshake::applied_index;
+use boomerang_service::auth::sessions::Session;
+use boomerang_service::jobs::logs::local;
+use boomerang_service::quotas::load;
+use boomerang_service::quotas::messages::{Want, holder_from};
+use boomerang_service::routing::forward::{CallerRow, MESSAGE_BYTES_MAX, envelope, written};
+use boomerang_service::scan::Part;
+use boomerang_service::{Service, api};
+use boomerang_task::{GroupId, Invalid, Owner};
+use boomerang_wire::operations::{is_not_leader, target};
+use boomerang_wire::peer;
+use boomerang_wire::peer::requests_server::{Requests, RequestsServer};
+use boomerang_wire::peer::{
+    forward_response, identify_request, identify_response, log_response, part_response, room_response,
+};
+use boomerang_wire::proto::BoomerangEnvelope;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::routing::{Access, Asker, Target};
 use bytes::Bytes;
 use prost::Message;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Request, Response, Status};
-
-use super::Service;
-use super::access::auth::Who;
-use super::access::handshake::applied_index;
-use super::access::sessions::Session;
-use super::access::sightings;
-use super::api;
-use super::logs::local;
-use super::quotas::load;
-use super::quotas::messages::{Want, holder_from};
-use super::routing::forward::{CallerRow, MESSAGE_BYTES_MAX, envelope, written};
-use super::scan::Part;
-use crate::blocking;
-use crate::store::StoreError;
-use crate::store::codec;
-use crate::task::{GroupId, Invalid, Owner};
-use crate::wire::operations::{is_not_leader, target};
-use crate::wire::peer::requests_server::{Requests, RequestsServer};
-use crate::wire::peer::{
-    self, forward_response, identify_request, identify_response, log_response, part_response, room_response,
-};
-use crate::wire::proto::{BoomerangEnvelope, boomerang_envelope::Payload};
-use crate::wire::routing::{Access, Asker, Target};
 
 /// What other nodes ask of this one. Cheap to clone; the peer port is open before there is a service to ask, because
 /// the groups begin by it.
@@ -229,7 +228,7 @@ impl Asked {
         self.check(&request.cluster)?;
         let seen = codec::decode(&request.seen);
         let seen = seen.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        Ok(peer::ReportResponse { stored: sightings::store(&self.service, seen).await.is_ok() })
+        Ok(peer::ReportResponse { stored: audit_buffer::store(&self.service, seen).await.is_ok() })
     }
 }
 

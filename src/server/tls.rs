@@ -13,6 +13,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use boomerang_base::certs::contents::Certified;
+use boomerang_base::certs::files::{TlsFiles, TlsParts};
+use boomerang_base::certs::reload::Current;
+use boomerang_base::flags::WrongFlag;
+use boomerang_base::metrics::Metrics;
 use rustls::ServerConfig;
 use rustls::crypto::ring;
 use rustls::server::WebPkiClientVerifier;
@@ -20,12 +25,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
-
-use crate::certs::contents::Certified;
-use crate::certs::current::Current;
-use crate::certs::files::{TlsFiles, TlsParts};
-use crate::flags::WrongFlag;
-use crate::metrics::Metrics;
 
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Silence after which a client of Faktory is taken to wait for a greeting in clear, where both are allowed.

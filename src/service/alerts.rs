@@ -10,22 +10,21 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_base::events::{Details, Events, Subject, What};
+use boomerang_raft::Observer;
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_shard::{Effect, Trouble};
+use boomerang_task::locks::Mutex;
+use boomerang_task::{ClientId, ClientLimits, GroupId, InstantMs, NamespaceId, Owner, Role, Roles};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{Headers, Task};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
-use super::Service;
-use super::access::caller::Caller;
-use super::access::sessions::Session;
-use super::api;
-use crate::blocking;
-use crate::events::{Details, Events, Subject, What};
-use crate::raft::Observer;
-use crate::shard::{Effect, Trouble};
-use crate::store::rows::ShardMetaRow;
-use crate::task::locks::Mutex;
-use crate::task::{ClientId, ClientLimits, GroupId, InstantMs, NamespaceId, Owner, Role, Roles};
-use crate::wire::problems::Code;
-use crate::wire::proto::{Headers, Task};
+use crate::auth::caller::Caller;
+use crate::auth::sessions::Session;
+use crate::{Service, api};
 
 /// So often the operators of a namespace are told something.
 const TOLD_EVERY: Duration = Duration::from_secs(1);
@@ -36,7 +35,7 @@ const CLIENT: &str = "notices";
 
 /// What has happened and was not told yet.
 #[derive(Default)]
-pub struct Notices {
+pub struct Alerts {
     since: Mutex<HashMap<(GroupId, NamespaceId), Since>>,
     any: Notify,
 }
@@ -64,7 +63,7 @@ impl Since {
     }
 }
 
-impl Observer for Notices {
+impl Observer for Alerts {
     fn applied(&self, group: GroupId, _: &ShardMetaRow, effects: &[Effect]) {
         let mut is_any = false;
         for effect in effects {
@@ -195,15 +194,17 @@ fn shown(trouble: &Trouble) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_base::events::About;
+    use boomerang_task::{ClientNumber, Slot, TaskId};
+    use boomerang_wire::proto;
+    use boomerang_wire::proto::{CallbackConfig, ListTasksRequest, NamespaceRequest};
+
     use super::*;
-    use crate::events::About;
-    use crate::server::api::rig::Rig;
-    use crate::task::{ClientNumber, Slot, TaskId};
-    use crate::wire::proto::{self, CallbackConfig, ListTasksRequest, NamespaceRequest};
+    use crate::test_util::TestNode;
 
     #[tokio::test(start_paused = true)]
     async fn operators_are_told_of_what_is_dead_and_not_of_their_own() {
-        let rig = Rig::start().await.with_all_shards().await;
+        let rig = TestNode::start().await.with_all_shards().await;
         tokio::spawn(run(rig.service.clone()));
         let callback = CallbackConfig { endpoint: "127.0.0.1:9".into(), ..Default::default() };
         let notices = proto::Notices { callback: Some(callback), retry: None };

@@ -1,6 +1,6 @@
 //! What can be asked for: one file per operation, and the dispatcher that finds it.
 //!
-//! Which operations there are is one table, [`crate::wire::for_each_operation!`]. A new one is a line there, its messages in
+//! Which operations there are is one table, [`boomerang_wire::for_each_operation!`]. A new one is a line there, its messages in
 //! `proto/client.proto`, and a file here with what it does, named below.
 //!
 //! - [`operation`]: what an operation is
@@ -19,106 +19,27 @@
 //!   [`put_namespace`], [`list_namespaces`], [`put_quota`], [`list_audit`], [`cluster`] with [`repair_clock`], [`upgrade`]; what they share: [`administration`]
 //! - jobs: [`submit_jobs`], [`get_job`], [`list_jobs`], [`cancel_job`], [`retry_job`]; for workers: [`poll`], [`heartbeat`],
 //!   [`finish_job`], [`worker_beat`]; for operators: [`put_queue`], [`list_queues`], [`purge_queue`], [`list_workers`],
-//!   [`drain_worker`]; between nodes: [`partition`]; what they share: [`super::work`]
+//!   [`drain_worker`]; between nodes: [`partition`]; what they share: [`crate::jobs`]
 //! - [`workflows`] and their runs, with [`list_runs`]
 //! - [`usage`]: how much somebody has; [`shard_map`]: who leads what
 
-mod activity;
-mod administration;
-mod append_log;
-mod backfill_task;
-pub(super) mod bulk_changes;
-mod cancel_job;
-mod cancel_task;
-mod cancel_tasks;
-pub(super) mod cluster;
-mod count_tasks;
-mod create_key;
-mod date_lists;
-mod dead_letters;
-mod drain_worker;
-mod finish_job;
-mod gathered;
-mod get_dead_letter;
-mod get_job;
-mod get_task;
-mod group_dead_letters;
-mod heartbeat;
-mod history;
-#[cfg(test)]
-mod instructions;
-mod labels;
-mod list_audit;
-mod list_bulk;
-mod list_clients;
-mod list_dead_letters;
-mod list_events;
-mod list_jobs;
-mod list_keys;
-mod list_labels;
-mod list_namespaces;
-mod list_queues;
-mod list_runs;
-mod list_tasks;
-mod list_workers;
-mod list_zone_changes;
-mod log_out;
-pub(super) mod operation;
-mod partition;
-mod pause_task;
-mod poll;
-mod preview_schedule;
-mod purge_dead_letters;
-mod purge_queue;
-mod put_namespace;
-mod put_queue;
-mod put_quota;
-mod read_log;
-mod register_client;
-mod register_task;
-mod register_tasks;
-mod remove_client;
-mod repair_clock;
-mod replay_dead_letters;
-mod retry_job;
-mod revoke_key;
-#[cfg(test)]
-pub(super) mod rig;
-mod shard_map;
-mod start_bulk;
-mod stop_bulk;
-mod submit_jobs;
-pub(super) mod tasks;
-#[cfg(test)]
-mod timetable_tests;
-mod timetables;
-mod trigger_task;
-mod update_task;
-mod upgrade;
-mod usage;
-mod worker_beat;
-mod workflows;
-mod zones;
-
 use std::sync::Arc;
 
+use boomerang_task::GroupId;
+use boomerang_wire::answers::Answer;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::routing::{Asker, Target};
+use boomerang_wire::{for_each_operation, operations, proto};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use super::Service;
-use super::access::sessions::Session;
-use super::problem::Problem;
-use super::routing::erased::{AnyAnswer, AnyRequest, AnyRespond, done_here, erase, typed};
-use super::routing::leader;
-use crate::task::GroupId;
-use crate::wire::answers::Answer;
-use crate::wire::for_each_operation;
-use crate::wire::operations;
-use crate::wire::proto;
-use crate::wire::proto::boomerang_envelope::Payload;
-use crate::wire::routing::{Asker, Target};
-use operation::{Operation, PartRead, answered};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, answered};
+use crate::problem::Problem;
+use crate::routing::erased::{AnyAnswer, AnyRequest, AnyRespond, done_here, erase, typed};
+use crate::routing::leader;
 
 /// What is no request, and why; in words for whoever sent it.
 fn no_request(payload: &Payload) -> Problem {
@@ -149,7 +70,7 @@ macro_rules! dispatch {
         }
 
         /// How many bytes the answer to a request may have; 0 for those that are always small.
-        pub(super) fn answer_bytes_max(payload: &Payload, frame_bytes_max: usize) -> usize {
+        pub fn answer_bytes_max(payload: &Payload, frame_bytes_max: usize) -> usize {
             match payload {
                 $(Payload::$request(request) => request.answer_bytes_max(frame_bytes_max),)*
                 _ => 0,
@@ -163,7 +84,7 @@ for_each_operation!(dispatch);
 /// Answers a request, wherever in the cluster it belongs. The next one may be read when the future, if there is one, has ended.
 /// `gone` ends the requests that wait for long.
 #[must_use]
-pub(super) fn answer<'a>(
+pub fn answer<'a>(
     service: &'a Arc<Service>,
     session: Arc<Session>,
     payload: Payload,
@@ -184,7 +105,7 @@ pub(super) fn answer<'a>(
 }
 
 /// Answers a request of another node's client on this node.
-pub(super) async fn answer_here(service: &Arc<Service>, session: Arc<Session>, payload: Payload) -> Payload {
+pub async fn answer_here(service: &Arc<Service>, session: Arc<Session>, payload: Payload) -> Payload {
     match request_in(payload) {
         Ok(request) => {
             let refuse = request.refuser();
@@ -195,12 +116,7 @@ pub(super) async fn answer_here(service: &Arc<Service>, session: Arc<Session>, p
 }
 
 /// This node's part of what several nodes answer together.
-pub(super) fn part_here(
-    service: &Arc<Service>,
-    session: Arc<Session>,
-    payload: Payload,
-    groups: Vec<GroupId>,
-) -> PartRead {
+pub fn part_here(service: &Arc<Service>, session: Arc<Session>, payload: Payload, groups: Vec<GroupId>) -> PartRead {
     match request_in(payload) {
         Ok(request) => request.part(service, session, groups),
         Err(problem) => Box::pin(async { Err(problem) }),
@@ -208,12 +124,12 @@ pub(super) fn part_here(
 }
 
 /// The answer to what is no request.
-pub(super) fn misunderstood(problem: Problem) -> Payload {
+pub fn misunderstood(problem: Problem) -> Payload {
     Payload::ErrorResponse(proto::ErrorResponse::refusing(problem))
 }
 
 /// The answer to a request that is refused before it is looked at.
-pub(super) fn refused(payload: &Payload, problem: Problem) -> Payload {
+pub fn refused(payload: &Payload, problem: Problem) -> Payload {
     match operations::refused(payload, problem) {
         Payload::ErrorResponse(_) => misunderstood(no_request(payload)),
         answer => answer,
@@ -221,7 +137,7 @@ pub(super) fn refused(payload: &Payload, problem: Problem) -> Payload {
 }
 
 /// Asks as whoever brings a request, and waits for the answer.
-pub(super) fn asked<O: Operation>(
+pub fn asked<O: Operation>(
     service: &Arc<Service>,
     session: Arc<Session>,
     request: O,
@@ -254,7 +170,7 @@ fn ask_until<'a>(
         respond(Err(error.into()));
         return None;
     }
-    if let Some(Err(problem)) = request.least_format().map(|format| tasks::since(service, format)) {
+    if let Some(Err(problem)) = request.least_format().map(|format| crate::tasks::since(service, format)) {
         respond(Err(problem));
         return None;
     }
@@ -281,11 +197,12 @@ fn ask_until<'a>(
 
 #[cfg(test)]
 mod tests {
-    use super::rig::Rig;
+    use boomerang_faults::Fault;
+    use boomerang_task::{Right, Role};
+    use boomerang_wire::problems::Code;
+
     use super::*;
-    use crate::sabotage::{self, Fault};
-    use crate::task::{Right, Role};
-    use crate::wire::problems::Code;
+    use crate::test_util::TestNode;
 
     /// Who has which right: an administrator of one namespace is `admin`, one of all of them `admin@*`.
     const ROLES: [(Right, &str); 8] = [
@@ -302,7 +219,7 @@ mod tests {
     macro_rules! walk {
         ($($request:ident: $message:ident => $answer:ident $(($mark:ident))?, $effect:expr, $right:ident, $target:expr;)*) => {
             /// Asks for everything, and returns what is refused for want of a role, and what is not.
-            async fn ask_for_all(rig: &Rig, session: &Arc<Session>) -> Vec<(&'static str, Right, bool)> {
+            async fn ask_for_all(rig: &TestNode, session: &Arc<Session>) -> Vec<(&'static str, Right, bool)> {
                 let mut asked = Vec::new();
                 $(
                     let answer = rig.ask(session, proto::$message::default()).await;
@@ -317,7 +234,7 @@ mod tests {
     for_each_operation!(walk);
 
     /// Operations that are for others than [`ROLES`] says, and how many were tried.
-    async fn wrong(rig: &Rig) -> (Vec<String>, usize) {
+    async fn wrong(rig: &TestNode) -> (Vec<String>, usize) {
         let (mut wrong, mut tried) = (Vec::new(), 0);
         let sessions = Role::ALL.map(|role| (role.to_string(), rig.with_role(role)));
         for (name, session) in sessions.into_iter().chain([("admin@*".to_owned(), rig.admin())]) {
@@ -334,12 +251,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_operation_is_for_those_who_have_its_right() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let (found, tried) = wrong(&rig).await;
         assert!(found.is_empty() && tried > 100, "of {tried}: {found:#?}");
-        sabotage::on_this_thread(&[Fault::IgnoreRoles]);
+        boomerang_faults::on_this_thread(&[Fault::IgnoreRoles]);
         let (found, _) = wrong(&rig).await;
-        sabotage::on_this_thread(&[]);
+        boomerang_faults::on_this_thread(&[]);
         assert!(!found.is_empty(), "this test finds that everybody may do everything");
     }
 }

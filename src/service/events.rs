@@ -5,20 +5,22 @@
 
 use std::sync::Arc;
 
+use boomerang_base::events::{About, Details, Event, Subject, What};
+use boomerang_task::{GroupId, InstantMs, Invalid, Owner, Reach, Right, TaskRef};
+use boomerang_wire::proto;
+use boomerang_wire::proto::{ListEventsRequest, ListEventsResponse, event};
 use prost::Message;
 
-use super::labels::Label;
-use super::operation::{Operation, PartRead, Respond};
-use super::tasks::whose;
-use crate::events::{About, Details, Event, Subject, What};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::in_the_background;
-use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_bytes, read_all};
-use crate::server::scan::{Part, Place, Room, place_behind, token};
-use crate::task::{GroupId, InstantMs, Invalid, Owner, Reach, Right, TaskRef};
-use crate::wire::proto::{self, ListEventsRequest, ListEventsResponse, event};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::in_the_background;
+use crate::routing::pages;
+use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
+use crate::scan::{Part, Place, Room, place_behind, token};
+use crate::tasks::labels::Label;
+use crate::tasks::whose;
 
 const INDEX: char = 'e';
 /// An instant, a node, and the number of its event.
@@ -211,13 +213,14 @@ fn shown(event: &Event, node_id: u64) -> proto::Event {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{Rig, check, in_an_hour};
+    use boomerang_wire::problems::Code;
+
     use super::*;
-    use crate::wire::problems::Code;
+    use crate::test_util::{TestNode, check, in_an_hour};
 
     #[tokio::test(start_paused = true)]
     async fn pages_follow_each_other_and_each_sees_its_own() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let mut ids = vec![rig.register().await];
         rig.ask(&rig.stranger(), in_an_hour()).await.unwrap();
         ids.push(rig.register().await);
@@ -236,7 +239,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_makes_no_sense_or_is_others_is_refused() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let all = ListEventsRequest::default();
         for (name, request, code, text) in [
             (

@@ -1,6 +1,6 @@
 //! What comes in: connections, sessions, requests; and the answers that go back.
 //!
-//! This room checks who asks and whether the request makes sense, turns it into an [`crate::propose::Ask`] or a read of
+//! This room checks who asks and whether the request makes sense, turns it into an [`boomerang_dispatch::propose::Ask`] or a read of
 //! this node's state, and turns the reply into an answer. It never writes to the store. Of Raft it knows refusals, and in
 //! [`routing`] who leads and whether this node's state may be read.
 //!
@@ -23,66 +23,61 @@
 //! - [`scan`]: an index of all shards as one; [`sieve`]: those of several labels as one
 //! - [`readers`]: who reads it; [`flags`]: the room's settings
 
-pub mod access;
-mod api;
+pub mod admin;
+pub mod alerts;
+pub mod api;
+pub mod auth;
 pub mod bulk;
-pub mod faktory;
-pub mod flags;
-pub mod guests;
-mod health;
-pub mod http;
-pub mod liveness;
-pub mod logs;
-pub mod notices;
-pub mod peer;
-mod problem;
+mod dead_letters;
+mod events;
+pub mod jobs;
+pub mod operation;
+pub mod problem;
 pub mod quotas;
-pub mod readers;
-pub mod rest;
+pub mod read_pool;
 pub mod routing;
-mod scan;
-mod sieve;
-pub mod task_jobs;
-pub mod tcp;
-pub mod tls;
-pub mod work;
+pub mod scan;
+mod schedules;
+pub mod targets;
+pub mod tasks;
+#[cfg(any(test, feature = "test-util"))]
+pub mod test_util;
 mod workflows;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use alerts::Alerts;
+use auth::audit_buffer::AuditBuffer;
+use auth::authenticator::Auth;
+use auth::jwt::Tokens;
+use auth::sessions::{Session, Sessions};
+use auth::throttle::Throttle;
+use boomerang_base::clock::Clock;
+use boomerang_base::flags::ShownSetting;
+use boomerang_base::metrics::Metrics;
+use boomerang_cluster::verify::Marks;
+use boomerang_cluster::{Cluster, Control};
+use boomerang_dispatch::propose::{Dispatches, Proposer};
+use boomerang_schema::format::Format;
+use boomerang_schema::sealing::Keyring;
+use boomerang_store::Store;
+use boomerang_task::{GroupId, Limits, Policy, Retry, Slot, Slots};
+use boomerang_wire::convert::policy_over;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::proto::callback_config::Protocol;
+use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
+use boomerang_wire::routing::Access;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::sync::{oneshot, watch};
-use tokio_util::sync::CancellationToken;
-
-use crate::clock::Clock;
-use crate::flags::ShownSetting;
-use crate::metrics::Metrics;
-use crate::placement::verify::Marks;
-use crate::placement::{Cluster, Control};
-use crate::propose::{Dispatches, Proposer};
-use crate::sealing::Keyring;
-use crate::store::Store;
-use crate::store::format::Format;
-use crate::task::{GroupId, Limits, Policy, Retry, Slot, Slots};
-use crate::wire::convert::policy_over;
-use crate::wire::problems::Code;
-use crate::wire::proto::boomerang_envelope::Payload;
-use crate::wire::proto::callback_config::Protocol;
-use crate::wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
-use crate::wire::routing::Access;
-use access::auth::Auth;
-use access::sessions::{Session, Sessions};
-use access::sightings::Sightings;
-use access::throttle::Throttle;
-use access::tokens::Tokens;
-use logs::local::Logs;
-use notices::Notices;
+use jobs::logs::local::Logs;
 use problem::Problem;
 use quotas::Quotas;
-use readers::Readers;
+use read_pool::ReadPool;
 use routing::Router;
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
 
 /// Told to who asks for what is on its way from one shard to another.
 const ON_ITS_WAY_RETRY: Duration = Duration::from_millis(50);
@@ -90,7 +85,7 @@ const ON_ITS_WAY_RETRY: Duration = Duration::from_millis(50);
 /// What every request may need of this node.
 pub struct Service {
     pub store: Store,
-    pub readers: Readers,
+    pub readers: ReadPool,
     pub logs: Logs,
     pub clock: Arc<dyn Clock>,
     pub proposer: Proposer,
@@ -107,16 +102,16 @@ pub struct Service {
     /// Seals the secrets that are stored.
     pub keyring: Arc<Keyring>,
     /// What the cluster is to remember of who came in and what was done.
-    pub sightings: Sightings,
+    pub audit_buffer: AuditBuffer,
     pub throttle: Throttle,
     pub metrics: Arc<Metrics>,
     pub limits: Limits,
     /// Default for callbacks. It is copied into proposals, so nodes may have different values.
     pub callback_retry: Retry,
     pub quotas: Arc<Quotas>,
-    pub work: Arc<work::Work>,
+    pub work: Arc<jobs::Work>,
     /// What the operators of a namespace are to be told.
-    pub notices: Arc<Notices>,
+    pub notices: Arc<Alerts>,
     /// Signalled when this node has stored a step of a bulk change.
     pub bulk_news: watch::Sender<()>,
     /// No answer is larger, for its receiver has the same limit.
@@ -147,7 +142,7 @@ impl Service {
     }
 
     /// Which shard owns which slots.
-    fn slots(&self) -> Arc<Slots> {
+    pub fn slots(&self) -> Arc<Slots> {
         self.proposer.slots().spread().slots.clone()
     }
 

@@ -2,36 +2,36 @@
 
 use std::sync::Arc;
 
+use boomerang_dispatch::propose::Refused;
+use boomerang_schema::format::Format;
+use boomerang_task::GroupId;
+use boomerang_wire::operations::Request;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 
-use crate::propose::Refused;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::scan::Part;
-use crate::store::format::Format;
-use crate::task::GroupId;
-use crate::wire::operations::Request;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::scan::Part;
 
 /// Takes the answer to a request; called once, on any thread.
-pub(in crate::server) type Respond<R> = RespondWith<<R as Request>::Answer>;
+pub type Respond<R> = RespondWith<<R as Request>::Answer>;
 
 type RespondWith<A> = Box<dyn FnOnce(Result<A, Problem>) + Send>;
 
 /// The answer to a request that waits for long.
-pub(in crate::server) type Attended<R> = BoxFuture<'static, Result<<R as Request>::Answer, Problem>>;
+pub type Attended<R> = BoxFuture<'static, Result<<R as Request>::Answer, Problem>>;
 
 /// What comes of reading one node's part of an answer: its items as they go to the node that puts the parts together.
-pub(in crate::server) type PartRead = BoxFuture<'static, Result<Part<Bytes>, Problem>>;
+pub type PartRead = BoxFuture<'static, Result<Part<Bytes>, Problem>>;
 
 /// What a client can ask for. Whoever calls has found out who asks, and who leads what it is about; the rest is the
 /// operation's own: what makes sense, who may, what it does.
 ///
 /// Its messages are those of `proto/client.proto`, without the envelope: whatever brings a request (TCP, another node) makes
 /// them, and turns the answer or the problem into what it speaks itself.
-pub(in crate::server) trait Operation: Request {
+pub trait Operation: Request {
     /// Does it on this node, whoever leads what it is about: the proposer refuses what this node does not lead. Calls
     /// `respond` with the answer, perhaps later. Returns when the next request of the same connection may be read: for what
     /// changes state that is before the answer, and after its place among other changes is certain.
@@ -76,8 +76,7 @@ pub(in crate::server) trait Operation: Request {
 }
 
 /// Takes the answer to one request, and has it for whoever waits.
-pub(in crate::server) fn answered<A: Send + 'static>()
--> (RespondWith<A>, impl Future<Output = Result<A, Problem>> + Send) {
+pub fn answered<A: Send + 'static>() -> (RespondWith<A>, impl Future<Output = Result<A, Problem>> + Send) {
     let (out, answer) = oneshot::channel();
     let respond = Box::new(move |answer| {
         // Whoever asked may be gone.

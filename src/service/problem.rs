@@ -3,29 +3,30 @@
 
 use std::time::Duration;
 
-use super::access::auth::AuthError;
-use super::access::caller::NotAllowed;
-use super::access::sessions::SessionError;
-use super::access::tokens::TokenError;
-use crate::placement::ControlError;
-use crate::propose::Refused;
-use crate::propose::calendar::Unplannable;
-use crate::store::StoreError;
-use crate::task::Invalid;
-use crate::wire::answers::{Answer, Refusal};
-use crate::wire::problems::Code;
-use crate::wire::proto::Detail;
+use boomerang_cluster::ControlError;
+use boomerang_dispatch::propose::Refused;
+use boomerang_dispatch::propose::calendar::Unplannable;
+use boomerang_schema::StoreError;
+use boomerang_task::Invalid;
+use boomerang_wire::answers::{Answer, Refusal};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::Detail;
+
+use crate::auth::authenticator::AuthError;
+use crate::auth::caller::NotAllowed;
+use crate::auth::jwt::TokenError;
+use crate::auth::sessions::SessionError;
 
 /// Why a request has no good answer, before it is put into the words of whoever asks.
 #[derive(Debug, Clone)]
-pub(super) struct Problem {
+pub struct Problem {
     pub code: Code,
     pub text: String,
     pub detail: Option<Detail>,
 }
 
 impl Problem {
-    pub(super) fn new(code: Code, text: impl Into<String>) -> Self {
+    pub fn new(code: Code, text: impl Into<String>) -> Self {
         Self { code, text: text.into(), detail: None }
     }
 
@@ -33,51 +34,51 @@ impl Problem {
         Self { code, text: text.into(), detail: Some(detail) }
     }
 
-    pub(super) fn invalid(text: impl Into<String>) -> Self {
+    pub fn invalid(text: impl Into<String>) -> Self {
         Self::new(Code::InvalidRequest, text)
     }
 
-    pub(super) fn unauthorized(text: impl Into<String>) -> Self {
+    pub fn unauthorized(text: impl Into<String>) -> Self {
         Self::new(Code::Unauthorized, text)
     }
 
     /// An attempt may be out; `so` says what follows from it for the request.
-    pub(super) fn too_late(occurrence: u64, attempt: u32, so: &str) -> Self {
+    pub fn too_late(occurrence: u64, attempt: u32, so: &str) -> Self {
         let text = format!("too late: attempt {attempt} of occurrence {occurrence} may be out; {so}");
         Self::with_detail(Code::TooLate, text, Detail { occurrence, attempt, ..Default::default() })
     }
 
-    pub(super) fn conflict(version: u64) -> Self {
+    pub fn conflict(version: u64) -> Self {
         let text = format!("the task has version {version}; nothing was changed");
         Self::with_detail(Code::Conflict, text, Detail { version, ..Default::default() })
     }
 
-    pub(super) fn stale_lease(text: impl Into<String>) -> Self {
+    pub fn stale_lease(text: impl Into<String>) -> Self {
         Self::with_detail(Code::StaleLease, text, Detail { stale_lease: true, ..Default::default() })
     }
 
     /// With where to go instead, as far as that is known.
-    pub(super) fn not_leader(text: impl Into<String>, detail: Detail) -> Self {
+    pub fn not_leader(text: impl Into<String>, detail: Detail) -> Self {
         Self::with_detail(Code::NotLeader, text, detail)
     }
 
     /// Nobody knows whether it was done.
-    pub(super) fn maybe_done(text: impl Into<String>) -> Self {
+    pub fn maybe_done(text: impl Into<String>) -> Self {
         Self::with_detail(Code::MaybeDone, text, Detail { maybe_done: true, ..Default::default() })
     }
 
     /// Nothing was done, and there is no room for it before `retry_after`.
-    pub(super) fn overloaded(text: impl Into<String>, retry_after: Duration) -> Self {
+    pub fn overloaded(text: impl Into<String>, retry_after: Duration) -> Self {
         let retry_after_ms = u64::try_from(retry_after.as_millis()).unwrap_or(u64::MAX).max(1);
         Self::with_detail(Code::Overloaded, text, Detail { retry_after_ms, ..Default::default() })
     }
 
-    pub(super) fn is_not_leader(&self) -> bool {
+    pub fn is_not_leader(&self) -> bool {
         self.code == Code::NotLeader
     }
 
     /// An answer of another node, as one of this node's.
-    pub(super) fn unless_done<A: Answer>(answer: A) -> Result<A, Self> {
+    pub fn unless_done<A: Answer>(answer: A) -> Result<A, Self> {
         let verdict = answer.verdict();
         match Code::of(&verdict) {
             None => Ok(answer),

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use boomerang_base::blocking;
+use boomerang_wire::problems::Code;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::problem::Problem;
-use crate::blocking;
-use crate::wire::problems::Code;
+use crate::problem::Problem;
 
 /// A page that would wait longer is refused.
 const WAIT_MAX: Duration = Duration::from_millis(150);
@@ -33,7 +33,7 @@ const NEWEST: u64 = 8;
 
 /// The threads, and who waits for them; cheap to clone.
 #[derive(Clone)]
-pub struct Readers {
+pub struct ReadPool {
     threads: Handle,
     line: Arc<Line>,
     /// A page that has not been begun with after this time is refused.
@@ -57,7 +57,7 @@ impl Drop for Place {
     }
 }
 
-impl Readers {
+impl ReadPool {
     /// `threads` are those of the runtime behind `handle`, and nobody else has them.
     pub fn new(handle: Handle, threads: usize) -> Self {
         Self { threads: handle, line: Arc::new(Line::new(threads)), waited_max: WAITED_MAX }
@@ -70,12 +70,12 @@ impl Readers {
     }
 
     /// Why no page is read now, if none is.
-    pub(super) fn busy(&self) -> Option<Problem> {
+    pub fn busy(&self) -> Option<Problem> {
         self.line.busy()
     }
 
     /// Reads a page, unless it would wait, or has waited, for longer than is useful.
-    pub(super) async fn read<T: Send + 'static>(
+    pub(crate) async fn read<T: Send + 'static>(
         &self,
         page: impl FnOnce() -> Result<T, Problem> + Send + 'static,
     ) -> Result<T, Problem> {
@@ -146,9 +146,9 @@ fn busy(wait: Duration) -> Problem {
 }
 
 #[cfg(test)]
-impl Readers {
+impl ReadPool {
     /// So many wait for their turn that every page is refused, until what this returns is dropped.
-    pub(super) fn crowd(&self) -> impl Sized + use<> {
+    pub(crate) fn crowd(&self) -> impl Sized + use<> {
         [(); MANY].map(|()| Line::join(&self.line))
     }
 }
@@ -189,9 +189,9 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_page_whose_turn_comes_late_is_not_read() {
-        let threads = crate::threads::Threads::readers().unwrap();
-        let readers = Readers::new(threads.handle().clone(), 2).with_long_timeout();
-        let hasty = Readers { waited_max: Duration::from_millis(1), ..readers.clone() };
+        let threads = boomerang_base::threads::Threads::readers().unwrap();
+        let readers = ReadPool::new(threads.handle().clone(), 2).with_long_timeout();
+        let hasty = ReadPool { waited_max: Duration::from_millis(1), ..readers.clone() };
         let (on, both) = (Arc::new(Barrier::new(3)), Arc::new(Barrier::new(3)));
         // Both threads have a page, until they are released.
         let busy = [(); 2].map(|()| {
@@ -222,8 +222,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn pages_are_read_elsewhere_and_leave_the_line() {
-        let threads = crate::threads::Threads::readers().unwrap();
-        let readers = Readers::new(threads.handle().clone(), 2).with_long_timeout();
+        let threads = boomerang_base::threads::Threads::readers().unwrap();
+        let readers = ReadPool::new(threads.handle().clone(), 2).with_long_timeout();
         let name = || Ok(std::thread::current().name().unwrap().to_owned());
         assert_eq!(readers.read(name).await.unwrap(), "readers");
         let refusal = readers.read(|| Err::<(), _>(Problem::new(Code::InvalidRequest, "no"))).await.unwrap_err();

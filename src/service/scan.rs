@@ -12,13 +12,13 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 
+use boomerang_dispatch::propose::slots::SlotOwners;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_store::Store;
+use boomerang_store::engine::PinnedRows;
+use boomerang_task::{GroupId, Slot, SlotSet, TaskId};
 use data_encoding::HEXLOWER;
-
-use crate::propose::slots::SlotOwners;
-use crate::store::engine::PinnedRows;
-use crate::store::keys::Key;
-use crate::store::{Store, StoreError};
-use crate::task::{GroupId, Slot, SlotSet, TaskId};
 
 /// Lanes that keep their iterator, and so seek once and read nothing ahead. Each holds a block of every file that it has sought in.
 const LANES_OPEN_MAX: usize = 64;
@@ -28,10 +28,10 @@ const ROWS_AHEAD: usize = 64;
 /// Bytes of all shards that are read ahead, about: each has an equal part, and one row in any case.
 const BYTES_AHEAD: usize = 1024 * 1024;
 
-pub(super) type Place = Vec<u8>;
+pub(crate) type Place = Vec<u8>;
 
 /// Rows of one shard that belong to the index: those that begin with a prefix.
-pub(super) struct Lane {
+pub(crate) struct Lane {
     pub group: GroupId,
     pub prefix: Key,
     /// The first place that matters.
@@ -51,7 +51,7 @@ impl Lane {
 }
 
 /// Where to look.
-pub(super) struct Range<'a> {
+pub(crate) struct Range<'a> {
     /// Of all shards, and of each one or several. They are read as one.
     pub lanes: Vec<Lane>,
     /// The first place of all, where a page before has ended.
@@ -62,7 +62,7 @@ pub(super) struct Range<'a> {
     pub with_values: bool,
 }
 
-pub(super) struct Scan<'a> {
+pub(crate) struct Scan<'a> {
     store: &'a Store,
     with_values: bool,
     is_backwards: bool,
@@ -192,13 +192,13 @@ impl<'a> Scan<'a> {
 }
 
 /// The slot of the task whose id a place ends with.
-pub(super) fn slot_at(place: &[u8]) -> Option<Slot> {
+pub(crate) fn slot_at(place: &[u8]) -> Option<Slot> {
     place.last_chunk().map(|id| TaskId::from_stored(*id).slot())
 }
 
 /// What was found along an index, or along some shards of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Part<T> {
+pub struct Part<T> {
     /// All that lies in these was looked at: those that its shards owned before and after.
     pub slots: SlotSet,
     /// In the order of their places.
@@ -215,7 +215,7 @@ impl<T> Default for Part<T> {
 
 /// How much goes into a page.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Room {
+pub(crate) struct Room {
     pub items: usize,
     pub bytes: usize,
 }
@@ -226,7 +226,7 @@ impl Room {
 }
 
 /// Several parts as one. `size` is what an item takes of the room; the first one always fits.
-pub(super) fn merge<T>(parts: Vec<Part<T>>, room: Room, size: impl Fn(&T) -> usize) -> Part<T> {
+pub(crate) fn merge<T>(parts: Vec<Part<T>>, room: Room, size: impl Fn(&T) -> usize) -> Part<T> {
     let known_up_to = parts.iter().filter_map(|part| part.more_behind.clone()).min();
     let (mut slots, mut is_twice) = (SlotSet::default(), false);
     for part in &parts {
@@ -258,12 +258,12 @@ pub(super) fn merge<T>(parts: Vec<Part<T>>, room: Room, size: impl Fn(&T) -> usi
 }
 
 /// The place with all bits flipped. That reverses the order of places, since none is the beginning of another.
-pub(super) fn mirrored(place: &[u8]) -> Place {
+pub(crate) fn mirrored(place: &[u8]) -> Place {
     place.iter().map(|byte| !byte).collect()
 }
 
 /// The place of the same length right before this one; the same if it is all zeros.
-pub(super) fn before(mut place: Place) -> Place {
+pub(crate) fn before(mut place: Place) -> Place {
     if let Some(last) = place.iter().rposition(|byte| *byte > 0) {
         place[last] -= 1;
         place[last + 1..].fill(u8::MAX);
@@ -277,7 +277,7 @@ fn behind(key: &[u8]) -> Key {
 }
 
 /// The first bytes behind all that begin with these; `None` when there are none.
-pub(super) fn after(prefix: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn after(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = prefix.to_vec();
     while let Some(last) = bytes.pop() {
         if last < u8::MAX {
@@ -289,12 +289,12 @@ pub(super) fn after(prefix: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// A cursor: which index, and the place that was looked at last.
-pub(super) fn token(index: char, place: &[u8]) -> String {
+pub(crate) fn token(index: char, place: &[u8]) -> String {
     format!("{index}{}", HEXLOWER.encode(place))
 }
 
 /// Where to go on from; `None` when it is no cursor of this index.
-pub(super) fn place_behind(index: char, token: &str) -> Option<Place> {
+pub(crate) fn place_behind(index: char, token: &str) -> Option<Place> {
     let mut place = HEXLOWER.decode(token.strip_prefix(index)?.as_bytes()).ok()?;
     // Every place ends with an id.
     (place.len() >= 16).then(|| {
@@ -305,12 +305,12 @@ pub(super) fn place_behind(index: char, token: &str) -> Option<Place> {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::overlay::Write;
+    use boomerang_store::memory::MemoryDisk;
     use boomerang_testkit::seed;
     use rand::RngExt;
 
     use super::*;
-    use crate::store::memory::MemoryDisk;
-    use crate::store::overlay::Write;
 
     #[test]
     fn a_cursor_is_a_place_of_its_index_and_nothing_else_is_a_cursor() {

@@ -7,30 +7,30 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_callback::{JobOrigin, Queues};
+use boomerang_task::workflow::Json;
+use boomerang_task::{
+    Callback, ClientLimits, Delivery, Failure, FailureClass, Headers, Invalid, QueueName, Role, Roles, Tags, TaskId,
+};
+use boomerang_wire::convert::job_in_payload;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{
+    CancelJobRequest, CancelWorkflowRunRequest, GetJobRequest, GetWorkflowRunRequest, Job, NewJob, PlaceRunRequest,
+    RetryPolicy, job, run, workflow_run,
+};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use super::Service;
-use super::access::sessions::Session;
-use super::api::operation::Operation;
-use super::problem::Problem;
-use super::work::state::from_leader;
-use super::work::{jobs, queues, submit};
-use super::workflows::{show, start};
-use crate::callback::{JobOrigin, Queues};
-use crate::task::workflow::Json;
-use crate::task::{
-    Callback, ClientLimits, Delivery, Failure, FailureClass, Headers, Invalid, QueueName, Role, Roles, Tags, TaskId,
-};
-use crate::wire::convert::job_in_payload;
-use crate::wire::problems::Code;
-use crate::wire::proto::{
-    CancelJobRequest, CancelWorkflowRunRequest, GetJobRequest, GetWorkflowRunRequest, Job, NewJob, PlaceRunRequest,
-    RetryPolicy, job, run, workflow_run,
-};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::state::from_leader;
+use crate::jobs::{queues, read, submit};
+use crate::operation::Operation;
+use crate::problem::Problem;
+use crate::workflows::start;
 
 /// Requests that wait for the end of a job. They take places that workers need for polls, so other jobs are looked at after pauses.
 const WAITS_MAX: usize = 128;
@@ -94,7 +94,7 @@ impl TaskJobs {
             start::link(&self.service, task, &job_id).await;
         }
         let look = |wait_ms| {
-            jobs::get(&self.service, session, GetJobRequest { job_id: job_id.clone(), all_runs: false, wait_ms })
+            read::get(&self.service, session, GetJobRequest { job_id: job_id.clone(), all_runs: false, wait_ms })
                 .boxed()
         };
         let job =
@@ -141,7 +141,12 @@ impl TaskJobs {
             start::link(&self.service, task, &run_id).await;
         }
         let look = |wait_ms| {
-            show::get(&self.service, session, GetWorkflowRunRequest { run_id: run_id.clone(), wait_ms }).boxed()
+            crate::workflows::read::get(
+                &self.service,
+                session,
+                GetWorkflowRunRequest { run_id: run_id.clone(), wait_ms },
+            )
+            .boxed()
         };
         let answer = self.wait_for_end(look, |answer| answer.run.as_ref().is_some_and(|run| run.ended_ms > 0)).await?;
         let run = answer.run.unwrap_or_default();
@@ -236,7 +241,7 @@ fn longer(pause: Duration) -> Duration {
 }
 
 /// Refuses a task whose job the queue would refuse, or whose payload no workflow would take.
-pub(super) fn check(
+pub(crate) fn check(
     service: &Service,
     session: &Session,
     callback: &Callback,
@@ -288,27 +293,30 @@ fn failure_of(job: &Job) -> (FailureClass, String) {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_dispatch::DispatchSettings;
+    use boomerang_schema::format::Format;
+    use boomerang_wire::convert::{dead_letter_to, task_of_job};
+    use boomerang_wire::proto;
+    use boomerang_wire::proto::finish_job_request::Outcome;
+    use boomerang_wire::proto::{Lease, Task};
+
     use super::*;
-    use crate::firing::FiringSettings;
-    use crate::server::api::rig::{self, Receivers, Rig, in_an_hour};
-    use crate::store::format::Format;
-    use crate::wire::convert::{dead_letter_to, task_of_job};
-    use crate::wire::proto::finish_job_request::Outcome;
-    use crate::wire::proto::{self, Lease, Task};
+    use crate::test_util;
+    use crate::test_util::{Receivers, TestNode, in_an_hour};
 
     /// A task that is due at once.
     fn task_for(queue: &str) -> Task {
         Task { delay_ms: 1, callback: task_of_job(queue, &NewJob::default()).callback, ..in_an_hour() }
     }
 
-    async fn poll(rig: &Rig, queue: &str) -> Vec<Lease> {
+    async fn poll(rig: &TestNode, queue: &str) -> Vec<Lease> {
         let queues = vec![queue.to_owned()];
         let poll = proto::PollRequest { queues, worker_id: "w".into(), slots: 10, wait_ms: 5_000, free: None };
         rig.ask(&rig.admin(), poll).await.unwrap().leases
     }
 
     /// Claims the only job of a queue, and ends it.
-    async fn work(rig: &Rig, queue: &str, outcome: Outcome) -> Job {
+    async fn work(rig: &TestNode, queue: &str, outcome: Outcome) -> Job {
         let [Lease { job, token, .. }]: [Lease; 1] = poll(rig, queue).await.try_into().expect("exactly one job");
         let job = job.unwrap();
         let (job_id, outcome, error) = (job.job_id.clone(), outcome.into(), "out of paper".into());
@@ -319,7 +327,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failed_jobs_are_retried_buried_copied_and_replayed_by_their_task() {
-        let rig = Rig::start().await.with_all_shards().await;
+        let rig = TestNode::start().await.with_all_shards().await;
         let task = Task {
             name: "print".into(),
             labels: [("floor".into(), "3".into())].into(),
@@ -352,37 +360,43 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_job_that_waits_stays_the_only_one_and_leaves_room_for_callbacks() {
-        let rig = Rig::start_with(Format::NEWEST, FiringSettings { in_flight_max: 1, ..Default::default() }).await;
+        let rig =
+            TestNode::start_with(Format::NEWEST, DispatchSettings { in_flight_max: 1, ..Default::default() }).await;
         let queue = rig.queue_here();
         let task = Task { repeat_interval_ms: 1_000, ..task_for(&queue) };
         let task_id = rig.ask(&rig.client(), task).await.unwrap().task_id;
         sleep(Duration::from_millis(3 * WAIT_MS)).await;
         rig.register_and_send(Receivers::Accept).await;
         let edit = proto::UpdateTaskRequest { task_id: task_id.clone(), delay_ms: Some(1), ..Default::default() };
-        rig::check("an edit", &rig.refusal(&rig.client(), edit).await, Code::TooLate, "attempt 1 of occurrence 0");
+        test_util::check(
+            "an edit",
+            &rig.refusal(&rig.client(), edit).await,
+            Code::TooLate,
+            "attempt 1 of occurrence 0",
+        );
         assert_eq!(work(&rig, &queue, Outcome::Complete).await.dedup_key, format!("{task_id}/0/1"));
         assert_eq!(poll(&rig, &queue).await.len(), 1, "the next occurrence follows the job's end");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_job_in_a_payload_is_checked_at_registration() {
-        let rig = Rig::start().await.with_all_shards().await;
+        let rig = TestNode::start().await.with_all_shards().await;
         let work = Some(proto::Work { handler: "send".into(), ..Default::default() });
         let task = task_of_job("mail", &NewJob { work, priority: 1_000, ..Default::default() });
         for (task, field) in [(task.clone(), "priority"), (Task { payload: "no job".into(), ..task }, "payload")] {
-            rig::check(field, &rig.refusal(&rig.client(), task).await, Code::InvalidRequest, field);
+            test_util::check(field, &rig.refusal(&rig.client(), task).await, Code::InvalidRequest, field);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn no_queue_is_a_target_before_the_upgrade() {
-        let rig = Rig::start_in(Format::PAYLOADS_APART).await;
+        let rig = TestNode::start_in(Format::PAYLOADS_APART).await;
         let task_id = rig.register().await;
         for (callback, dlq) in [(task_for("mail").callback, None), (None, Some(dead_letter_to("queue://dead")))] {
             let task = Task { callback: callback.clone(), dlq: dlq.clone(), ..in_an_hour() };
-            rig::check("a task", &rig.refusal(&rig.client(), task).await, Code::Conflict, "upgrade");
+            test_util::check("a task", &rig.refusal(&rig.client(), task).await, Code::Conflict, "upgrade");
             let edit = proto::UpdateTaskRequest { task_id: task_id.clone(), callback, dlq, ..Default::default() };
-            rig::check("an edit", &rig.refusal(&rig.client(), edit).await, Code::Conflict, "upgrade");
+            test_util::check("an edit", &rig.refusal(&rig.client(), edit).await, Code::Conflict, "upgrade");
         }
     }
 }

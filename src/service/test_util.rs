@@ -10,9 +10,40 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::FutureExt;
+use boomerang_base::clock::Clock;
+use boomerang_base::metrics::Metrics;
+use boomerang_callback::{CallbackSettings, Callbacks, Carrier};
+use boomerang_cluster::assembly::{Components, Foundation, NodeParts};
+use boomerang_cluster::verify::Marks;
+use boomerang_cluster::{Control, LeaderAt, NodeInfo};
+use boomerang_dispatch::DispatchSettings;
+use boomerang_dispatch::propose::{Ask, DiskState};
+use boomerang_raft::dial::{Dial, Wire};
+use boomerang_raft::groups::Begin;
+use boomerang_raft::log_retention::LogRetention;
+use boomerang_raft::{Groups, Observer, PeerNetwork};
+use boomerang_schema::format::Format;
+use boomerang_schema::rows::{AuditRow, ShardMetaRow};
+use boomerang_schema::sealing::Keyring;
+use boomerang_shard::Effect;
+use boomerang_store::formats::Formats;
+use boomerang_store::memory::MemoryDisk;
+use boomerang_store::syncer::Rounds;
+use boomerang_store::writer::Writer;
+use boomerang_task::locks::Mutex;
+use boomerang_task::{
+    ClientId, ClientLimits, ClientNumber, Delivery, Failure, FailureClass, Grants, GroupId, InstantMs, Limits,
+    NamespaceId, Owner, Partition, Retry, Role, ShardId, Slot, SlotSet, Slots, TaskId,
+};
+use boomerang_wire::convert::policy_over;
+use boomerang_wire::peer::forward_response;
+use boomerang_wire::peer::requests_server::{Requests, RequestsServer};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::proto::{CallbackConfig, RetryPolicy};
+use boomerang_wire::{peer, proto};
 use futures::future::BoxFuture;
-use futures::stream;
+use futures::{FutureExt, stream};
 use openraft::rt::WatchReceiver as _;
 use prost::Message;
 use tokio::runtime::Handle;
@@ -21,53 +52,23 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tonic::transport::Server;
 
-use super::operation::Operation;
-use crate::callback::{CallbackSettings, Callbacks, Carrier};
-use crate::clock::Clock;
-use crate::firing::FiringSettings;
-use crate::metrics::Metrics;
-use crate::node::assembly::{Foundation, NodeParts, Rooms};
-use crate::placement::verify::Marks;
-use crate::placement::{Control, LeaderAt, NodeInfo};
-use crate::propose::{Ask, DiskState};
-use crate::raft::dial::{Dial, Wire};
-use crate::raft::groups::Begin;
-use crate::raft::log_kept::LogKept;
-use crate::raft::{Groups, Observer, PeerNetwork};
-use crate::sealing::Keyring;
-use crate::server::Service;
-use crate::server::access::auth::{Auth, AuthError, Identity};
-use crate::server::access::caller::Caller;
-use crate::server::access::sessions::{Ending, Session, Sessions};
-use crate::server::access::sightings::Sightings;
-use crate::server::access::tokens::Tokens;
-use crate::server::logs::LogSettings;
-use crate::server::logs::local::Logs;
-use crate::server::notices::Notices;
-use crate::server::problem::Problem;
-use crate::server::quotas::Quotas;
-use crate::server::readers::Readers;
-use crate::server::routing::Router;
-use crate::server::routing::forward::envelope;
-use crate::server::task_jobs::TaskJobs;
-use crate::server::work::Work;
-use crate::shard::{self, Effect};
-use crate::store::format::{Format, Formats};
-use crate::store::memory::MemoryDisk;
-use crate::store::rows::{AuditRow, ShardMetaRow};
-use crate::store::syncer::Rounds;
-use crate::store::writer::Writer;
-use crate::task::locks::Mutex;
-use crate::task::{
-    ClientId, ClientLimits, ClientNumber, Delivery, Failure, FailureClass, Grants, GroupId, InstantMs, Limits,
-    NamespaceId, Owner, Partition, Retry, Role, ShardId, Slot, SlotSet, Slots, TaskId,
-};
-use crate::wire::convert::policy_over;
-use crate::wire::peer::requests_server::{Requests, RequestsServer};
-use crate::wire::peer::{self, forward_response};
-use crate::wire::problems::Code;
-use crate::wire::proto::boomerang_envelope::Payload;
-use crate::wire::proto::{self, CallbackConfig, RetryPolicy};
+use crate::Service;
+use crate::alerts::Alerts;
+use crate::auth::audit_buffer::AuditBuffer;
+use crate::auth::authenticator::{Auth, AuthError, Identity};
+use crate::auth::caller::Caller;
+use crate::auth::jwt::Tokens;
+use crate::auth::sessions::{Ending, Session, Sessions};
+use crate::jobs::Work;
+use crate::jobs::logs::LogSettings;
+use crate::jobs::logs::local::Logs;
+use crate::operation::Operation;
+use crate::problem::Problem;
+use crate::quotas::Quotas;
+use crate::read_pool::ReadPool;
+use crate::routing::Router;
+use crate::routing::forward::envelope;
+use crate::targets::TaskJobs;
 
 pub const HERE: ShardId = ShardId(0);
 pub const ELSEWHERE: ShardId = ShardId(1);
@@ -237,7 +238,7 @@ impl Dial for ToOther {
     }
 }
 
-pub struct Rig {
+pub struct TestNode {
     pub service: Arc<Service>,
     receivers: watch::Sender<Receivers>,
     attempts: watch::Receiver<u64>,
@@ -249,12 +250,12 @@ pub struct Rig {
     pub removals: mpsc::UnboundedReceiver<AuditRow>,
     /// Connections to the other node.
     wires: Mutex<Option<mpsc::UnboundedReceiver<Wire>>>,
-    rooms: Mutex<Rooms>,
+    rooms: Mutex<Components>,
     /// For the logs of jobs.
     _folder: tempfile::TempDir,
 }
 
-impl Drop for Rig {
+impl Drop for TestNode {
     fn drop(&mut self) {
         self.syncing.abort();
     }
@@ -283,7 +284,7 @@ async fn lead(groups: &Groups, group: GroupId) {
     }
 }
 
-impl Rig {
+impl TestNode {
     /// Whose API key this is.
     pub async fn identity_of(&self, key: &str) -> Result<Identity, AuthError> {
         let handshake = proto::AuthHandshake { token: key.to_owned(), ..Default::default() };
@@ -299,14 +300,14 @@ impl Rig {
 
     /// Of a cluster that writes in this format.
     pub async fn start_in(written: Format) -> Self {
-        Self::start_with(written, FiringSettings::default()).await
+        Self::start_with(written, DispatchSettings::default()).await
     }
 
-    pub async fn start_with(written: Format, firing: FiringSettings) -> Self {
+    pub async fn start_with(written: Format, firing: DispatchSettings) -> Self {
         Self::start_with_tokens(written, firing, None).await
     }
 
-    pub async fn start_with_tokens(written: Format, firing: FiringSettings, tokens: Option<Tokens>) -> Self {
+    pub async fn start_with_tokens(written: Format, firing: DispatchSettings, tokens: Option<Tokens>) -> Self {
         let store = MemoryDisk::default().open().with_formats(Formats::new(Format::NEWEST, written, None));
         let (dialed, wires) = mpsc::unbounded_channel();
         let (writer, rounds) = Writer::by_hand(store.clone());
@@ -320,7 +321,7 @@ impl Rig {
         let keyring = Arc::new(Keyring::default());
         let ending = Ending { sessions: sessions.clone(), store: store.clone(), keyring: keyring.clone() };
         let ending: Arc<dyn Observer> = Arc::new(ending);
-        let (quotas, notices) = (Quotas::new(store.clone()).unwrap(), Arc::new(Notices::default()));
+        let (quotas, notices) = (Quotas::new(store.clone()).unwrap(), Arc::new(Alerts::default()));
         let work = Work::new();
         let foundation = Foundation::lay(NodeParts {
             cluster: "test".into(),
@@ -332,7 +333,7 @@ impl Rig {
             staging: PathBuf::from("no-folder"),
             clock: clock.clone(),
             network: PeerNetwork::new("test", 1, Arc::new(ToOther(dialed))),
-            log_kept: LogKept::default(),
+            log_kept: LogRetention::default(),
             firing,
             audit,
             metrics: metrics.clone(),
@@ -352,7 +353,7 @@ impl Rig {
         let logs = Logs::open(folder.path(), LogSettings::default(), state.clone()).unwrap();
         let rooms = foundation.build(state, callbacks.clone(), Handle::current());
         let service = Arc::new(Service {
-            readers: Readers::new(Handle::current(), 1),
+            readers: ReadPool::new(Handle::current(), 1),
             logs,
             clock,
             proposer: rooms.proposer.clone(),
@@ -361,7 +362,7 @@ impl Rig {
             sessions,
             router: Router::new(cluster.clone(), rooms.proposer.slots().clone()),
             auth: Auth::new(store.clone(), tokio::runtime::Handle::current(), false),
-            sightings: Sightings::default(),
+            audit_buffer: AuditBuffer::default(),
             throttle: Default::default(),
             keyring,
             tokens,
@@ -372,7 +373,7 @@ impl Rig {
             work,
             notices,
             bulk_news: Default::default(),
-            frame_bytes_max: crate::wire::FRAME_BYTES_MAX,
+            frame_bytes_max: boomerang_wire::FRAME_BYTES_MAX,
             settings: Arc::new([]),
             cluster,
             digests: Marks::new(store.clone()),
@@ -502,7 +503,7 @@ impl Rig {
 
     /// Asks as whoever is connected asks.
     pub async fn ask<O: Operation>(&self, session: &Arc<Session>, request: O) -> Result<O::Answer, Problem> {
-        super::asked(&self.service, session.clone(), request).await
+        crate::api::asked(&self.service, session.clone(), request).await
     }
 
     /// The code it is refused with.
@@ -535,14 +536,14 @@ impl Rig {
     /// Sets the time of the shard that is led here ahead of the clock, as if slots had come from a shard whose time is ahead.
     pub async fn carry_ahead(&self, by_ms: u64) {
         let ahead_ms = self.service.clock.now_ms() + by_ms;
-        let since = shard::Floors { now_ms: ahead_ms, armed_ms: ahead_ms, fence: 0 };
-        let step = shard::MoveStep::Take { slots: SlotSet::default(), since };
-        let request = shard::Request::Move(Box::new(shard::Move { turn: 1, began_with: 2, step }));
+        let since = boomerang_shard::Floors { now_ms: ahead_ms, armed_ms: ahead_ms, fence: 0 };
+        let step = boomerang_shard::MoveStep::Take { slots: SlotSet::default(), since };
+        let request = boomerang_shard::Request::Move(Box::new(boomerang_shard::Move { turn: 1, began_with: 2, step }));
         self.service.proposer.ask(GroupId::of_shard(HERE), Ask::Plain(request)).await.unwrap();
     }
 
     /// What the metrics of firing are read from.
-    pub fn ledger(&self) -> Arc<crate::firing::Ledger> {
+    pub fn ledger(&self) -> Arc<boomerang_dispatch::LeaderState> {
         self.rooms.lock().ledger.clone()
     }
 

@@ -1,17 +1,18 @@
 //! The record of bulk changes; the tasks themselves are changed by ordinary requests to their shards. Only in group 0.
 //! Touches: bulk changes.
 
-use super::{BulkStep, Reply, Shard};
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::rows::{BulkChange, BulkProgress, BulkRow, BulkState};
-use crate::task::{InstantMs, Owner};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::{BulkChange, BulkProgress, BulkRow, BulkState};
+use boomerang_task::{InstantMs, Owner};
+
+use crate::{BulkStep, Reply, Shard};
 
 /// Bulk changes that are kept of one owner. A new one replaces the oldest that has ended, and is refused if none has.
 pub const BULK_KEPT_MAX: usize = 16;
 
 impl Shard<'_, '_> {
-    pub(super) fn bulk(&mut self, owner: Owner, number: u64, step: BulkStep) -> Result<Reply, StoreError> {
+    pub(crate) fn bulk(&mut self, owner: Owner, number: u64, step: BulkStep) -> Result<Reply, StoreError> {
         let mut row: BulkRow = self.rows.get(&Key::bulk(owner))?.unwrap_or_default();
         let reply = take_step(&mut row.0, number, step, self.meta.now_ms);
         match row.0.is_empty() {
@@ -49,8 +50,9 @@ fn take_step(changes: &mut Vec<BulkChange>, number: u64, step: BulkStep, now_ms:
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::rows::{BulkAction, BulkOrder};
+
     use super::*;
-    use crate::store::rows::{BulkAction, BulkOrder};
 
     fn start() -> BulkStep {
         let order = BulkOrder { action: BulkAction::Cancel, filter: Default::default(), dry_run: false };

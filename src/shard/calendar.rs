@@ -1,15 +1,16 @@
 //! Changes of the calendar in group 0, and the review by which a shard follows them. Touches: calendar version, zone, dates; review,
 //! moved, timeline, cursor.
 
-use super::plan::{CalendarAct, Review};
-use super::{Reply, Shard};
-use crate::store::StoreError;
-use crate::store::calendar_keys::CalendarKey;
-use crate::store::keys::Key;
-use crate::store::timetable_rows::{CalendarRow, ZoneRow};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::calendar::CalendarKey;
+use boomerang_schema::rows::schedules::{CalendarRow, ZoneRow};
+
+use crate::plan::{CalendarAct, Review};
+use crate::{Reply, Shard};
 
 impl Shard<'_, '_> {
-    pub(super) fn change_calendar(&mut self, act: CalendarAct) -> Result<Reply, StoreError> {
+    pub(crate) fn change_calendar(&mut self, act: CalendarAct) -> Result<Reply, StoreError> {
         let group = self.group;
         let key = |key| Key::calendar(group, &key);
         let mut row: CalendarRow = self.rows.get(&key(CalendarKey::Version))?.unwrap_or_default();
@@ -39,7 +40,7 @@ impl Shard<'_, '_> {
     }
 
     /// The review advances only if no plan was stale; otherwise the leader makes the page again.
-    pub(super) fn review(&mut self, Review { plans, progress }: Review) -> Result<Reply, StoreError> {
+    pub(crate) fn review(&mut self, Review { plans, progress }: Review) -> Result<Reply, StoreError> {
         if self.is_outdated(Some(progress.revision))? {
             return Ok(Reply::Stale);
         }

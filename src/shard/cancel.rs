@@ -2,13 +2,14 @@
 //!
 //! Whatever the answer, no further attempt or occurrence follows; the answer says whether one may be out already.
 
-use super::{Cancel, Claim, Reply, Shard, shown_as};
-use crate::store::StoreError;
-use crate::store::rows::{CursorRow, Ended, TaskRow};
-use crate::task::{Reach, TaskId};
+use boomerang_schema::StoreError;
+use boomerang_schema::rows::{CursorRow, Ended, TaskRow};
+use boomerang_task::{Reach, TaskId};
+
+use crate::{Cancel, Claim, Reply, Shard, shown_as};
 
 impl Shard<'_, '_> {
-    pub(super) fn cancel(&mut self, cancel: Cancel) -> Result<Reply, StoreError> {
+    pub(crate) fn cancel(&mut self, cancel: Cancel) -> Result<Reply, StoreError> {
         let Cancel { id, reach, claim } = cancel;
         let stand_in = self.cancel_stand_ins(id, reach)?;
         let Some(task) = self.reached(id, reach)? else {
@@ -44,7 +45,7 @@ impl Shard<'_, '_> {
     }
 
     /// `attempts` have left, or may have.
-    pub(super) fn end(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow, attempts: u32) -> Result<(), StoreError> {
+    pub(crate) fn end(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow, attempts: u32) -> Result<(), StoreError> {
         let failure = at.failure.as_ref().map(|(failure, _)| failure.clone());
         let left = CursorRow { attempt: attempts, ..at.clone() };
         self.record(id, task, &left, Ended::Cancelled, 0, failure);

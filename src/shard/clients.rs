@@ -1,19 +1,20 @@
 //! Who may use the cluster, and what was done about that. Only in group 0. Touches: client, api key, namespace, audit, access
 //! meta, logouts.
 
-use super::command::{Act, Administer, PutApiKey, PutClient, Seen};
-use super::{Effect, Reply, Shard};
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::logouts::LogoutsRow;
-use crate::store::rows::{AccessMetaRow, ApiKeyRow, AuditRow, ClientRow, NamespaceRow, QuotaRow};
-use crate::task::{ClientId, ClientNumber, GroupId, InstantMs, NamespaceId, NamespaceName};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::logouts::LogoutsRow;
+use boomerang_schema::rows::{AccessMetaRow, ApiKeyRow, AuditRow, ClientRow, NamespaceRow, QuotaRow};
+use boomerang_task::{ClientId, ClientNumber, GroupId, InstantMs, NamespaceId, NamespaceName};
+
+use crate::command::{Act, Administer, PutApiKey, PutClient, Seen};
+use crate::{Effect, Reply, Shard};
 
 /// Entries of the audit log that one request forgets.
 const FORGOTTEN_AT_ONCE_MAX: u64 = 10_000;
 
 impl Shard<'_, '_> {
-    pub(super) fn administer(&mut self, administer: Administer) -> Result<Reply, StoreError> {
+    pub(crate) fn administer(&mut self, administer: Administer) -> Result<Reply, StoreError> {
         assert_eq!(self.group, GroupId::CLUSTER, "clients live in the cluster's group");
         let Administer { act, entry, within } = administer;
         let mut meta = self.access_meta()?;
@@ -189,7 +190,7 @@ impl Shard<'_, '_> {
         Ok(Reply::Stored)
     }
 
-    pub(super) fn log_out(&mut self, client: ClientNumber, began_ms: InstantMs, id: u64) -> Result<Reply, StoreError> {
+    pub(crate) fn log_out(&mut self, client: ClientNumber, began_ms: InstantMs, id: u64) -> Result<Reply, StoreError> {
         let mut row: LogoutsRow = self.rows.get(&Key::logouts(client))?.unwrap_or_default();
         row.add(began_ms, id);
         self.rows.put(Key::logouts(client), &row);
@@ -197,7 +198,7 @@ impl Shard<'_, '_> {
     }
 
     /// Adds an entry for a change that is stored with it.
-    pub(super) fn audit(&mut self, entry: AuditRow) -> Result<(), StoreError> {
+    pub(crate) fn audit(&mut self, entry: AuditRow) -> Result<(), StoreError> {
         let (mut meta, at_ms) = (self.access_meta()?, self.meta.now_ms);
         self.put_audit(AuditRow { at_ms, ..entry }, &mut meta);
         self.rows.put(Key::access_meta(), &meta);
@@ -212,7 +213,7 @@ impl Shard<'_, '_> {
         meta.audit_next += 1;
     }
 
-    pub(super) fn note_seen(&mut self, seen: Seen) -> Result<Reply, StoreError> {
+    pub(crate) fn note_seen(&mut self, seen: Seen) -> Result<Reply, StoreError> {
         let Seen { keys, entries, forget_before, forget_refused, refused_from } = seen;
         for (key_id, used_ms) in keys {
             // It may have been revoked since.

@@ -4,14 +4,15 @@
 //! Whatever was due up to the old watermark may have been dispatched. A lower one does not say so any more of what is due
 //! above it, so each of those tasks is named and marked first: nobody is to be told that it was cancelled before any dispatch.
 
-use super::{ClockOfShard, Effect, Reply, SetBack, Shard};
-use crate::sabotage::Fault;
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::rows::CursorRow;
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::CursorRow;
+
+use crate::{ClockOfShard, Effect, Reply, SetBack, Shard};
 
 impl Shard<'_, '_> {
-    pub(super) fn set_back(&mut self, set_back: SetBack) -> Result<Reply, StoreError> {
+    pub(crate) fn set_back(&mut self, set_back: SetBack) -> Result<Reply, StoreError> {
         let SetBack { may_be_out, to } = set_back;
         for id in may_be_out {
             let Some(task) = self.task(id)? else { continue };

@@ -1,21 +1,21 @@
 //! What can be asked of a shard, as it lies in the log. All enums are append only.
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use super::plan::{CalendarAct, Review, Rider};
-use super::runs::{RunReply, RunRequest};
-use super::slots::{Floors, Map, Move};
-use super::work::{WorkReply, WorkRequest};
-use crate::sealing::{KeyName, WrappedKey};
-use crate::store::StoreError;
-use crate::store::codec::{self, Stored, read_fields, stored, write_fields};
-use crate::store::format::Format;
-use crate::store::rows::{ApiKeyRow, Applied, AuditRow, BulkOrder, BulkProgress, SaidHash, Schedule};
-use crate::task::{
+use boomerang_schema::codec::{Stored, read_fields, stored, write_fields};
+use boomerang_schema::format::Format;
+use boomerang_schema::rows::{ApiKeyRow, Applied, AuditRow, BulkOrder, BulkProgress, SaidHash, Schedule};
+use boomerang_schema::sealing::{KeyName, WrappedKey};
+use boomerang_schema::{StoreError, codec};
+use boomerang_task::{
     Callback, ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Grants, Headers, InstantMs, Invalid,
     NamespaceId, NamespaceName, Outcome, Owner, Policy, Quota, Reach, Recurrence, Retry, Roles, Tags, TaskId,
 };
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::jobs::{WorkReply, WorkRequest};
+use crate::plan::{CalendarAct, Review, Rider};
+use crate::slots::{Floors, Map, Move};
+use crate::workflows::{RunReply, RunRequest};
 
 /// One log entry: everything that reached a shard while the entry before it was under way.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -132,6 +132,8 @@ impl Stored for Batch {
 }
 
 stored! {
+    Move: "a slot migration step",
+    Floors: "the watermarks of a shard",
     Seen: "what a node has seen",
     Settle: "how an attempt ended",
 }
@@ -198,7 +200,7 @@ pub enum BulkStep {
     Forget,
 }
 
-/// See [`set_back`](super::set_back).
+/// See [`set_back`](crate::clock_repair).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetBack {
     /// Tasks that may be out, as the watermark still says. Any number of requests may name some.
@@ -488,7 +490,7 @@ pub struct PutApiKey {
 }
 
 impl PutApiKey {
-    pub(super) fn row(self, since_ms: InstantMs) -> ApiKeyRow {
+    pub(crate) fn row(self, since_ms: InstantMs) -> ApiKeyRow {
         let Self { key_id: _, client, label, secret_hash, expires_ms, replaces: _ } = self;
         ApiKeyRow { client, label, secret_hash, since_ms, expires_ms, used_ms: 0 }
     }

@@ -1,16 +1,16 @@
 //! Dead letters, once they are there: played again, or thrown away. Touches: dead letter, task, timeline, policy.
 
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::{DeadLetterRow, Role, TaskRow};
+use boomerang_task::{DeadLetterId, Reach};
 use bytes::Bytes;
 
-use super::{Purge, Replay, Reply, Shard};
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::rows::{DeadLetterRow, Role, TaskRow};
-use crate::task::{DeadLetterId, Reach};
+use crate::{Purge, Replay, Reply, Shard};
 
 impl Shard<'_, '_> {
     /// Due at once, with all its attempts; delivered in the name of the task that died.
-    pub(super) fn replay(&mut self, replay: Replay, edited: Option<Bytes>) -> Result<Reply, StoreError> {
+    pub(crate) fn replay(&mut self, replay: Replay, edited: Option<Bytes>) -> Result<Reply, StoreError> {
         let Replay { letter, reach, stand_in } = replay;
         let Some(row) = self.take_letter(letter, Some(reach))? else { return Ok(Reply::NotFound) };
         let DeadLetterRow { owner, client, policy, payload, tags, headers, occurrence, due_ms, .. } = row;
@@ -36,14 +36,14 @@ impl Shard<'_, '_> {
         Ok(Reply::Replayed { id: stand_in })
     }
 
-    pub(super) fn purge(&mut self, purge: Purge) -> Result<Reply, StoreError> {
+    pub(crate) fn purge(&mut self, purge: Purge) -> Result<Reply, StoreError> {
         let Purge { letter, reach } = purge;
         let taken = self.take_letter(letter, Some(reach))?;
         Ok(if taken.is_some() { Reply::Stored } else { Reply::NotFound })
     }
 
     /// Some may have been played again or purged since somebody looked.
-    pub(super) fn expire(&mut self, letters: Vec<DeadLetterId>) -> Result<Reply, StoreError> {
+    pub(crate) fn expire(&mut self, letters: Vec<DeadLetterId>) -> Result<Reply, StoreError> {
         let owned = self.owned.as_ref().map(|owned| owned.slots.clone());
         // Of a slot that is on its way here, not all of it may have come.
         let is_ours = |letter: &DeadLetterId| owned.as_ref().is_none_or(|owned| owned.contains(letter.task.slot()));

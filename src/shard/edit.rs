@@ -2,15 +2,16 @@
 //!
 //! An edit happens only if no attempt is out and the task can do with it, and says so otherwise: then nothing is changed.
 
-use super::{Change, Claim, Edit, Pause, Reply, Rider, Shard};
-use crate::store::StoreError;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::rows::{CursorRow, NEVER, Payload, Schedule, TaskRow};
-use crate::task::{Invalid, Policy};
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::{CursorRow, NEVER, Payload, Schedule, TaskRow};
+use boomerang_task::{Invalid, Policy};
+
+use crate::{Change, Claim, Edit, Pause, Reply, Rider, Shard};
 
 impl Shard<'_, '_> {
-    pub(super) fn edit(&mut self, edit: Edit) -> Result<Reply, StoreError> {
+    pub(crate) fn edit(&mut self, edit: Edit) -> Result<Reply, StoreError> {
         let Edit { id, reach, claim, version, change } = edit;
         let Some(before) = self.reached(id, reach)? else { return Ok(Reply::NotFound) };
         if version.is_some_and(|version| version != before.version) {
@@ -85,7 +86,7 @@ impl Shard<'_, '_> {
         Ok(policy.check_payload(payload_bytes))
     }
 
-    pub(super) fn pause(&mut self, pause: Pause) -> Result<Reply, StoreError> {
+    pub(crate) fn pause(&mut self, pause: Pause) -> Result<Reply, StoreError> {
         let Pause { id, reach, paused, claim } = pause;
         let Some(task) = self.reached(id, reach)? else { return Ok(Reply::NotFound) };
         let at = self.cursor(id, &task)?;
@@ -108,7 +109,7 @@ impl Shard<'_, '_> {
 
     /// The attempt that may be out, going by what the leader claims. An attempt before the one the task stands at has been
     /// settled since the claim, and nothing has left after it.
-    pub(super) fn may_be_out(&self, claim: Claim, at: &CursorRow) -> Option<(u64, u32)> {
+    pub(crate) fn may_be_out(&self, claim: Claim, at: &CursorRow) -> Option<(u64, u32)> {
         match claim {
             Claim::NotDispatched => None,
             Claim::MayBeOut { occurrence, attempt } => {

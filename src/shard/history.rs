@@ -1,15 +1,16 @@
 //! What became of occurrences, and how much of it is recorded of one client. Touches: history, history use.
 
-use super::{Effect, Shard, Trouble, occurrence_due, shown_as, shown_due};
-use crate::store::StoreError;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::rows::{CursorRow, Ended, HistoryRow, HistoryUseRow, TaskRow};
-use crate::task::{Failure, InstantMs, TaskId};
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::{CursorRow, Ended, HistoryRow, HistoryUseRow, TaskRow};
+use boomerang_task::{Failure, InstantMs, TaskId};
+
+use crate::{Effect, Shard, Trouble, occurrence_due, shown_as, shown_due};
 
 impl Shard<'_, '_> {
     /// Puts down what became of the occurrence a task stands at.
-    pub(super) fn record(
+    pub(crate) fn record(
         &mut self,
         id: TaskId,
         task: &TaskRow,
@@ -33,12 +34,12 @@ impl Shard<'_, '_> {
     }
 
     /// Puts down that due instants from `first` on are not run, though they should have been.
-    pub(super) fn miss(&mut self, id: TaskId, task: &TaskRow, first: u64, count: u64, how: Ended) {
+    pub(crate) fn miss(&mut self, id: TaskId, task: &TaskRow, first: u64, count: u64, how: Ended) {
         self.record_left_out(id, task, first, count, how);
         self.tell_missed(id, task, first, occurrence_due(task, first), count);
     }
 
-    pub(super) fn tell_missed(&mut self, id: TaskId, task: &TaskRow, first: u64, due_ms: InstantMs, count: u64) {
+    pub(crate) fn tell_missed(&mut self, id: TaskId, task: &TaskRow, first: u64, due_ms: InstantMs, count: u64) {
         self.effects.push(Effect::Trouble(Box::new(Trouble {
             task: id,
             owner: task.owner,
@@ -52,7 +53,7 @@ impl Shard<'_, '_> {
     }
 
     /// Puts down that due instants from `first` on are not run.
-    pub(super) fn record_left_out(&mut self, id: TaskId, task: &TaskRow, first: u64, count: u64, how: Ended) {
+    pub(crate) fn record_left_out(&mut self, id: TaskId, task: &TaskRow, first: u64, count: u64, how: Ended) {
         self.meta.missed = self.meta.missed.saturating_add(count);
         let row = HistoryRow {
             owner: task.owner,
@@ -67,7 +68,7 @@ impl Shard<'_, '_> {
         self.put_down(id, first, row);
     }
 
-    pub(super) fn put_down(&mut self, id: TaskId, occurrence: u64, row: HistoryRow) {
+    pub(crate) fn put_down(&mut self, id: TaskId, occurrence: u64, row: HistoryRow) {
         if self.history_each > 0 {
             let key = Key::history(self.group, self.meta.now_ms, id, occurrence);
             self.history.entry(row.owner).or_default().push((key, row));
@@ -75,7 +76,7 @@ impl Shard<'_, '_> {
     }
 
     /// Those for which there is room left in this hour.
-    pub(super) fn store_history(&mut self) -> Result<(), StoreError> {
+    pub(crate) fn store_history(&mut self) -> Result<(), StoreError> {
         for (owner, rows) in std::mem::take(&mut self.history) {
             let mut room = self.history_each;
             if self.meta.format >= Format::HISTORY_COUNTED {

@@ -5,16 +5,17 @@
 
 use std::collections::BTreeMap;
 
-use super::{Shard, TIMELINE_ROW_BYTES};
-use crate::store::StoreError;
-use crate::store::format::Format;
-use crate::store::keys::{Key, TagKind};
-use crate::store::rows::{CursorRow, LabelUseRow, TaskRow, TimelineRow};
-use crate::task::{GroupId, InstantMs, Owner, Tags, TaskId};
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::{Key, TagKind};
+use boomerang_schema::rows::{CursorRow, LabelUseRow, TaskRow, TimelineRow};
+use boomerang_task::{GroupId, InstantMs, Owner, Tags, TaskId};
+
+use crate::{Shard, TIMELINE_ROW_BYTES};
 
 /// By the key of its uses: how many tasks with a label have come to where they stand in this batch, and how many have gone
 /// from there. Stored once, at its end.
-pub(super) type LabelChanges = BTreeMap<Key, (LabelUseRow, LabelUseRow)>;
+pub(crate) type LabelChanges = BTreeMap<Key, (LabelUseRow, LabelUseRow)>;
 
 /// By which a task is found. An internal one is not.
 fn tags(task: &TaskRow) -> Option<&Tags> {
@@ -28,7 +29,7 @@ fn labels(task: &TaskRow) -> Vec<String> {
 }
 
 /// The places of a task in the index of texts, as it is written in `format`.
-pub(super) fn tag_keys(group: GroupId, id: TaskId, task: &TaskRow, format: Format) -> Vec<Key> {
+pub(crate) fn tag_keys(group: GroupId, id: TaskId, task: &TaskRow, format: Format) -> Vec<Key> {
     let name = |kind| tags(task).and_then(Tags::name).map(|name| Key::by_tag(group, task.owner, kind, name, id));
     let schedule = if task.schedule.is_some() && format >= Format::PANEL { name(TagKind::Schedule) } else { None };
     let old_labels = if format < Format::QUOTAS { labels(task) } else { Vec::new() };
@@ -44,7 +45,7 @@ impl Shard<'_, '_> {
         Ok(if are_by_due { labels } else { Vec::new() })
     }
 
-    pub(super) fn schedule_labels(
+    pub(crate) fn schedule_labels(
         &mut self,
         id: TaskId,
         task: &TaskRow,
@@ -59,7 +60,7 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    pub(super) fn unschedule_labels(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
+    pub(crate) fn unschedule_labels(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
         for label in self.labels_by_due(id, task)? {
             self.rows.delete_once(Key::by_label(self.group, task.owner, &label, at.due_ms, id));
             self.uncount_label(task.owner, &label, at.due_ms, at.attempt);
@@ -67,17 +68,17 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    pub(super) fn count_label(&mut self, owner: Owner, label: &str, due_ms: InstantMs, attempt: u32) {
+    pub(crate) fn count_label(&mut self, owner: Owner, label: &str, due_ms: InstantMs, attempt: u32) {
         let (come, _) = self.labels.entry(Key::label_use(self.group, owner, label)).or_default();
         *come = come.plus(LabelUseRow::one(due_ms, attempt));
     }
 
-    pub(super) fn uncount_label(&mut self, owner: Owner, label: &str, due_ms: InstantMs, attempt: u32) {
+    pub(crate) fn uncount_label(&mut self, owner: Owner, label: &str, due_ms: InstantMs, attempt: u32) {
         let (_, gone) = self.labels.entry(Key::label_use(self.group, owner, label)).or_default();
         *gone = gone.plus(LabelUseRow::one(due_ms, attempt));
     }
 
-    pub(super) fn store_labels(&mut self) -> Result<(), StoreError> {
+    pub(crate) fn store_labels(&mut self) -> Result<(), StoreError> {
         let mut changes = std::mem::take(&mut self.labels);
         // Those of a recurring task that goes on stand where they stood.
         changes.retain(|_, (come, gone)| come != gone);

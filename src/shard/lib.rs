@@ -35,20 +35,20 @@ mod bulk;
 mod calendar;
 mod cancel;
 mod clients;
+mod clock_repair;
 mod command;
 mod dead_letters;
 mod edit;
-mod forget;
 mod history;
+pub mod jobs;
 mod labels;
 mod payloads;
 mod plan;
 mod recur;
 mod register;
-pub mod runs;
+mod retention;
 mod schedule;
 mod sender;
-mod set_back;
 mod settle;
 mod slots;
 #[cfg(test)]
@@ -56,11 +56,25 @@ mod tests;
 mod timetable;
 mod trigger;
 mod usage;
-pub mod work;
+pub mod workflows;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::overlay::{Overlay, Rows};
+use boomerang_schema::rows::jobs::PartitionRow;
+use boomerang_schema::rows::schedules::Timing;
+use boomerang_schema::rows::{
+    CursorRow, HistoryRow, OwnedRow, Payload, PolicyRow, Role, SenderRow, ShardMetaRow, TaskRow, TimelineRow,
+};
+use boomerang_schema::{StoreError, codec, rows};
+use boomerang_task::{
+    ClientId, ClientNumber, DeadLetterId, DedupHash, Failure, GroupId, InstantMs, Owner, Partition, Policy, PolicyId,
+    Reach, SlotSet, Tags, TaskId,
+};
 pub use bulk::BULK_KEPT_MAX;
 use bytes::Bytes;
 pub use clients::key_ends;
@@ -69,31 +83,15 @@ pub use command::{
     Forget, Look, NewSchedule, Numbered, OutAttempt, Pause, Purge, PutApiKey, PutClient, Register, Replay, Reply,
     Request, Seen, SetBack, Settle, StillOut, Trigger,
 };
+use jobs::WorkEffect;
+use labels::LabelChanges;
+use payloads::PayloadChanges;
 pub use payloads::with_payload;
 pub use plan::{CalendarAct, LeftOut, Plan, Review, Rider};
 pub use recur::{STAND_INS_MAX, must_catch_up};
 pub use slots::{Floors, Map, MapStep, Move, MoveStep, owned};
 pub use trigger::past_occurrences;
-
-use labels::LabelChanges;
-use payloads::PayloadChanges;
 use usage::Usage;
-use work::WorkEffect;
-
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::{Overlay, Rows};
-use crate::store::rows::{
-    self, CursorRow, HistoryRow, OwnedRow, Payload, PolicyRow, Role, SenderRow, ShardMetaRow, TaskRow, TimelineRow,
-};
-use crate::store::timetable_rows::Timing;
-use crate::store::work_keys::WorkKey;
-use crate::store::work_rows::PartitionRow;
-use crate::store::{StoreError, codec};
-use crate::task::{
-    ClientId, ClientNumber, DeadLetterId, DedupHash, Failure, GroupId, InstantMs, Owner, Partition, Policy, PolicyId,
-    Reach, SlotSet, Tags, TaskId,
-};
 
 /// About what a task row takes besides its payload and the client's name.
 const TASK_ROW_BYTES: usize = 64;
@@ -134,7 +132,7 @@ pub enum Effect {
     /// Something has happened to a queue, a job or a worker.
     Work(Box<WorkEffect>),
     /// A workflow run has changed.
-    Run(Box<runs::RunNews>),
+    Run(Box<workflows::RunNews>),
 }
 
 /// An occurrence that is dead, or due instants that were missed.

@@ -6,15 +6,15 @@
 
 use std::collections::BTreeMap;
 
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::{Rows, get_row};
+use boomerang_schema::rows::{Payload, PayloadId, PayloadRow, PayloadUsesRow};
+use boomerang_task::{GroupId, TaskId};
 use bytes::Bytes;
 
-use super::Shard;
-use crate::store::StoreError;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::{Rows, get_row};
-use crate::store::rows::{Payload, PayloadId, PayloadRow, PayloadUsesRow};
-use crate::task::{GroupId, TaskId};
+use crate::Shard;
 
 /// Up to here, a payload lies in the row of its task: another row costs about what a task costs.
 const WITH_TASK_BYTES_MAX: usize = 1024;
@@ -23,7 +23,7 @@ const ROW_BYTES: usize = 16;
 
 /// What a batch does to payloads that lie apart; stored once, at its end.
 #[derive(Default)]
-pub(super) struct PayloadChanges {
+pub(crate) struct PayloadChanges {
     new: BTreeMap<PayloadId, Bytes>,
     /// By how much the number of rows that name one changes.
     uses: BTreeMap<PayloadId, i64>,
@@ -31,7 +31,7 @@ pub(super) struct PayloadChanges {
 
 impl Shard<'_, '_> {
     /// The payload that `version` of a task brings, as its row is to hold it.
-    pub(super) fn lay(&mut self, task: TaskId, version: u64, payload: Bytes) -> Payload {
+    pub(crate) fn lay(&mut self, task: TaskId, version: u64, payload: Bytes) -> Payload {
         if payload.len() <= WITH_TASK_BYTES_MAX || self.meta.format < Format::PAYLOADS_APART {
             return Payload::Here(payload);
         }
@@ -41,13 +41,13 @@ impl Shard<'_, '_> {
     }
 
     /// One row more names it, or one less.
-    pub(super) fn use_payload(&mut self, payload: &Payload, change: i64) {
+    pub(crate) fn use_payload(&mut self, payload: &Payload, change: i64) {
         if let Payload::Apart { id, .. } = payload {
             *self.payloads.uses.entry(*id).or_default() += change;
         }
     }
 
-    pub(super) fn store_payloads(&mut self) -> Result<(), StoreError> {
+    pub(crate) fn store_payloads(&mut self) -> Result<(), StoreError> {
         let PayloadChanges { mut new, uses } = std::mem::take(&mut self.payloads);
         for (id, change) in uses.into_iter().filter(|(_, change)| *change != 0) {
             let (key, counted) = (Key::payload(self.group, id), Key::payload_uses(self.group, id));
@@ -108,10 +108,11 @@ pub fn with_payload<R>(
 mod tests {
     use std::cell::Cell;
 
+    use boomerang_schema::codec;
+    use boomerang_schema::overlay::MemoryRows;
+    use boomerang_task::Slot;
+
     use super::*;
-    use crate::store::codec;
-    use crate::store::overlay::MemoryRows;
-    use crate::task::Slot;
 
     #[test]
     fn a_payload_that_is_gone_by_now_is_that_of_a_row_that_has_changed() {

@@ -1,11 +1,10 @@
 //! What a leader has computed from timetables, and changes of the calendar, as they lie in the log. All enums are append only.
 
+use boomerang_schema::rows::Ended;
+use boomerang_schema::rows::schedules::{DatesRow, MovedRow, Next, Reason, ReviewRow, Timed, Timing};
+use boomerang_task::{InstantMs, NamespaceId, TaskId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-
-use crate::store::rows::Ended;
-use crate::store::timetable_rows::{DatesRow, MovedRow, Next, Reason, ReviewRow, Timed, Timing};
-use crate::task::{InstantMs, NamespaceId, TaskId};
 
 /// An addition to the request that follows it in the same log entry, and to no other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +84,6 @@ impl CalendarAct {
 
 fn encoded_bytes(value: &impl Serialize) -> usize {
     let mut bytes = Vec::new();
-    crate::store::codec::write_fields(value, &mut bytes);
+    boomerang_schema::codec::write_fields(value, &mut bytes);
     bytes.len()
 }

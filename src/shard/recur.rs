@@ -7,11 +7,12 @@
 //! to write this down would be caught up for ever and never start. With overlap, an occurrence that starts becomes a task of its own (a stand-in),
 //! and the next one waits for nothing but its due instant.
 
-use super::{CatchUp, Detach, Reply, Shard, first_attempt, occurrence_due, timing_of};
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::rows::{CursorRow, Ended, NEVER, Role, StandInsRow, TaskRow};
-use crate::task::{InstantMs, Missed, Recurrence, TaskId};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::{CursorRow, Ended, NEVER, Role, StandInsRow, TaskRow};
+use boomerang_task::{InstantMs, Missed, Recurrence, TaskId};
+
+use crate::{CatchUp, Detach, Reply, Shard, first_attempt, occurrence_due, timing_of};
 
 /// More occurrences of one task than this do not overlap; those that come due are left out.
 pub const STAND_INS_MAX: usize = 100;
@@ -20,7 +21,7 @@ pub const STAND_INS_MAX: usize = 100;
 const LATE_MS_MAX: u64 = 1_000;
 
 /// What a task carries, as another one that is due once.
-pub(super) fn once(task: &TaskRow, due_ms: InstantMs) -> TaskRow {
+pub(crate) fn once(task: &TaskRow, due_ms: InstantMs) -> TaskRow {
     let role = if task.timed().is_some() { Role::Own } else { task.role.clone() };
     TaskRow {
         role,
@@ -93,7 +94,7 @@ pub fn must_catch_up(task: &TaskRow, at: &CursorRow, now_ms: InstantMs) -> bool 
 
 impl Shard<'_, '_> {
     /// After an occurrence has ended: to the next one, or to the end of the task.
-    pub(super) fn go_on(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
+    pub(crate) fn go_on(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
         if let Some(timing) = timing_of(task, at) {
             return self.go_on_timed(id, task, at, timing);
         }
@@ -124,7 +125,7 @@ impl Shard<'_, '_> {
         }
     }
 
-    pub(super) fn catch_up(&mut self, catch_up: CatchUp) -> Result<Reply, StoreError> {
+    pub(crate) fn catch_up(&mut self, catch_up: CatchUp) -> Result<Reply, StoreError> {
         let CatchUp { id, occurrence } = catch_up;
         let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
         let at = self.cursor(id, &task)?;
@@ -141,7 +142,7 @@ impl Shard<'_, '_> {
         Ok(Reply::Settled)
     }
 
-    pub(super) fn detach(&mut self, detach: Detach) -> Result<Reply, StoreError> {
+    pub(crate) fn detach(&mut self, detach: Detach) -> Result<Reply, StoreError> {
         let Detach { id, occurrence, stand_in } = detach;
         let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
         let at = self.cursor(id, &task)?;
@@ -161,13 +162,13 @@ impl Shard<'_, '_> {
     }
 
     /// Those that stand in for a task now.
-    pub(super) fn stand_ins(&self, id: TaskId) -> Result<Vec<TaskId>, StoreError> {
+    pub(crate) fn stand_ins(&self, id: TaskId) -> Result<Vec<TaskId>, StoreError> {
         let row: Option<StandInsRow> = self.rows.get(&Key::stand_ins(self.group, id))?;
         Ok(row.unwrap_or_default().0)
     }
 
     /// Has an occurrence go out at `due_ms` as a task of its own.
-    pub(super) fn stand_in(
+    pub(crate) fn stand_in(
         &mut self,
         id: TaskId,
         task: &TaskRow,
@@ -185,7 +186,7 @@ impl Shard<'_, '_> {
     }
 
     /// One of the stand-ins of a task that overlaps itself has ended.
-    pub(super) fn forget_stand_in(&mut self, of: TaskId, stand_in: TaskId) -> Result<(), StoreError> {
+    pub(crate) fn forget_stand_in(&mut self, of: TaskId, stand_in: TaskId) -> Result<(), StoreError> {
         let key = Key::stand_ins(self.group, of);
         // A dead letter that was played again is not among them.
         let Some(StandInsRow(mut others)) = self.rows.get(&key)? else { return Ok(()) };
@@ -199,7 +200,7 @@ impl Shard<'_, '_> {
     }
 
     /// Where a resumed task goes on. With an attempt that is still `out`, that is where it was.
-    pub(super) fn resume(
+    pub(crate) fn resume(
         &mut self,
         id: TaskId,
         task: &TaskRow,

@@ -1,15 +1,16 @@
 //! A new task. Touches: task, payload, timeline, policy, dedup, sender, schedule.
 
-use super::{Dedup, Register, Reply, Rider, Shard, first_attempt};
-use crate::sabotage::Fault;
-use crate::store::StoreError;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::rows::{CursorRow, DedupRow, NEVER, Role, ScheduleRow, TaskRow};
-use crate::task::{InstantMs, TaskId};
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::{CursorRow, DedupRow, NEVER, Role, ScheduleRow, TaskRow};
+use boomerang_task::{InstantMs, TaskId};
+
+use crate::{Dedup, Register, Reply, Rider, Shard, first_attempt};
 
 impl Shard<'_, '_> {
-    pub(super) fn register(&mut self, register: Register) -> Result<Reply, StoreError> {
+    pub(crate) fn register(&mut self, register: Register) -> Result<Reply, StoreError> {
         // Rows are the same on every replica: as long as they have no place for a name, nobody keeps it.
         let schedule = register.schedule.filter(|_| self.meta.format >= Format::SCHEDULES);
         let before = schedule.map(|schedule| self.scheduled(schedule.of.name)).transpose()?.flatten();
@@ -109,20 +110,20 @@ impl Shard<'_, '_> {
     }
 
     /// What is remembered under a key that has not expired.
-    pub(super) fn known_key(&self, dedup: Dedup) -> Result<Option<DedupRow>, StoreError> {
+    pub(crate) fn known_key(&self, dedup: Dedup) -> Result<Option<DedupRow>, StoreError> {
         let known: Option<DedupRow> = self.rows.get(&Key::dedup(self.group, dedup.hash))?;
         // The index of expiries may name it still, under the old one.
         Ok(known.filter(|known| known.expires_ms > self.meta.now_ms && !Fault::ForgetDedup.is_on()))
     }
 
-    pub(super) fn remember_key(&mut self, dedup: Dedup, id: TaskId, due_ms: InstantMs) {
+    pub(crate) fn remember_key(&mut self, dedup: Dedup, id: TaskId, due_ms: InstantMs) {
         let Dedup { hash, expires_ms, said } = dedup;
         self.rows.put(Key::dedup(self.group, hash), &DedupRow { id, due_ms, expires_ms, said });
         self.expiries.entry(expires_ms).or_default().push(hash);
     }
 
     /// One row for all keys of this batch that expire at one instant.
-    pub(super) fn store_expiries(&mut self) {
+    pub(crate) fn store_expiries(&mut self) {
         for (expires_ms, hashes) in std::mem::take(&mut self.expiries) {
             // Keys of two batches never share a place: the first of them lives until then.
             self.rows.put(Key::dedup_end(self.group, expires_ms, hashes[0]), &hashes);

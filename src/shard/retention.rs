@@ -1,13 +1,14 @@
 //! What has been kept long enough goes. Touches: dedup, sender, history, history use.
 
-use super::{Forget, Reply, Shard};
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::rows::DedupRow;
-use crate::task::DedupHash;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::DedupRow;
+use boomerang_task::DedupHash;
+
+use crate::{Forget, Reply, Shard};
 
 impl Shard<'_, '_> {
-    pub(super) fn forget(&mut self, forget: Forget) -> Result<Reply, StoreError> {
+    pub(crate) fn forget(&mut self, forget: Forget) -> Result<Reply, StoreError> {
         let Forget { dedup, senders, history_before } = forget;
         for (sender, seen_ms) in senders {
             self.forget_sender(sender, seen_ms)?;

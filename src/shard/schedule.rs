@@ -5,16 +5,17 @@
 //! client says when. An occurrence that may be out or is being retried ends as it began, under the old id; nothing follows it there.
 //! What is paused stays paused, and what of it was being retried is given up. The name is free when the task has ended.
 
-use super::{Register, Reply, Shard, occurrence_due, shown_due, timing_of};
-use crate::sabotage::Fault;
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::rows::{CursorRow, Role, ScheduleRow, TaskRow};
-use crate::store::timetable_rows::{Next, Timed, Timing};
-use crate::task::{DedupHash, InstantMs, TaskId};
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::schedules::{Next, Timed, Timing};
+use boomerang_schema::rows::{CursorRow, Role, ScheduleRow, TaskRow};
+use boomerang_task::{DedupHash, InstantMs, TaskId};
+
+use crate::{Register, Reply, Shard, occurrence_due, shown_due, timing_of};
 
 /// A task and where it stands.
-pub(super) struct Standing {
+pub(crate) struct Standing {
     id: TaskId,
     task: TaskRow,
     pub at: CursorRow,
@@ -29,7 +30,7 @@ impl Standing {
 
 impl Shard<'_, '_> {
     /// What has the name now.
-    pub(super) fn scheduled(&self, name: DedupHash) -> Result<Option<Standing>, StoreError> {
+    pub(crate) fn scheduled(&self, name: DedupHash) -> Result<Option<Standing>, StoreError> {
         let Some(ScheduleRow(id)) = self.rows.get(&Key::schedule(self.group, name))? else { return Ok(None) };
         let task = self.task(id)?;
         let task = task.ok_or_else(|| StoreError::damaged("a schedule", format!("{id} is not there")))?;
@@ -38,7 +39,7 @@ impl Shard<'_, '_> {
     }
 
     /// The answer to a registration that says what is there already.
-    pub(super) fn same_schedule(before: &Standing, register: &Register) -> Option<Reply> {
+    pub(crate) fn same_schedule(before: &Standing, register: &Register) -> Option<Reply> {
         let Standing { id, task, at } = before;
         let is_same = task.schedule == register.schedule.map(|schedule| schedule.of);
         is_same.then_some(Reply::Registered { id: *id, due_ms: at.due_ms, duplicate: true })
@@ -51,7 +52,7 @@ impl Shard<'_, '_> {
     }
 
     /// When a schedule is due first.
-    pub(super) fn begins(&self, before: Option<&Standing>, register: &Register, goes_on: bool) -> InstantMs {
+    pub(crate) fn begins(&self, before: Option<&Standing>, register: &Register, goes_on: bool) -> InstantMs {
         let (due_ms, now_ms) = (register.due_ms, self.meta.now_ms);
         let interval_ms = register.recurrence.map(|recurrence| recurrence.interval_ms);
         if goes_on
@@ -76,7 +77,7 @@ impl Shard<'_, '_> {
     }
 
     /// Has a timetable begin behind what the schedule before it has run; with the same rhythm, exactly where that one stops.
-    pub(super) fn take_over(&self, before: &Standing, timed: &Timed, timing: &mut Timing) {
+    pub(crate) fn take_over(&self, before: &Standing, timed: &Timed, timing: &mut Timing) {
         let Standing { task, at, .. } = before;
         let (run_ms, stops_ms) = match timing_of(task, at) {
             _ if self.is_under_way(before) => (shown_due(task, at), shown_due(task, at)),
@@ -97,7 +98,7 @@ impl Shard<'_, '_> {
     }
 
     /// Takes the name from a schedule, of which nothing follows any more. Returns whether it was paused.
-    pub(super) fn give_place(&mut self, before: Standing) -> Result<bool, StoreError> {
+    pub(crate) fn give_place(&mut self, before: Standing) -> Result<bool, StoreError> {
         let is_under_way = self.is_under_way(&before);
         let Standing { id, task: old, at } = before;
         if is_under_way || Fault::KeepReplaced.is_on() {

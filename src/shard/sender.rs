@@ -12,19 +12,20 @@
 
 use std::collections::btree_map::Entry;
 
-use super::{Numbered, Reply, Shard};
-use crate::sabotage::Fault;
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::rows::{SenderRow, StoredRow};
-use crate::task::{DedupHash, InstantMs, TaskId};
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::{SenderRow, StoredRow};
+use boomerang_task::{DedupHash, InstantMs, TaskId};
+
+use crate::{Numbered, Reply, Shard};
 
 /// What is remembered of one sender by one slot: its row is written with each of its log entries.
 const OPEN_MAX: usize = 2_048;
 
 impl Shard<'_, '_> {
     /// The answer to a registration that is not to be stored; `None` for one that is new.
-    pub(super) fn came_before(&mut self, numbered: Numbered) -> Result<Option<Reply>, StoreError> {
+    pub(crate) fn came_before(&mut self, numbered: Numbered) -> Result<Option<Reply>, StoreError> {
         let Numbered { sender, number, answered_below } = numbered;
         let row = match self.senders.entry(sender) {
             Entry::Occupied(known) => known.into_mut(),
@@ -52,7 +53,7 @@ impl Shard<'_, '_> {
     }
 
     /// What [`Shard::came_before`] is to answer next time.
-    pub(super) fn remember(&mut self, numbered: Numbered, id: TaskId, due_ms: InstantMs) {
+    pub(crate) fn remember(&mut self, numbered: Numbered, id: TaskId, due_ms: InstantMs) {
         let Numbered { sender, number, .. } = numbered;
         let row = self.senders.get_mut(&sender).expect("it was looked for before");
         let place = row.stored.partition_point(|one| one.number < number);
@@ -61,7 +62,7 @@ impl Shard<'_, '_> {
     }
 
     /// One row for each sender that something was stored for in this batch.
-    pub(super) fn store_senders(&mut self) {
+    pub(crate) fn store_senders(&mut self) {
         let now_ms = self.meta.now_ms;
         for (sender, row) in std::mem::take(&mut self.senders) {
             if row.seen_ms == now_ms {
@@ -71,7 +72,7 @@ impl Shard<'_, '_> {
     }
 
     /// Goes, unless it was seen again since it was found.
-    pub(super) fn forget_sender(&mut self, sender: DedupHash, seen_ms: InstantMs) -> Result<(), StoreError> {
+    pub(crate) fn forget_sender(&mut self, sender: DedupHash, seen_ms: InstantMs) -> Result<(), StoreError> {
         let key = Key::sender(self.group, sender);
         let row: Option<SenderRow> = self.rows.get(&key)?;
         // In the same batch it is not in the rows yet.

@@ -2,15 +2,16 @@
 //!
 //! Idempotent by (id, occurrence, attempt): only the attempt the task stands at can be settled, and settling moves it.
 
-use super::{Died, Effect, Reply, Settle, Shard, StillOut, Trouble, shown_as};
-use crate::store::StoreError;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::rows::{CopyOf, CopyState, CursorRow, DeadLetterRow, Ended, NEVER, Role, TaskRow};
-use crate::task::{DeadLetterId, Failure, Outcome, Protocol, TaskId};
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::{CopyOf, CopyState, CursorRow, DeadLetterRow, Ended, NEVER, Role, TaskRow};
+use boomerang_task::{DeadLetterId, Failure, Outcome, Protocol, TaskId};
+
+use crate::{Died, Effect, Reply, Settle, Shard, StillOut, Trouble, shown_as};
 
 impl Shard<'_, '_> {
-    pub(super) fn settle(&mut self, settle: Settle) -> Result<Reply, StoreError> {
+    pub(crate) fn settle(&mut self, settle: Settle) -> Result<Reply, StoreError> {
         let Settle { id, occurrence, attempt, outcome, dispatched_ms } = settle;
         let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
         let mut at = self.cursor(id, &task)?;
@@ -59,7 +60,7 @@ impl Shard<'_, '_> {
 
     /// Stores nothing. An attempt may have been settled while the entry that names it was on its way: nobody will tell of
     /// it again, so the next leader must not wait for it.
-    pub(super) fn still_out(&mut self, named: StillOut) -> Result<Reply, StoreError> {
+    pub(crate) fn still_out(&mut self, named: StillOut) -> Result<Reply, StoreError> {
         let mut attempts = Vec::new();
         for out in named.attempts {
             let Some(task) = self.task(out.id)? else { continue };
@@ -84,7 +85,7 @@ impl Shard<'_, '_> {
             letter.died_ms += step;
             step *= 2;
         }
-        let due_ms = super::shown_due(task, at);
+        let due_ms = crate::shown_due(task, at);
         // In older formats `queue://` and `workflow://` are plain text.
         let copy = policy.for_copy().filter(|copy| !copy.callback.is_queue() || self.meta.format >= Format::QUEUES);
         let copy =
@@ -157,7 +158,7 @@ impl Shard<'_, '_> {
 }
 
 /// A number that looks random and is the same on every replica.
-pub(super) fn spread(id: TaskId, occurrence: u64, turn: u64) -> u64 {
+pub(crate) fn spread(id: TaskId, occurrence: u64, turn: u64) -> u64 {
     let mut hash = u64::from_be_bytes(id.as_bytes()[8..].try_into().expect("eight bytes"));
     for part in [occurrence, turn] {
         // The finalizer of SplitMix64.

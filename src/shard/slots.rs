@@ -17,19 +17,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_faults::Fault;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::workflows::{Part, RunKey};
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::workflows::RunRow;
+use boomerang_schema::rows::{DedupRow, MovingRow, OwnedRow, SlotsRow, TaskRow, TimelineRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_task::{DedupHash, GroupId, InstantMs, Policy, Slot, SlotMove, SlotSet, Slots};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Effect, Reply, Request, Shard};
-use crate::sabotage::Fault;
-use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::rows::{DedupRow, MovingRow, OwnedRow, SlotsRow, TaskRow, TimelineRow};
-use crate::store::run_keys::{Part, RunKey};
-use crate::store::run_rows::RunRow;
-use crate::store::work_keys::WorkKey;
-use crate::store::{StoreError, codec};
-use crate::task::{DedupHash, GroupId, InstantMs, Policy, Slot, SlotMove, SlotSet, Slots};
+use crate::{Effect, Reply, Request, Shard};
 
 /// One step of a move, at one of its two shards.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -134,7 +134,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
 
 impl Shard<'_, '_> {
     /// The answer to a request for what this shard has given away, or has not got yet.
-    pub(super) fn elsewhere(&self, request: &Request) -> Option<Reply> {
+    pub(crate) fn elsewhere(&self, request: &Request) -> Option<Reply> {
         let owned = &self.owned.as_ref()?.slots;
         let named = slots_of(request);
         if named.into_iter().flatten().all(|slot| owned.contains(slot)) {
@@ -147,7 +147,7 @@ impl Shard<'_, '_> {
         })
     }
 
-    pub(super) fn move_slots(&mut self, asked: Move) -> Result<Reply, StoreError> {
+    pub(crate) fn move_slots(&mut self, asked: Move) -> Result<Reply, StoreError> {
         let Move { turn, began_with, step } = asked;
         let mut owned = owned(self.owned.clone(), self.group, began_with);
         let is_over = turn <= owned.turn;
@@ -307,7 +307,7 @@ impl Shard<'_, '_> {
     }
 
     /// There are to be so many shards, if there are not more.
-    pub(super) fn spread(&mut self, shards: u16, began_with: u16) -> Result<Reply, StoreError> {
+    pub(crate) fn spread(&mut self, shards: u16, began_with: u16) -> Result<Reply, StoreError> {
         let row = self.map(began_with)?;
         if row.shards >= shards {
             return Ok(Reply::Exists);
@@ -316,7 +316,7 @@ impl Shard<'_, '_> {
         Ok(Reply::Stored)
     }
 
-    pub(super) fn map_slots(&mut self, asked: Map) -> Result<Reply, StoreError> {
+    pub(crate) fn map_slots(&mut self, asked: Map) -> Result<Reply, StoreError> {
         let mut row = self.map(asked.began_with)?;
         match (asked.step, row.moving.take()) {
             (MapStep::Begin(of), None) => {

@@ -4,17 +4,18 @@
 //! that calls for it. Without one that fits, the task stands *to be planned* ([`Next::After`]): it comes due at once, and the dispatcher
 //! proposes a plan instead of delivering it.
 
-use super::plan::{LeftOut, Plan, Rider};
-use super::recur::{STAND_INS_MAX, once};
-use super::{Reply, Shard, first_attempt};
-use crate::sabotage::Fault;
-use crate::store::StoreError;
-use crate::store::calendar_keys::CalendarKey;
-use crate::store::keys::Key;
-use crate::store::rows::{CursorRow, Ended, HistoryRow, NEVER, Role, StandInsRow, TaskRow};
-use crate::store::timetable_rows::{Next, Reason, Recorded, ReviewRow, Timed, Timing};
-use crate::task::timetable::{BACKFILLED, Overlap};
-use crate::task::{InstantMs, Invalid, TaskId};
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::calendar::CalendarKey;
+use boomerang_schema::rows::schedules::{Next, Reason, Recorded, ReviewRow, Timed, Timing};
+use boomerang_schema::rows::{CursorRow, Ended, HistoryRow, NEVER, Role, StandInsRow, TaskRow};
+use boomerang_task::timetable::{BACKFILLED, Overlap};
+use boomerang_task::{InstantMs, Invalid, TaskId};
+
+use crate::plan::{LeftOut, Plan, Rider};
+use crate::recur::{STAND_INS_MAX, once};
+use crate::{Reply, Shard, first_attempt};
 
 /// Wait of a task whose leader does not have the calendar yet.
 const PLAN_AGAIN_MS: u64 = 1_000;
@@ -37,13 +38,13 @@ fn superseded(task: &TaskRow, at: &CursorRow, timing: &Timing, due_ms: InstantMs
 
 impl Shard<'_, '_> {
     /// Whether this shard's review has begun with a later revision.
-    pub(super) fn is_outdated(&self, revision: Option<u64>) -> Result<bool, StoreError> {
+    pub(crate) fn is_outdated(&self, revision: Option<u64>) -> Result<bool, StoreError> {
         let Some(revision) = revision else { return Ok(false) };
         let review: Option<ReviewRow> = self.rows.get(&Key::calendar(self.group, &CalendarKey::Review))?;
         Ok(review.is_some_and(|review| revision < review.revision))
     }
 
-    pub(super) fn fits(
+    pub(crate) fn fits(
         &self,
         plan: &Plan,
         task: &TaskRow,
@@ -62,13 +63,13 @@ impl Shard<'_, '_> {
     }
 
     /// The cursor of a first attempt. It is not due in the past, where it would pass for one that an earlier leader had armed.
-    pub(super) fn timed_cursor(&self, occurrence: u64, timing: Timing, is_paused: bool) -> CursorRow {
+    pub(crate) fn timed_cursor(&self, occurrence: u64, timing: Timing, is_paused: bool) -> CursorRow {
         let due_ms = if is_paused { NEVER } else { timing.start_ms().max(self.meta.now_ms).min(NEVER - 1) };
         CursorRow { timing: Some(Box::new(timing)), ..first_attempt(due_ms, occurrence) }
     }
 
     /// Stores a plan. Returns when the task is due; 0 if it has ended.
-    pub(super) fn follow(
+    pub(crate) fn follow(
         &mut self,
         id: TaskId,
         task: &TaskRow,
@@ -113,7 +114,7 @@ impl Shard<'_, '_> {
     }
 
     /// After an occurrence has ended or was detached.
-    pub(super) fn go_on_timed(
+    pub(crate) fn go_on_timed(
         &mut self,
         id: TaskId,
         task: &TaskRow,
@@ -133,7 +134,7 @@ impl Shard<'_, '_> {
         }
     }
 
-    pub(super) fn catch_up_timed(
+    pub(crate) fn catch_up_timed(
         &mut self,
         id: TaskId,
         task: &TaskRow,
@@ -154,7 +155,7 @@ impl Shard<'_, '_> {
     }
 
     /// Has a timetable that is ahead of the shard's time go on from now. Its numbers go on counting.
-    pub(super) fn replan(&mut self, id: TaskId) -> Result<Reply, StoreError> {
+    pub(crate) fn replan(&mut self, id: TaskId) -> Result<Reply, StoreError> {
         let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
         let (at, now_ms) = (self.cursor(id, &task)?, self.meta.now_ms);
         let Some((timed, timing)) = task.timed().zip(at.timing.as_deref()) else { return Ok(Reply::Stale) };
@@ -173,7 +174,7 @@ impl Shard<'_, '_> {
         self.advance(id, &task, &at, to).map(|()| Reply::Stored)
     }
 
-    pub(super) fn resume_timed(
+    pub(crate) fn resume_timed(
         &mut self,
         id: TaskId,
         task: &TaskRow,
@@ -203,7 +204,7 @@ impl Shard<'_, '_> {
         self.advance(id, task, at, to).map(|()| due_ms)
     }
 
-    pub(super) fn detach_timed(
+    pub(crate) fn detach_timed(
         &mut self,
         id: TaskId,
         task: &TaskRow,
@@ -255,7 +256,7 @@ impl Shard<'_, '_> {
     }
 
     /// One stand-in goes through the whole range, so that its length costs nothing here.
-    pub(super) fn backfill_timed(
+    pub(crate) fn backfill_timed(
         &mut self,
         id: TaskId,
         task: &TaskRow,
@@ -275,7 +276,7 @@ impl Shard<'_, '_> {
     }
 
     /// Puts a new task among those that are reviewed, and drops a first plan that the review has overtaken.
-    pub(super) fn enrol(&mut self, id: TaskId, timed: &Timed, timing: &mut Timing) -> Result<(), StoreError> {
+    pub(crate) fn enrol(&mut self, id: TaskId, timed: &Timed, timing: &mut Timing) -> Result<(), StoreError> {
         if timed.uses_calendar() {
             self.rows.put(Key::calendar(self.group, &CalendarKey::User(id)), &());
         }
@@ -285,7 +286,7 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    pub(super) fn unenrol(&mut self, id: TaskId, task: &TaskRow) {
+    pub(crate) fn unenrol(&mut self, id: TaskId, task: &TaskRow) {
         if task.timed().is_some_and(Timed::uses_calendar) {
             self.rows.delete(Key::calendar(self.group, &CalendarKey::User(id)));
             self.rows.delete(Key::calendar(self.group, &CalendarKey::Moved(task.owner.namespace, id)));

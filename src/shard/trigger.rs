@@ -2,11 +2,12 @@
 
 use std::ops::Range;
 
-use super::recur::{STAND_INS_MAX, once};
-use super::{Backfill, Dedup, Reply, Shard, Trigger};
-use crate::store::StoreError;
-use crate::store::rows::{CursorRow, DedupRow, TaskRow};
-use crate::task::{InstantMs, Invalid};
+use boomerang_schema::StoreError;
+use boomerang_schema::rows::{CursorRow, DedupRow, TaskRow};
+use boomerang_task::{InstantMs, Invalid};
+
+use crate::recur::{STAND_INS_MAX, once};
+use crate::{Backfill, Dedup, Reply, Shard, Trigger};
 
 /// The occurrences that are over and were due between two instants, both included, counted from the task's `first_occurrence`.
 /// `None` for a task that is due once.
@@ -22,7 +23,7 @@ pub fn past_occurrences(task: &TaskRow, at: &CursorRow, from_ms: InstantMs, unti
 
 impl Shard<'_, '_> {
     /// Also of a task that is paused.
-    pub(super) fn trigger(&mut self, trigger: Trigger) -> Result<Reply, StoreError> {
+    pub(crate) fn trigger(&mut self, trigger: Trigger) -> Result<Reply, StoreError> {
         let Trigger { id, reach, claim, copy } = trigger;
         let Some(task) = self.reached(id, reach)? else { return Ok(Reply::NotFound) };
         let due_ms = self.meta.now_ms;
@@ -49,7 +50,7 @@ impl Shard<'_, '_> {
         Ok(Reply::Triggered { id, due_ms })
     }
 
-    pub(super) fn trigger_once(&mut self, trigger: Trigger, dedup: Dedup) -> Result<Reply, StoreError> {
+    pub(crate) fn trigger_once(&mut self, trigger: Trigger, dedup: Dedup) -> Result<Reply, StoreError> {
         if let Some(DedupRow { id, due_ms, .. }) = self.known_key(dedup)? {
             return Ok(Reply::TriggeredBefore { id, due_ms });
         }
@@ -64,7 +65,7 @@ impl Shard<'_, '_> {
     }
 
     /// Each goes out in its own name, so that a receiver that has done it knows it again.
-    pub(super) fn backfill(&mut self, backfill: Backfill) -> Result<Reply, StoreError> {
+    pub(crate) fn backfill(&mut self, backfill: Backfill) -> Result<Reply, StoreError> {
         let Backfill { id, reach, from_ms, until_ms, stand_ins } = backfill;
         let Some(task) = self.reached(id, reach)? else { return Ok(Reply::NotFound) };
         if task.timed().is_some() {

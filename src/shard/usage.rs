@@ -6,20 +6,21 @@
 
 use std::collections::BTreeMap;
 
-use super::Shard;
-use crate::store::StoreError;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::rows::{DeadLetterRow, Role, TaskRow, UsageRow};
-use crate::store::work_rows::JobRow;
-use crate::task::{DeadLetterId, Owner, TaskId};
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::jobs::JobRow;
+use boomerang_schema::rows::{DeadLetterRow, Role, TaskRow, UsageRow};
+use boomerang_task::{DeadLetterId, Owner, TaskId};
+
+use crate::Shard;
 
 /// Of those of whom something has come or gone in this batch; stored once, at its end.
-pub(super) type Usage = BTreeMap<Owner, UsageRow>;
+pub(crate) type Usage = BTreeMap<Owner, UsageRow>;
 
 impl Shard<'_, '_> {
     /// One has come, and was or will be written in `format`.
-    pub(super) fn count_task(&mut self, task: &TaskRow, format: Option<Format>) -> Result<(), StoreError> {
+    pub(crate) fn count_task(&mut self, task: &TaskRow, format: Option<Format>) -> Result<(), StoreError> {
         self.change_tasks(task, format, |usage, bytes| {
             usage.tasks += 1;
             usage.task_bytes += bytes;
@@ -27,7 +28,7 @@ impl Shard<'_, '_> {
     }
 
     /// One goes that is still stored.
-    pub(super) fn uncount_task(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
+    pub(crate) fn uncount_task(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
         let format = self.rows.format_of(&Key::task(self.group, id))?;
         self.change_tasks(task, format, |usage, bytes| {
             usage.tasks = usage.tasks.checked_sub(1).expect("a task that is there was counted");
@@ -53,7 +54,7 @@ impl Shard<'_, '_> {
     }
 
     /// A job comes (1) or goes (-1). Until it has ended it counts as a task.
-    pub(super) fn count_job(&mut self, job: &JobRow, change: i64) -> Result<(), StoreError> {
+    pub(crate) fn count_job(&mut self, job: &JobRow, change: i64) -> Result<(), StoreError> {
         if job.state.has_ended() {
             return Ok(());
         }
@@ -67,7 +68,7 @@ impl Shard<'_, '_> {
     }
 
     /// What a run keeps goes from `before` to `after` bytes.
-    pub(super) fn count_run(&mut self, owner: Owner, before: u64, after: u64) -> Result<(), StoreError> {
+    pub(crate) fn count_run(&mut self, owner: Owner, before: u64, after: u64) -> Result<(), StoreError> {
         for of in owner.counted_for() {
             let usage = self.usage(of)?;
             usage.task_bytes = (usage.task_bytes + after).checked_sub(before).expect("a run that is there was counted");
@@ -76,7 +77,7 @@ impl Shard<'_, '_> {
     }
 
     /// One has come, which says what it counts for, and was or will be written in `format`.
-    pub(super) fn count_letter(&mut self, letter: &DeadLetterRow, format: Option<Format>) -> Result<(), StoreError> {
+    pub(crate) fn count_letter(&mut self, letter: &DeadLetterRow, format: Option<Format>) -> Result<(), StoreError> {
         let Some(bytes) = letter.counted_bytes else { return Ok(()) };
         for of in counted_for(letter, format) {
             let usage = self.usage(of)?;
@@ -87,7 +88,7 @@ impl Shard<'_, '_> {
     }
 
     /// One goes that is still stored.
-    pub(super) fn uncount_letter(&mut self, id: DeadLetterId, letter: &DeadLetterRow) -> Result<(), StoreError> {
+    pub(crate) fn uncount_letter(&mut self, id: DeadLetterId, letter: &DeadLetterRow) -> Result<(), StoreError> {
         let Some(bytes) = letter.counted_bytes else { return Ok(()) };
         let format = self.rows.format_of(&Key::dead_letter(self.group, id))?;
         for of in counted_for(letter, format) {
@@ -97,7 +98,7 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    pub(super) fn usage(&mut self, of: Owner) -> Result<&mut UsageRow, StoreError> {
+    pub(crate) fn usage(&mut self, of: Owner) -> Result<&mut UsageRow, StoreError> {
         use std::collections::btree_map::Entry;
         Ok(match self.usage.entry(of) {
             Entry::Occupied(known) => known.into_mut(),
@@ -108,7 +109,7 @@ impl Shard<'_, '_> {
         })
     }
 
-    pub(super) fn store_usage(&mut self) {
+    pub(crate) fn store_usage(&mut self) {
         for (owner, usage) in std::mem::take(&mut self.usage) {
             let key = Key::usage(self.group, owner);
             match usage {

@@ -7,18 +7,19 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use boomerang_schema::format::Format;
+use boomerang_task::SHARDS_MAX;
+use boomerang_task::locks::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::format::{Format, Formats};
-use crate::task::SHARDS_MAX;
-use crate::task::locks::Mutex;
+use crate::formats::Formats;
 
 const IDENTITY_FILE: &str = "boomerang.json";
 const LOCK_FILE: &str = "lock";
 const UNFINISHED_FILE: &str = "boomerang.json.new";
 
 #[derive(Debug, thiserror::Error)]
-pub enum FolderError {
+pub enum DataDirError {
     #[error("data folder {path} is in use by another process{holder}; stop it or choose another --data-dir")]
     Locked { path: String, holder: String },
     #[error(
@@ -57,7 +58,7 @@ pub struct Identity {
 
 /// A data folder that is ours until this value is dropped.
 #[derive(Debug)]
-pub struct DataFolder {
+pub struct DataDir {
     path: PathBuf,
     identity: Identity,
     /// Nothing was in it before.
@@ -69,14 +70,14 @@ pub struct DataFolder {
 
 /// What a data folder says of the formats in it.
 #[derive(Debug)]
-pub struct FormatOfFolder {
+pub struct FormatFile {
     path: PathBuf,
     identity: Mutex<Identity>,
 }
 
-impl FormatOfFolder {
+impl FormatFile {
     /// From now on there may be something of this format in it. Returns when that is on disk.
-    pub(super) fn raise(&self, format: Format) -> std::io::Result<()> {
+    pub(crate) fn raise(&self, format: Format) -> std::io::Result<()> {
         let mut identity = self.identity.lock();
         if identity.format >= format {
             return Ok(());
@@ -91,12 +92,12 @@ impl FormatOfFolder {
 
 impl Identity {
     /// That of the folder at `path`; `None` when it has none. Nothing is changed, and the folder need not be ours.
-    pub fn read(path: &Path) -> Result<Option<Self>, FolderError> {
+    pub fn read(path: &Path) -> Result<Option<Self>, DataDirError> {
         let shown = path.display().to_string();
         match std::fs::read_to_string(path.join(IDENTITY_FILE)) {
             Ok(text) => parse(&text, &shown, Format::NEWEST).map(Some),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(FolderError::Io { path: shown, verb: "read boomerang.json", source }),
+            Err(source) => Err(DataDirError::Io { path: shown, verb: "read boomerang.json", source }),
         }
     }
 }
@@ -105,9 +106,9 @@ impl Identity {
 ///
 /// The lock is taken for a moment, together with all others who ask, and nothing is written: whoever has it open does not
 /// notice. A node that starts at this very moment would be refused.
-pub fn check_not_in_use(path: &Path) -> Result<(), FolderError> {
+pub fn check_not_in_use(path: &Path) -> Result<(), DataDirError> {
     let (shown, lock_path) = (path.display().to_string(), path.join(LOCK_FILE));
-    let io = |verb, source| FolderError::Io { path: shown.clone(), verb, source };
+    let io = |verb, source| DataDirError::Io { path: shown.clone(), verb, source };
     let file = match File::open(&lock_path) {
         // A copy, or a folder from before its first start.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -130,14 +131,14 @@ pub fn job_logs_in(path: &Path) -> PathBuf {
     path.join("job-logs")
 }
 
-impl DataFolder {
+impl DataDir {
     /// Locks the folder for `wanted`, a node that knows the formats up to `known`, or says by name why not. An empty or
     /// missing folder becomes `wanted`'s.
-    pub fn open(path: &Path, wanted: &Identity, known: Format) -> Result<Self, FolderError> {
+    pub fn open(path: &Path, wanted: &Identity, known: Format) -> Result<Self, DataDirError> {
         let shown = path.display().to_string();
         let io = |verb| {
             let path = shown.clone();
-            move |source| FolderError::Io { path, verb, source }
+            move |source| DataDirError::Io { path, verb, source }
         };
         std::fs::create_dir_all(path).map_err(io("create it"))?;
         let identity_path = path.join(IDENTITY_FILE);
@@ -149,7 +150,7 @@ impl DataFolder {
                 .into_iter()
                 .any(|entry| !["lost+found", LOCK_FILE, UNFINISHED_FILE].iter().any(|name| entry.file_name() == *name))
             {
-                return Err(FolderError::NotOurs { path: shown });
+                return Err(DataDirError::NotOurs { path: shown });
             }
         }
         let lock = lock(&path.join(LOCK_FILE), &shown)?;
@@ -175,7 +176,7 @@ impl DataFolder {
     pub fn formats(&self) -> Formats {
         let identity = self.identity.clone();
         let written = identity.format;
-        let folder = FormatOfFolder { path: self.path.clone(), identity: Mutex::new(identity) };
+        let folder = FormatFile { path: self.path.clone(), identity: Mutex::new(identity) };
         Formats::new(self.known, written, Some(folder))
     }
 
@@ -187,7 +188,7 @@ impl DataFolder {
         database_in(&self.path)
     }
 
-    /// Up to where the log in the database was on disk; see [`super::Store::note_syncs`].
+    /// Up to where the log in the database was on disk; see [`crate::Store::note_syncs`].
     pub fn synced(&self) -> PathBuf {
         self.path.join("synced")
     }
@@ -198,10 +199,10 @@ impl DataFolder {
     }
 }
 
-fn lock(lock_path: &Path, shown: &str) -> Result<File, FolderError> {
+fn lock(lock_path: &Path, shown: &str) -> Result<File, DataDirError> {
     let io = |verb| {
         let path = shown.to_owned();
-        move |source| FolderError::Io { path, verb, source }
+        move |source| DataDirError::Io { path, verb, source }
     };
     let mut options = OpenOptions::new();
     let mut file =
@@ -210,7 +211,7 @@ fn lock(lock_path: &Path, shown: &str) -> Result<File, FolderError> {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => return Err(locked(lock_path, shown)),
         Err(TryLockError::Error(source)) => {
-            return Err(FolderError::Io { path: shown.to_owned(), verb: "lock it", source });
+            return Err(DataDirError::Io { path: shown.to_owned(), verb: "lock it", source });
         }
     }
     // The number is only for the error message of the next one; a full disk must not keep us from starting.
@@ -218,38 +219,38 @@ fn lock(lock_path: &Path, shown: &str) -> Result<File, FolderError> {
     Ok(file)
 }
 
-fn locked(lock_path: &Path, shown: &str) -> FolderError {
+fn locked(lock_path: &Path, shown: &str) -> DataDirError {
     let holder = std::fs::read_to_string(lock_path).unwrap_or_default();
     let holder = if holder.trim().is_empty() { String::new() } else { format!(" (pid {})", holder.trim()) };
-    FolderError::Locked { path: shown.to_owned(), holder }
+    DataDirError::Locked { path: shown.to_owned(), holder }
 }
 
-fn parse(text: &str, shown: &str, known: Format) -> Result<Identity, FolderError> {
+fn parse(text: &str, shown: &str, known: Format) -> Result<Identity, DataDirError> {
     /// Read on its own first: a newer format may have other fields.
     #[derive(Deserialize)]
     struct FormatOnly {
         format: u32,
     }
-    let damaged = |error: serde_json::Error| FolderError::Damaged { path: shown.to_owned(), why: error.to_string() };
+    let damaged = |error: serde_json::Error| DataDirError::Damaged { path: shown.to_owned(), why: error.to_string() };
     let FormatOnly { format } = serde_json::from_str(text).map_err(damaged)?;
     if format > u32::from(known.0) {
-        return Err(FolderError::Newer { path: shown.to_owned(), found: format, known: known.0 });
+        return Err(DataDirError::Newer { path: shown.to_owned(), found: format, known: known.0 });
     }
     if format < u32::from(Format::OLDEST.0) {
-        return Err(FolderError::Older { path: shown.to_owned(), found: format });
+        return Err(DataDirError::Older { path: shown.to_owned(), found: format });
     }
     let identity: Identity = serde_json::from_str(text).map_err(damaged)?;
     if !(1..=SHARDS_MAX).contains(&identity.shards) {
         let why = format!("it says {} shards", identity.shards);
-        return Err(FolderError::Damaged { path: shown.to_owned(), why });
+        return Err(DataDirError::Damaged { path: shown.to_owned(), why });
     }
     Ok(identity)
 }
 
-fn check(text: &str, wanted: &Identity, shown: &str, known: Format) -> Result<Identity, FolderError> {
+fn check(text: &str, wanted: &Identity, shown: &str, known: Format) -> Result<Identity, DataDirError> {
     let found = parse(text, shown, known)?;
     let foreign = |field, flag, found: String, wanted: String| {
-        Err(FolderError::Foreign { path: shown.to_owned(), field, flag, found, wanted })
+        Err(DataDirError::Foreign { path: shown.to_owned(), field, flag, found, wanted })
     };
     if found.cluster != wanted.cluster {
         return foreign("cluster", "cluster", format!("'{}'", found.cluster), format!("'{}'", wanted.cluster));
@@ -286,8 +287,8 @@ mod tests {
         Identity { format: Format::OLDEST, cluster: "test".into(), node_id: 1, shards: 16 }
     }
 
-    fn open(path: &Path, wanted: &Identity) -> Result<DataFolder, FolderError> {
-        DataFolder::open(path, wanted, Format::NEWEST)
+    fn open(path: &Path, wanted: &Identity) -> Result<DataDir, DataDirError> {
+        DataDir::open(path, wanted, Format::NEWEST)
     }
 
     #[test]
@@ -319,7 +320,7 @@ mod tests {
     fn a_folder_of_somebody_else_is_left_alone() {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("thesis.tex"), "years of work").unwrap();
-        assert!(matches!(open(temp.path(), &identity()), Err(FolderError::NotOurs { .. })));
+        assert!(matches!(open(temp.path(), &identity()), Err(DataDirError::NotOurs { .. })));
         assert_eq!(std::fs::read_dir(temp.path()).unwrap().count(), 1, "nothing was added");
     }
 
@@ -328,7 +329,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let formats = open(temp.path(), &identity()).unwrap().formats();
         assert_eq!((formats.written(), formats.known()), (Format::OLDEST, Format::NEWEST));
-        let older = |temp: &Path| DataFolder::open(temp, &identity(), Format::OLDEST);
+        let older = |temp: &Path| DataDir::open(temp, &identity(), Format::OLDEST);
         older(temp.path()).expect("nothing newer was met so far");
         formats.meet(Format::NEWEST).unwrap();
         assert_eq!(formats.written(), Format::NEWEST);

@@ -1,8 +1,8 @@
 //! What keeps the rows of a node, as the rest of the store sees it.
 //!
-//! [`rocks`](super::rocks) keeps them in files, [`memory`](super::memory) in the memory of a simulation. An engine knows
+//! [`rocks`](crate::rocks) keeps them in files, [`memory`](crate::memory) in the memory of a simulation. An engine knows
 //! keys and values; what they mean, and that one of them is called "last applied", is known above it, by
-//! [`Store`](super::Store).
+//! [`Store`](crate::Store).
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -10,13 +10,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::Write;
+use boomerang_task::GroupId;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
-
-use super::error::StoreError;
-use super::keys::Key;
-use super::overlay::Write;
-use crate::task::GroupId;
 
 /// One key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
@@ -29,7 +28,7 @@ pub enum LogWrite {
 }
 
 impl LogWrite {
-    pub(super) fn value_bytes(&self) -> usize {
+    pub(crate) fn value_bytes(&self) -> usize {
         match self {
             Self::Put(_, value) => value.len(),
             Self::DeleteRange(..) => 0,
@@ -48,7 +47,7 @@ pub enum Family {
 
 impl Family {
     /// For errors.
-    pub(super) fn shown(self) -> &'static str {
+    pub(crate) fn shown(self) -> &'static str {
         match self {
             Self::Log => "the log",
             Self::State => "state",
@@ -76,7 +75,7 @@ impl Family {
 /// A write that failed may have happened or not, and nothing may be written after it.
 ///
 /// Calls may wait for the disk, so they are made where a thread may be blocked. Any number of threads may read; writers take
-/// turns, and [`Writer`](super::writer::Writer) sees to it that they do not queue up here.
+/// turns, and [`Writer`](crate::writer::Writer) sees to it that they do not queue up here.
 pub trait Engine: Send + Sync {
     /// Writes to the log; durable after the next [`Engine::sync_log`].
     fn write_log(&self, changes: Vec<LogWrite>) -> Result<(), StoreError>;
@@ -112,7 +111,7 @@ pub trait Engine: Send + Sync {
     /// first costs a seek. What is written meanwhile may be seen or not.
     fn walk_state(&self, from: &Key, until: &Key) -> Box<dyn PinnedRows + '_>;
 
-    /// The state of `group` as it is now, and first of all the rows of it named by `head`; see [`super::export`].
+    /// The state of `group` as it is now, and first of all the rows of it named by `head`; see [`crate::export`].
     fn export(self: Arc<Self>, group: GroupId, head: Vec<Key>) -> BoxFuture<'static, Result<Export, StoreError>>;
 
     /// A place for rows that are to become the state of `group`. An engine that needs files has them in `folder`, which is
@@ -146,7 +145,7 @@ pub trait Engine: Send + Sync {
     }
 
     /// Merges every file of the state, so that a test meets what that makes of it.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-util"))]
     fn compact_state(&self) {}
 }
 
@@ -198,17 +197,17 @@ pub struct Chunks {
 
 impl Chunks {
     /// For the rows of an export.
-    pub(super) fn channel() -> (mpsc::Sender<Chunk>, mpsc::Receiver<Chunk>) {
+    pub(crate) fn channel() -> (mpsc::Sender<Chunk>, mpsc::Receiver<Chunk>) {
         mpsc::channel(CHUNKS_AHEAD)
     }
 
     /// What `reader` sends; it ends when nobody receives any more.
-    pub(super) fn read_by(reader: JoinHandle<()>, rows: mpsc::Receiver<Chunk>) -> Self {
+    pub(crate) fn read_by(reader: JoinHandle<()>, rows: mpsc::Receiver<Chunk>) -> Self {
         Self { rows, reader: Some(reader) }
     }
 
     /// Sent by whoever needs no thread for it.
-    pub(super) fn without_thread(rows: mpsc::Receiver<Chunk>) -> Self {
+    pub(crate) fn without_thread(rows: mpsc::Receiver<Chunk>) -> Self {
         Self { rows, reader: None }
     }
 

@@ -14,16 +14,16 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::directory::Directory;
-use super::engine::{Row, StagedRows};
-use super::error::StoreError;
-use super::keys::Key;
-use super::remembered::Remembered;
-use super::rows::Applied;
-use super::{Store, codec};
-use crate::task::GroupId;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::Applied;
+use boomerang_schema::{StoreError, codec};
+use boomerang_task::GroupId;
 
-pub use super::engine::{Chunk, Chunks, Export};
+use crate::Store;
+pub use crate::engine::{Chunk, Chunks, Export};
+use crate::engine::{Row, StagedRows};
+use crate::owner_index::OwnerIndex;
+use crate::row_cache::RowCache;
 
 /// Pins `group` as it is now. `head` names rows that are wanted before the rest.
 pub async fn export(store: Store, group: GroupId, head: Vec<Key>) -> Result<Export, StoreError> {
@@ -33,8 +33,8 @@ pub async fn export(store: Store, group: GroupId, head: Vec<Key>) -> Result<Expo
 /// Rows of a shard on their way in; nothing of it counts before [`Staged::ingest`]. What is there of them goes when it is
 /// dropped.
 pub struct Staging {
-    directory: Arc<Directory>,
-    remembered: Arc<Remembered>,
+    directory: Arc<OwnerIndex>,
+    remembered: Arc<RowCache>,
     group: GroupId,
     rows: Box<dyn StagedRows>,
     last: Option<Vec<u8>>,
@@ -43,8 +43,8 @@ pub struct Staging {
 
 /// All rows of a shard.
 pub struct Staged {
-    directory: Arc<Directory>,
-    remembered: Arc<Remembered>,
+    directory: Arc<OwnerIndex>,
+    remembered: Arc<RowCache>,
     group: GroupId,
     rows: Box<dyn StagedRows>,
     applied: Option<Applied>,

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use crate::vital;
+use boomerang_base::critical;
 
 /// A file that lives for a shorter time may be freed at once.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -29,12 +29,12 @@ const STEP_BYTES: u64 = 1 << 20;
 const BACKLOG_PARTS: u64 = 1_000;
 
 /// The thread that frees; it ends when this is dropped.
-pub(super) struct Freeing {
+pub(crate) struct FileDeleter {
     _stop: mpsc::Sender<()>,
 }
 
 /// While it lives, no process shortens a file of the folder.
-pub(super) struct Reader {
+pub(crate) struct Reader {
     _locked: File,
 }
 
@@ -46,7 +46,7 @@ impl Reader {
     }
 }
 
-impl Freeing {
+impl FileDeleter {
     /// Keeps at most `open_max` files open; any others are freed at once.
     pub fn start(folder: &Path, open_max: usize) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
@@ -61,7 +61,9 @@ impl Freeing {
                 files.step();
             }
         };
-        std::thread::Builder::new().name("store-free".into()).spawn(|| vital::run("who frees deleted files", frees))?;
+        std::thread::Builder::new()
+            .name("store-free".into())
+            .spawn(|| critical::run("who frees deleted files", frees))?;
         Ok(Self { _stop: stop })
     }
 }

@@ -1,7 +1,8 @@
 //! The flags of this room: how much disk and memory it keeps free, keeps back and uses.
 
-use super::Means;
-use crate::flags::{WrongFlag, within};
+use boomerang_base::flags::{WrongFlag, within};
+
+use crate::Means;
 
 const MIB: u64 = 1024 * 1024;
 const DISK_FREE_MIN_MIB: u64 = 128;

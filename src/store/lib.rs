@@ -27,35 +27,23 @@
 //! - `directory`: who has rows in the indexes of a shard; `remembered`: rows that are often read and seldom written
 //! - [`flags`]: its settings
 
-pub mod calendar_keys;
-pub mod codec;
-mod directory;
+pub mod data_dir;
 pub mod engine;
-mod error;
 pub mod export;
+mod file_deletion;
 pub mod flags;
-pub mod folder;
-pub mod format;
-mod freeing;
-pub mod keys;
-pub mod logouts;
+pub mod formats;
 pub mod memory;
-mod neighbours;
-pub mod overlay;
-mod remembered;
+mod multi_get;
+mod owner_index;
 mod rocks;
-pub mod rows;
-pub mod run_keys;
-pub mod run_rows;
+mod row_cache;
 pub mod space;
-mod synced;
+mod sync_marker;
 pub mod syncer;
-pub mod timetable_rows;
 mod tombstones;
 mod traffic;
 pub mod wal;
-pub mod work_keys;
-pub mod work_rows;
 pub mod writer;
 
 use std::ops::ControlFlow;
@@ -63,19 +51,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use engine::{LogWrite, Row};
-pub use error::StoreError;
-
-use crate::blocking;
-use crate::sabotage::Fault;
-use crate::task::GroupId;
+use boomerang_base::blocking;
+use boomerang_faults::Fault;
+use boomerang_rocksdb_build as _;
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::{Rows, Write};
+use boomerang_schema::rows::Applied;
+use boomerang_task::GroupId;
 use engine::{BorrowedRow, Engine, Family, PinnedRows};
-use format::{Format, Formats};
-use keys::Key;
-use overlay::{Rows, Write};
+pub use engine::{LogWrite, Row};
+use formats::Formats;
 use rocks::RocksEngine;
-use rows::Applied;
-use synced::Synced;
+use sync_marker::SyncMarker;
 
 /// What a database may use of its machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,10 +99,10 @@ impl Default for Means {
 #[derive(Clone)]
 pub struct Store {
     engine: Arc<dyn Engine>,
-    directory: Arc<directory::Directory>,
-    remembered: Arc<remembered::Remembered>,
+    directory: Arc<owner_index::OwnerIndex>,
+    remembered: Arc<row_cache::RowCache>,
     formats: Arc<Formats>,
-    synced: Option<Arc<Synced>>,
+    synced: Option<Arc<SyncMarker>>,
 }
 
 impl Store {
@@ -203,7 +192,7 @@ impl Store {
     /// What `group` had applied in the state that would be there after losing power now.
     pub fn durable_applied(&self, group: GroupId) -> Result<Option<Applied>, StoreError> {
         let value = self.engine.get_durable_state(&Key::applied(group))?;
-        value.map(|bytes| codec::decode(&bytes)).transpose()
+        value.map(|bytes| boomerang_schema::codec::decode(&bytes)).transpose()
     }
 
     /// Makes everything applied so far durable; waits for it when `wait` is set.
@@ -298,7 +287,7 @@ impl Store {
     }
 
     /// See [`Engine::compact_state`].
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-util"))]
     pub fn compact_state(&self) {
         self.engine.compact_state();
     }

@@ -16,18 +16,18 @@ use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::Write;
+use boomerang_task::GroupId;
+use boomerang_task::locks::{Mutex, MutexGuard};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
-use super::Store;
-use super::engine::{BorrowedRow, Chunk, Chunks, Engine, Export, Family, LogWrite, Look, PinnedRows, Row, StagedRows};
-use super::error::StoreError;
-use super::keys::Key;
-use super::overlay::Write;
-use crate::task::GroupId;
-use crate::task::locks::{Mutex, MutexGuard};
+use crate::Store;
+use crate::engine::{BorrowedRow, Chunk, Chunks, Engine, Export, Family, LogWrite, Look, PinnedRows, Row, StagedRows};
 
 /// Rows that leave an export together: few, as there are few.
 const ROWS_PER_CHUNK: usize = 16;
@@ -347,11 +347,12 @@ fn row((key, value): (&Vec<u8>, &Bytes)) -> Row {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::codec;
+    use boomerang_schema::format::Format;
+    use boomerang_schema::overlay::get_row;
+    use boomerang_schema::rows::Applied;
+
     use super::*;
-    use crate::store::codec;
-    use crate::store::format::Format;
-    use crate::store::overlay::get_row;
-    use crate::store::rows::Applied;
 
     const GROUP: GroupId = GroupId(1);
 

@@ -4,9 +4,8 @@
 //! ids are neighbours, and most have no cursor: one seek and a step for each finds the tasks, and one more seek shows that there
 //! are no cursors. A walk that meets too many other rows, live or removed, ends, and the remaining keys are looked up.
 
+use boomerang_schema::keys::Key;
 use rocksdb::{AsColumnFamilyRef, DBWithThreadMode, Error, ErrorKind, MultiThreaded, ReadOptions};
-
-use super::keys::Key;
 
 type Db = DBWithThreadMode<MultiThreaded>;
 type Values = Vec<Option<Vec<u8>>>;
@@ -21,7 +20,7 @@ const STEPS_AHEAD: usize = 32;
 const HIDDEN_ROWS_MAX: u64 = 64;
 
 /// The values of `keys`, in their order and as of one moment.
-pub(super) fn get_many(db: &Db, family: &impl AsColumnFamilyRef, keys: &[Key]) -> Result<Values, Error> {
+pub(crate) fn get_many(db: &Db, family: &impl AsColumnFamilyRef, keys: &[Key]) -> Result<Values, Error> {
     if keys.iter().filter_map(Key::before_task_id).count() < WALKED_KEYS_MIN {
         return look_up(db, family, keys, &ReadOptions::default());
     }

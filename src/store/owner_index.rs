@@ -8,14 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::Store;
-use super::engine::Engine;
-use super::error::StoreError;
-use super::format::Format;
-use super::keys::{Index, Key, index_head};
-use super::overlay::Write;
-use crate::task::locks::Mutex;
-use crate::task::{GroupId, Owner, Reach};
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::{Index, Key, index_head};
+use boomerang_schema::overlay::Write;
+use boomerang_task::locks::Mutex;
+use boomerang_task::{GroupId, Owner, Reach};
+
+use crate::Store;
+use crate::engine::Engine;
 
 /// Owners of an index that are remembered, once for each kind of tag. An index that has had more is searched each time.
 const KNOWN_MAX: usize = 64;
@@ -23,7 +24,7 @@ const KNOWN_MAX: usize = 64;
 const SEEKS_MAX: usize = 20_000;
 
 #[derive(Default)]
-pub(super) struct Directory {
+pub(crate) struct OwnerIndex {
     /// By [`Index::prefix`].
     entries: Mutex<BTreeMap<[u8; 3], Entry>>,
     /// The sum of the two counters at the start of a shard's last search for an old schedule, and the one that it found.
@@ -37,11 +38,11 @@ pub(super) struct Directory {
 #[derive(Default)]
 struct Entry {
     owners: BTreeSet<(Index, Owner)>,
-    /// [`Directory::snapshots`] at the start of the last complete search.
+    /// [`OwnerIndex::snapshots`] at the start of the last complete search.
     searched_at: Option<u64>,
 }
 
-impl Directory {
+impl OwnerIndex {
     /// [`Engine::write_state`], taking note of what is written.
     pub fn write(&self, engine: &dyn Engine, writes: impl Iterator<Item = (Key, Write)>) -> Result<(), StoreError> {
         let (mut last, mut has_old_schedule) = (None, false);
@@ -80,7 +81,7 @@ fn is_old(schedule: &[u8]) -> bool {
 impl Store {
     /// Whether the index of schedules may lack some of a shard's, because they were stored before [`Format::PANEL`].
     pub fn has_old_schedules(&self, group: GroupId) -> Result<bool, StoreError> {
-        let Directory { schedule_searches, old_schedules, snapshots, .. } = &*self.directory;
+        let OwnerIndex { schedule_searches, old_schedules, snapshots, .. } = &*self.directory;
         let now = old_schedules.load(Ordering::SeqCst) + snapshots.load(Ordering::SeqCst);
         let last = schedule_searches.lock().get(&group).cloned();
         match last {
@@ -138,11 +139,12 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use super::super::export::Staging;
-    use super::super::keys::TagKind;
-    use super::super::memory::MemoryDisk;
+    use boomerang_schema::keys::TagKind;
+    use boomerang_task::{ClientNumber, DedupHash, NamespaceId, TaskId};
+
     use super::*;
-    use crate::task::{ClientNumber, DedupHash, NamespaceId, TaskId};
+    use crate::export::Staging;
+    use crate::memory::MemoryDisk;
 
     const GROUP: GroupId = GroupId(1);
     const NAMESPACE: NamespaceId = NamespaceId(0);

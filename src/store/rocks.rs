@@ -8,6 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::Write;
+use boomerang_schema::{StoreError, keys};
+use boomerang_task::GroupId;
+use boomerang_task::locks::Mutex;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use rocksdb::{
@@ -18,17 +23,12 @@ use rocksdb::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use super::engine::{BorrowedRow, Chunk, Chunks, Engine, Export, Family, LogWrite, Look, PinnedRows, Row, StagedRows};
-use super::error::StoreError;
-use super::freeing::{Freeing, Reader};
-use super::keys::{self, Key};
-use super::overlay::Write;
-use super::space::DiskSpace;
-use super::tombstones::{self, Sweeper};
-use super::traffic::{Pattern, Traffic};
-use super::{Means, neighbours, wal};
-use crate::task::GroupId;
-use crate::task::locks::Mutex;
+use crate::engine::{BorrowedRow, Chunk, Chunks, Engine, Export, Family, LogWrite, Look, PinnedRows, Row, StagedRows};
+use crate::file_deletion::{FileDeleter, Reader};
+use crate::space::DiskSpace;
+use crate::tombstones::Sweeper;
+use crate::traffic::{Pattern, Traffic};
+use crate::{Means, multi_get, tombstones, wal};
 
 const LOG_FAMILY: &str = "log";
 const STATE_FAMILY: &str = "state";
@@ -77,7 +77,7 @@ const SLOWED_AT_TIMES: i32 = 3;
 const SIZE_RATIO: i32 = 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 
-/// One in so many of the files that may be open is for [`Freeing`]: by default, enough for a merge of 10 GB.
+/// One in so many of the files that may be open is for [`FileDeleter`]: by default, enough for a merge of 10 GB.
 const FREEING_SHARE: usize = 3;
 
 /// Room for a key and a small value, so that a batch is seldom copied as it grows.
@@ -131,7 +131,7 @@ const _: () = assert!(BULK_MERGING.runs_max + BULK_MERGING.width_min < STATE_FIL
 type Db = DBWithThreadMode<MultiThreaded>;
 
 /// A database in a folder.
-pub(super) struct RocksEngine {
+pub(crate) struct RocksEngine {
     /// Of a database that is written. It ends first, as it may be waiting for a merge.
     _sweeper: Option<Sweeper>,
     db: Arc<Db>,
@@ -142,7 +142,7 @@ pub(super) struct RocksEngine {
     /// Where damage is noted that is met; `None` is nowhere.
     damage: Option<PathBuf>,
     /// Of a database that is written.
-    _freeing: Option<Freeing>,
+    _freeing: Option<FileDeleter>,
     /// Of one that is only read.
     _reader: Option<Reader>,
 }
@@ -160,12 +160,12 @@ struct Tuned {
 const DAMAGE_FILE: &str = "damage-met";
 
 /// What an earlier process could not read of the database in `path`, though it could open it.
-pub(super) fn damage_met(path: &Path) -> Option<String> {
+pub(crate) fn damage_met(path: &Path) -> Option<String> {
     std::fs::read_to_string(path.join(DAMAGE_FILE)).ok()
 }
 
 /// Whoever opens it again knows what is wrong with it.
-pub(super) fn forget_damage(path: &Path) -> Result<(), StoreError> {
+pub(crate) fn forget_damage(path: &Path) -> Result<(), StoreError> {
     match std::fs::remove_file(path.join(DAMAGE_FILE)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(StoreError::file("remove a note in", path)(error))
@@ -182,7 +182,12 @@ fn is_rot(error: &rocksdb::Error) -> bool {
 }
 
 fn failed(verb: &'static str, what: &'static str) -> impl FnOnce(rocksdb::Error) -> StoreError {
-    move |source| StoreError::Rocks { verb, what, source }
+    move |source| StoreError::Engine {
+        verb,
+        what,
+        is_corruption: source.kind() == rocksdb::ErrorKind::Corruption,
+        source: source.into(),
+    }
 }
 
 impl RocksEngine {
@@ -203,7 +208,8 @@ impl RocksEngine {
         options.create_missing_column_families(true);
         let db =
             Db::open_cf_descriptors(&options, path, families(&cache, means)).map_err(failed("open", "the database"))?;
-        let freeing = Freeing::start(path, freeing_open_max).map_err(StoreError::file("start a thread for", path))?;
+        let freeing =
+            FileDeleter::start(path, freeing_open_max).map_err(StoreError::file("start a thread for", path))?;
         let db = Arc::new(db);
         let sweeper = Sweeper::start(&db, STATE_FAMILY, path, tombstones::LOOK_EVERY);
         let engine = Self {
@@ -376,7 +382,7 @@ impl Engine for RocksEngine {
     }
 
     fn get_state_many(&self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
-        neighbours::get_many(&self.db, &self.family_to_read(Family::State, keys.len()), keys)
+        multi_get::get_many(&self.db, &self.family_to_read(Family::State, keys.len()), keys)
             .map_err(self.failed("read", "state"))
     }
 
@@ -498,7 +504,7 @@ impl Engine for RocksEngine {
         self.db.property_int_value("rocksdb.is-write-stopped").ok().flatten().unwrap_or(0) != 0
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-util"))]
     fn compact_state(&self) {
         self.db.compact_range_cf(&self.family(Family::State), None::<&[u8]>, None::<&[u8]>);
     }

@@ -6,10 +6,10 @@
 
 use std::collections::HashMap;
 
-use super::error::StoreError;
-use super::keys::Key;
-use super::overlay::Write;
-use crate::task::locks::Mutex;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::Write;
+use boomerang_task::locks::Mutex;
 
 /// With more than this, all is forgotten: clients choose the names that are looked for.
 const BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -17,7 +17,7 @@ const BYTES_MAX: usize = 4 * 1024 * 1024;
 const ENTRY_BYTES: usize = 96;
 
 #[derive(Default)]
-pub(super) struct Remembered(Mutex<Known>);
+pub(crate) struct RowCache(Mutex<Known>);
 
 #[derive(Default)]
 struct Known {
@@ -38,12 +38,12 @@ impl Known {
 }
 
 /// One write to the engine. Once it has touched what may be remembered, nothing is learnt until it is dropped.
-pub(super) struct Change<'a> {
-    of: &'a Remembered,
+pub(crate) struct Change<'a> {
+    of: &'a RowCache,
     has_begun: bool,
 }
 
-impl Remembered {
+impl RowCache {
     /// `read` asks the engine.
     pub fn get(
         &self,
@@ -110,11 +110,12 @@ impl Drop for Change<'_> {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::keys::jobs::WorkKey;
+    use boomerang_task::{GroupId, NamespaceId};
+
     use super::*;
-    use crate::store::export::Staging;
-    use crate::store::memory::MemoryDisk;
-    use crate::store::work_keys::WorkKey;
-    use crate::task::{GroupId, NamespaceId};
+    use crate::export::Staging;
+    use crate::memory::MemoryDisk;
 
     const GROUP: GroupId = GroupId(1);
 
@@ -123,13 +124,13 @@ mod tests {
     }
 
     /// What is answered while the engine has `stored`.
-    fn get(remembered: &Remembered, key: &Key, stored: u8) -> u8 {
+    fn get(remembered: &RowCache, key: &Key, stored: u8) -> u8 {
         remembered.get(key, || Ok(Some(vec![stored]))).unwrap().unwrap()[0]
     }
 
     #[test]
     fn only_what_is_seldom_written_is_remembered_and_not_without_bound() {
-        let remembered = Remembered::default();
+        let remembered = RowCache::default();
         assert_eq!([1, 2].map(|stored| get(&remembered, &key(0), stored)), [1, 1]);
         assert_eq!([1, 2].map(|stored| get(&remembered, &Key::applied(GROUP), stored)), [1, 2]);
         for number in 1..100_000 {
@@ -140,7 +141,7 @@ mod tests {
 
     #[test]
     fn nothing_is_learnt_from_a_read_that_overlaps_a_write() {
-        let remembered = Remembered::default();
+        let remembered = RowCache::default();
         let begin = || {
             let mut change = remembered.change();
             change.touch(&key(0), &Write::Delete);

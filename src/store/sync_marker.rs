@@ -13,15 +13,16 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::engine::LogWrite;
-use super::error::StoreError;
-use super::format::Format;
-use super::keys::Key;
-use super::{Store, codec};
-use crate::sabotage::Fault;
-use crate::task::locks::Mutex;
+use boomerang_faults::Fault;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::{StoreError, codec};
+use boomerang_task::locks::Mutex;
 
-pub(super) struct Synced {
+use crate::Store;
+use crate::engine::LogWrite;
+
+pub(crate) struct SyncMarker {
     file: File,
     /// The number of the last write that was begun.
     begun: Mutex<u64>,
@@ -29,7 +30,7 @@ pub(super) struct Synced {
     written: AtomicU64,
 }
 
-impl Synced {
+impl SyncMarker {
     /// Has `write` store what it is given as well: the number of this write. One after the other, so that the last number is the
     /// largest.
     pub fn number(&self, write: impl FnOnce(LogWrite) -> Result<(), StoreError>) -> Result<(), StoreError> {
@@ -67,7 +68,7 @@ impl Store {
         let found = self.get_log(&Key::log_writes())?;
         let found: u64 = found.map(|bytes| codec::decode(&bytes)).transpose()?.unwrap_or(0);
         let missing = if Fault::TrustLog.is_on() { 0 } else { noted.saturating_sub(found) };
-        let synced = Synced { file, begun: Mutex::new(found), written: AtomicU64::new(found) };
+        let synced = SyncMarker { file, begun: Mutex::new(found), written: AtomicU64::new(found) };
         Ok((Self { synced: Some(synced.into()), ..self }, missing))
     }
 }
@@ -76,9 +77,9 @@ impl Store {
 mod tests {
     use std::path::PathBuf;
 
+    use boomerang_task::GroupId;
+
     use super::*;
-    use crate::sabotage;
-    use crate::task::GroupId;
 
     /// What a killed process leaves that has written and synced 100 rows one by one, and written three more.
     fn killed() -> (tempfile::TempDir, PathBuf) {
@@ -142,8 +143,8 @@ mod tests {
         };
         let missing = missing_after(flip);
         assert!((45..55).contains(&missing), "all behind the flipped bit: {missing}");
-        sabotage::on_this_thread(&[Fault::TrustLog]);
+        boomerang_faults::on_this_thread(&[Fault::TrustLog]);
         assert_eq!(missing_after(flip), 0, "the switch is what overlooks it");
-        sabotage::on_this_thread(&[]);
+        boomerang_faults::on_this_thread(&[]);
     }
 }

@@ -1,6 +1,6 @@
 //! One fsync for all groups of a node.
 //!
-//! What is written to the log is not waited for (see [`super::writer`]), and a callback is left here. One thread takes
+//! What is written to the log is not waited for (see [`crate::writer`]), and a callback is left here. One thread takes
 //! all callbacks that have gathered, syncs RocksDB's WAL once, and answers all of them; what arrives meanwhile waits for
 //! the next round. So the number of fsyncs follows the disk, not the number of groups: sixteen busy groups cost one
 //! fsync, not sixteen.
@@ -12,13 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
+use boomerang_base::critical;
+use boomerang_schema::StoreError;
+use boomerang_task::locks::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use super::{Store, StoreError};
-use crate::task::locks::{Condvar, Mutex, MutexGuard};
-use crate::vital;
+use crate::Store;
 
-pub(super) type Callback = Box<dyn FnOnce(Result<(), Arc<StoreError>>) + Send>;
+pub(crate) type Callback = Box<dyn FnOnce(Result<(), Arc<StoreError>>) + Send>;
 
 #[derive(Default)]
 struct Queue {
@@ -51,13 +52,13 @@ impl Syncer {
         let syncer = Self { shared: shared.clone() };
         let thread = std::thread::Builder::new()
             .name("wal-sync".into())
-            .spawn(move || vital::run("who syncs the log", || run(&store, &shared)))
+            .spawn(move || critical::run("who syncs the log", || run(&store, &shared)))
             .expect("the system has room for a thread");
         (syncer.clone(), SyncerThread { syncer, thread: Some(thread) })
     }
 
     /// Calls each of `callbacks`, in order, once everything written to the log before this call is on disk, or cannot be.
-    pub(super) fn after_sync(&self, callbacks: Vec<Callback>) {
+    pub(crate) fn after_sync(&self, callbacks: Vec<Callback>) {
         self.shared.requests.fetch_add(callbacks.len() as u64, Ordering::Relaxed);
         let mut queue = self.shared.queue.lock();
         if queue.ended {
@@ -166,8 +167,9 @@ impl Syncer {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::sync::mpsc;
+
+    use super::*;
 
     #[test]
     fn what_is_left_before_a_stop_is_answered_and_what_comes_later_is_refused() {

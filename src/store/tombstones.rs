@@ -12,20 +12,20 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use boomerang_base::critical;
 use rocksdb::{CompactOptions, DBWithThreadMode, MultiThreaded};
 
-use super::space::DiskSpace;
-use crate::vital;
+use crate::space::DiskSpace;
 
 type Db = DBWithThreadMode<MultiThreaded>;
 
 /// Time between two looks, and so between two such merges.
-pub(super) const LOOK_EVERY: Duration = Duration::from_secs(300);
+pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(300);
 /// Fewer do no harm: those of about 100,000 tasks.
 const TOMBSTONES_MIN: u64 = 300_000;
 
 /// The thread that looks. It does not outlive this, and a merge that is under way is given up.
-pub(super) struct Sweeper {
+pub(crate) struct Sweeper {
     db: Weak<Db>,
     running: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
@@ -44,7 +44,7 @@ impl Sweeper {
             }
         };
         let thread = std::thread::Builder::new().name("store-sweep".into());
-        let thread = thread.spawn(|| vital::run("who merges away what was removed", looks))?;
+        let thread = thread.spawn(|| critical::run("who merges away what was removed", looks))?;
         Ok(Self { db: Arc::downgrade(db), running: Some((stop, thread)) })
     }
 }

@@ -3,7 +3,8 @@
 //! Few files and indexes in memory make reads cheap, and are wasted while tasks only pour in. So a *bulk load* gets fewer and wider
 //! merges, and indexes get room in the cache only when the state is read often.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 /// Rows put in a second that can be a bulk load: those of about 50,000 tasks.
@@ -17,7 +18,7 @@ const FREQUENT_READS_PER_SECOND: f64 = 1_000.0;
 
 /// Counts since the last [`Pattern::update`].
 #[derive(Default)]
-pub(super) struct Traffic {
+pub(crate) struct Traffic {
     puts: AtomicU64,
     removals: AtomicU64,
     reads: AtomicU64,
@@ -37,7 +38,7 @@ impl Traffic {
 
 /// How the state has been used lately.
 #[derive(Default)]
-pub(super) struct Pattern {
+pub(crate) struct Pattern {
     /// Time until a bulk load counts as over, unless it goes on.
     bulk_left: Duration,
     pub is_read_often: bool,

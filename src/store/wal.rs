@@ -16,7 +16,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
-use super::error::StoreError;
+use boomerang_schema::StoreError;
 
 const BLOCK_BYTES: usize = 32 * 1024;
 const HEADER_BYTES: usize = 7;
@@ -156,10 +156,11 @@ fn records(block: &[u8]) -> impl Iterator<Item = usize> {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::keys::Key;
+    use boomerang_task::GroupId;
+
     use super::*;
-    use crate::store::keys::Key;
-    use crate::store::{LogWrite, Store};
-    use crate::task::GroupId;
+    use crate::{LogWrite, Store};
 
     const GROUP: GroupId = GroupId(1);
     const ROWS: u64 = 300;

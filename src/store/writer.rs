@@ -3,7 +3,7 @@
 //! RocksDB lets one writer in at a time, and whoever waits for its turn there waits with its thread: with as many groups
 //! as write at once, the threads of the common runtime all stood in that line, and nobody was left to hear a request. So
 //! groups leave here what is to be written. The thread takes all that has gathered, makes one batch of it for each of the
-//! two families, the log first, and passes on those who wait for the log to the [syncer](super::syncer). What is small,
+//! two families, the log first, and passes on those who wait for the log to the [syncer](crate::syncer). What is small,
 //! while nobody writes, is written by whoever leaves it: that takes less time than to wake another thread.
 //!
 //! ```text
@@ -19,14 +19,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use boomerang_base::critical;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::{Write, Writes, in_order};
+use boomerang_task::locks::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use super::keys::Key;
-use super::overlay::{Write, Writes, in_order};
-use super::syncer::{Callback, Rounds, Syncer, SyncerThread};
-use super::{LogWrite, Store, StoreError};
-use crate::task::locks::{Condvar, Mutex, MutexGuard};
-use crate::vital;
+use crate::syncer::{Callback, Rounds, Syncer, SyncerThread};
+use crate::{LogWrite, Store};
 
 /// More rows of the state are not written in one go, so that the log does not wait longer than some milliseconds.
 const STATE_ROWS_PER_WRITE: usize = 4_096;
@@ -145,7 +146,7 @@ impl Writer {
             .name("store-write".into())
             .spawn({
                 let shared = shared.clone();
-                move || vital::run("who writes to the store", || run(&store, &syncer, &shared))
+                move || critical::run("who writes to the store", || run(&store, &syncer, &shared))
             })
             .expect("the system has room for a thread");
         (writer, WriterThreads { shared, thread: Some(thread), _syncer: syncer_thread })
@@ -372,8 +373,9 @@ fn write_state(store: &Store, parts: Vec<Rows>, _before: LogIsWritten) -> Result
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::GroupId;
+
     use super::*;
-    use crate::task::GroupId;
 
     const GROUP: GroupId = GroupId(1);
 

@@ -4,24 +4,26 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use crate::alone;
-use crate::common::cluster::Cluster;
-use crate::common::node::{NodeProcess, boomerang, certs, free_address, serve_to_its_end};
-use crate::common::{eventually, http_get};
-use boomerang::raft::dial::Dial;
-use boomerang::raft::peer_credentials::PeerCredentials;
-use boomerang::raft::peer_secret::ClusterSecret;
-use boomerang::server::access::caller::Caller;
-use boomerang::store::codec;
-use boomerang::store::format::Format;
+use boomerang_raft::dial::Dial;
+use boomerang_raft::peer_credentials::PeerCredentials;
+use boomerang_raft::peer_secret::ClusterSecret;
+use boomerang_schema::codec;
+use boomerang_schema::format::Format;
+use boomerang_service::auth::caller::Caller;
 use boomerang_task::{ClientId, ClientLimits, Grants, Owner, Policy};
 use boomerang_testkit::{Certs, Signal, assert_timing};
 use boomerang_wire::peer::nodes_client::NodesClient;
 use boomerang_wire::peer::requests_client::RequestsClient;
 use boomerang_wire::peer::{ForwardRequest, IdentifyRequest, StatusRequest, forward_response, identify_request};
-use boomerang_wire::proto::{self, BoomerangEnvelope, ClientRegistrationRequest, boomerang_envelope::Payload};
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::proto::{self, BoomerangEnvelope, ClientRegistrationRequest};
 use prost::Message;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+
+use crate::alone;
+use crate::common::cluster::Cluster;
+use crate::common::node::{NodeProcess, boomerang, certs, free_address, serve_to_its_end};
+use crate::common::{eventually, http_get};
 
 const WITHIN: Duration = Duration::from_secs(10);
 /// Below the ten seconds that a node waits for answers that do not come.

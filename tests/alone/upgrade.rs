@@ -3,8 +3,8 @@
 //! By default, the older release is this build restricted to the oldest format.
 //! `scripts/upgrade-test.sh` uses the commit in `jepsen/upgrade-from` instead.
 
-use boomerang::store::format::Format;
 use boomerang_client::ClientError;
+use boomerang_schema::format::Format;
 use boomerang_wire::answers::Answer;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto;

@@ -71,7 +71,7 @@ impl NodeProcess {
         Self::start_there(homes.collect())
     }
 
-    /// The same, each without what this fault takes away, a name of `boomerang::sabotage`.
+    /// The same, each without what this fault takes away, a name of `boomerang_faults`.
     pub fn start_all_broken(flags: &[Vec<String>], fault: &'static str) -> Vec<Self> {
         let own = ["--admin-password", ADMIN_PASSWORD].map(str::to_owned);
         let home = |flags: &Vec<String>| Home { fault: Some(fault), ..Home::new([&own[..], flags].concat()) };

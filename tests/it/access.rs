@@ -1,16 +1,10 @@
 //! Who may do what, through real connections: roles in namespaces, what ends a session, tickets, the audit log.
 
-#[path = "../../src/server/access/issuer.rs"]
-#[allow(dead_code, reason = "some of it is for the tests of that room")]
-mod issuer;
+use boomerang_service::auth::test_issuer as issuer;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::common::node::{ADMIN_PASSWORD, NodeProcess, serve_to_its_end};
-use crate::common::raw::Raw;
-use crate::common::trio::Trio;
-use crate::common::{self, until};
 use boomerang_client::{
     Cancelled, Client, ClientError, ClientSettings, Credentials, Due, Options, OwnSettings, Registration, TaskFilter,
     TasksOfRemoved,
@@ -19,13 +13,19 @@ use boomerang_receiver::{Received, Receiver, Reply};
 use boomerang_task::{Callback, CallbackOptions, ClientId, Protocol, Secret};
 use boomerang_testkit::assert_timing;
 use boomerang_wire::PROTOCOL;
-use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::proto::{self, Status};
 use data_encoding::BASE64URL_NOPAD;
 use hmac::{Hmac, KeyInit, Mac};
 use issuer::{Issuer, Signer};
 use serde_json::json;
 use sha2::Sha256;
 use tokio::sync::mpsc;
+
+use crate::common::node::{ADMIN_PASSWORD, NodeProcess, serve_to_its_end};
+use crate::common::raw::Raw;
+use crate::common::trio::Trio;
+use crate::common::{self, until};
 
 /// From the answer to an administrator until nobody is in any more whom it concerns.
 const ENDS_WITHIN: Duration = Duration::from_secs(1);

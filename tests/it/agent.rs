@@ -5,7 +5,10 @@ use std::time::Duration;
 use boomerang_client::{Client, ClientSettings, Credentials, Options, Tls};
 use boomerang_task::ClientId;
 use boomerang_testkit::{Handle, Process, Signal, without_settings};
-use boomerang_wire::proto::{self, event::What, job::State, run::State as Run};
+use boomerang_wire::proto::event::What;
+use boomerang_wire::proto::job::State;
+use boomerang_wire::proto::run::State as Run;
+use boomerang_wire::proto::{self};
 use tempfile::TempDir;
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess, program, run_to_its_end};
@@ -24,7 +27,7 @@ struct Site {
 
 impl Site {
     async fn start() -> Self {
-        let start = || NodeProcess::start_dev_with(&["--log", "info,openraft=error,boomerang::server::work=debug"]);
+        let start = || NodeProcess::start_dev_with(&["--log", "info,openraft=error,boomerang_service::jobs=debug"]);
         let node = tokio::task::spawn_blocking(start).await.unwrap();
         let credentials = Credentials::Password { client_id: "admin".parse().unwrap(), password: String::new() };
         let client = Client::connect(Options::new(vec![node.started.tcp.to_string()], credentials)).await.unwrap();

@@ -6,19 +6,20 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use boomerang_client::{Credentials, Due, Options, Registration};
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::Write;
+use boomerang_store::{LogWrite, Store};
+use boomerang_task::GroupId;
+use boomerang_testkit::{assert_timing, blocking};
+
 use crate::common::damage_log;
 use crate::common::legacy::{Client, ListTasksRequest, OK, UNAUTHORIZED, password_of};
 use crate::common::node::{ADMIN_PASSWORD, Ended, NodeProcess, run_to_its_end, serve_to_its_end};
 use crate::common::raw::Raw;
 use crate::common::receiver::{Does, Receiver, Serves};
 use crate::common::tasks::register_all;
-use boomerang::store::format::Format;
-use boomerang::store::keys::Key;
-use boomerang::store::overlay::Write;
-use boomerang::store::{LogWrite, Store};
-use boomerang::task::GroupId;
-use boomerang_client::{Credentials, Due, Options, Registration};
-use boomerang_testkit::{assert_timing, blocking};
 
 /// From the start of a process to its start line, on a folder that has data. It takes a tenth of that.
 const START_MAX: Duration = Duration::from_secs(3);

@@ -45,7 +45,7 @@ const WITH_ETCD: [&str; 3] = ["who keeps the node registered", "who takes in wha
 const WITH_PEERS: [&str; 1] = ["who learns addresses"];
 /// With `--faktory-addr`.
 const WITH_FAKTORY: &str = "who hears clients of Faktory";
-/// Those of `boomerang::vital`: of a node that takes tokens, and of one that has peers.
+/// Those of `boomerang_base::critical`: of a node that takes tokens, and of one that has peers.
 const VITAL: [&str; 6] = [
     "who closes idle connections",
     "who frees deleted files",

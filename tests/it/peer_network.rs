@@ -12,27 +12,24 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
-use crate::common;
-use boomerang::clock::SystemClock;
-use boomerang::firing::hand_over::{HandOverError, hand_over};
-use boomerang::firing::{FiringSettings, Ledger};
-use boomerang::raft::dial::{Dial, Wire};
-use boomerang::raft::groups::GroupsParts;
-use boomerang::raft::log_kept::LogKept;
-use boomerang::raft::network::ReplicaClient;
-use boomerang::raft::peer_credentials::{PeerCredentials, incoming};
-use boomerang::raft::peer_secret::ClusterSecret;
-use boomerang::raft::types::{Command, LogId, Membership, MembershipRow, TypeConfig, Vote, log_id, term_of, vote};
-use boomerang::raft::{
-    Begin, Groups, LEASE, Member, Observer, PeerNetwork, PeerService, Raft, ReplicaId, peer_service,
-};
-use boomerang::sabotage;
-use boomerang::shard::{Batch, Effect, Register, Request};
-use boomerang::store::format::Format;
-use boomerang::store::keys::Key;
-use boomerang::store::rows::ShardMetaRow;
-use boomerang::store::writer::{Writer, WriterThreads};
-use boomerang::store::{Row, Store, codec};
+use boomerang_base::clock::SystemClock;
+use boomerang_dispatch::leader_transfer::{LeaderTransferError, hand_over};
+use boomerang_dispatch::{DispatchSettings, LeaderState};
+use boomerang_raft::dial::{Dial, Wire};
+use boomerang_raft::groups::GroupsParts;
+use boomerang_raft::log_retention::LogRetention;
+use boomerang_raft::network::ReplicaClient;
+use boomerang_raft::peer_credentials::{PeerCredentials, incoming};
+use boomerang_raft::peer_secret::ClusterSecret;
+use boomerang_raft::types::{Command, LogId, Membership, MembershipRow, TypeConfig, Vote, log_id, term_of, vote};
+use boomerang_raft::{Begin, Groups, LEASE, Member, Observer, PeerNetwork, PeerService, Raft, ReplicaId, peer_service};
+use boomerang_schema::codec;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_shard::{Batch, Effect, Register, Request};
+use boomerang_store::writer::{Writer, WriterThreads};
+use boomerang_store::{Row, Store};
 use boomerang_task::{Callback, ClientId, GroupId, Owner, Policy, Protocol, Retry, Slot, TaskId};
 use boomerang_testkit::{OwnAddress, assert_timing};
 use boomerang_wire::peer;
@@ -46,7 +43,8 @@ use openraft::RaftMetrics;
 use openraft::network::{NetStreamAppend, NetVote, RPCOption, RaftNetworkFactory};
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::rt::WatchReceiver as _;
-use rand::{RngExt, SeedableRng, rngs::StdRng};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc};
@@ -55,6 +53,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
+
+use crate::common;
 
 const CLUSTER: &str = "test";
 const GROUP: GroupId = GroupId(1);
@@ -114,7 +114,7 @@ impl Node {
             staging: folder.path().join("staging"),
             network: network.clone(),
             observer: brake.clone(),
-            log_kept: LogKept::default(),
+            log_kept: LogRetention::default(),
         };
         let groups = Groups::start(parts).await.unwrap();
         for group in (0..=shards).map(GroupId) {
@@ -475,9 +475,9 @@ async fn a_group_that_is_busy_keeps_its_leader_until_it_hangs() {
         // The followers are busy, and answer no beat by way of their groups.
         let busy = [Busy::begin(nodes[1].raft(GROUP)).await, Busy::begin(nodes[2].raft(GROUP)).await];
         leads_for(3 * LEASE).await;
-        sabotage::on_this_thread(&[sabotage::Fault::BeatsBehindWork]);
+        boomerang_faults::on_this_thread(&[boomerang_faults::Fault::BeatsBehindWork]);
         assert_eq!(leader.leads(Duration::ZERO), None, "beats that wait behind work prove nothing");
-        sabotage::on_this_thread(&[]);
+        boomerang_faults::on_this_thread(&[]);
         join_all(busy.map(Busy::end)).await;
         // The leader is.
         let busy = Busy::begin(leader.raft.clone()).await;
@@ -527,7 +527,8 @@ async fn a_lead_that_nobody_takes_is_not_taken_back() {
         let nodes = cluster(3, 1).await;
         write_many(&nodes[0].raft(GROUP), 5, 100).await;
         let group = nodes[0].groups.get(GROUP).unwrap();
-        let ledger = Ledger::new(nodes[0].store.clone(), Arc::new(SystemClock::new()), FiringSettings::default(), 1);
+        let ledger =
+            LeaderState::new(nodes[0].store.clone(), Arc::new(SystemClock::new()), DispatchSettings::default(), 1);
         // They refuse the lead, and ask for no votes.
         nodes[1..].iter().for_each(|node| node.groups.set_clock_wrong(true));
         until("node 1 is sure that it leads", || group.leads(LEASE / 2).is_some());
@@ -536,7 +537,7 @@ async fn a_lead_that_nobody_takes_is_not_taken_back() {
         let follower = nodes[1].groups.get(GROUP).unwrap();
         follower.transfer(follower.term(), 3).await.expect_err("only a leader has a lead to give");
         let handed = hand_over(&ledger, &group, Some(2), &BTreeSet::new()).await;
-        assert!(matches!(handed, Err(HandOverError::NotTaken { .. })), "{handed:?}");
+        assert!(matches!(handed, Err(LeaderTransferError::NotTaken { .. })), "{handed:?}");
         assert!(group.is_given_away(term), "it would bind the others to a leader that stores nothing");
         nodes[1].groups.set_clock_wrong(false);
         let raft = nodes[1].raft(GROUP);

@@ -10,10 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use crate::common::etcd::Etcd;
-use crate::common::node::{ADMIN_PASSWORD, NodeProcess, Release, administer, free_address, serve_to_its_end};
-use crate::common::receiver::Receiver;
-use crate::common::{damage_log, damage_tables, eventually_within};
 use boomerang_client::{
     Client, ClusterGroups, ClusterNodes, Credentials, Due, Options, OwnSettings, Registered, Registration,
 };
@@ -22,6 +18,11 @@ use boomerang_task::{Callback, Protocol};
 use boomerang_wire::proto::cluster_group::State;
 use etcd_client::{AlarmAction, AlarmType};
 use tokio::time::MissedTickBehavior;
+
+use crate::common::etcd::Etcd;
+use crate::common::node::{ADMIN_PASSWORD, NodeProcess, Release, administer, free_address, serve_to_its_end};
+use crate::common::receiver::Receiver;
+use crate::common::{damage_log, damage_tables, eventually_within};
 
 const SHARDS: &str = "4";
 /// A cluster of processes on a machine with other work takes its time.
@@ -111,7 +112,7 @@ fn with(flags: &[&str]) -> Vec<String> {
 fn in_etcd(etcd: &Etcd, node_id: u64, more: &[&str]) -> Vec<String> {
     let (id, url) = (node_id.to_string(), etcd.url());
     let flags = ["--node-id", &id, "--etcd", &url, "--shards", SHARDS];
-    let log = ["--log", "info,openraft=error,boomerang::placement=debug"];
+    let log = ["--log", "info,openraft=error,boomerang_cluster=debug"];
     with(&[&flags[..], &log, more].concat())
 }
 

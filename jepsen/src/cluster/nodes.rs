@@ -6,7 +6,6 @@ use std::process::Command;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use boomerang::sabotage;
 use boomerang_testkit::Process;
 use futures::future::try_join_all;
 
@@ -61,7 +60,7 @@ impl Cluster {
         command.args(["--admin-password", PASSWORD, "--test-clock"]).arg(machine.clock_file());
         if !settings.sabotage.is_empty() {
             let names: Vec<&str> = settings.sabotage.iter().map(|fault| fault.name()).collect();
-            command.env(sabotage::VARIABLE, names.join(","));
+            command.env(boomerang_faults::VARIABLE, names.join(","));
         }
     }
 

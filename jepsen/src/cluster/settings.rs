@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use boomerang::sabotage::Fault;
+use boomerang_faults::Fault;
 use boomerang_testkit::NotReady;
 
 use super::links::Host;

@@ -31,24 +31,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use boomerang::store::format::Format;
+use asker::Asker;
 use boomerang_client::{
     Client, ClientError, ClientSettings, Credentials, Options, OwnSettings, Registration as Request,
 };
+use boomerang_schema::format::Format;
 use boomerang_task::{Callback, CallbackOptions, ClientId, Invalid, Missed, Protocol, Retry};
+use flows::Flows;
+use flows::requests::Caller;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use receiver::Receivers;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use work::Work;
 
 use crate::history::{Due, Recorder, Registration, Token};
 use crate::patience::insist;
 use crate::payload::Payload;
-use asker::Asker;
-use flows::Flows;
-use flows::requests::Caller;
-use receiver::Receivers;
-use work::Work;
 
 /// Which loads there are, by name.
 pub const NAMES: [&str; 9] =

@@ -8,8 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_receiver::Receiver;
-use boomerang_receiver::{Answer, Received, Reply};
+use boomerang_receiver::{Answer, Received, Receiver, Reply};
 use boomerang_task::locks::Mutex;
 use boomerang_task::{Callback, Protocol};
 

@@ -7,12 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang::propose::{Ask, Refused};
-use boomerang::shard::{self, Change, Reply};
-use boomerang::store::StoreError;
-use boomerang::store::codec;
-use boomerang::store::keys::{Key, Parsed, parse_state};
-use boomerang::store::rows::{Role, SaidHash, TaskRow};
+use boomerang_dispatch::propose::{Ask, Refused};
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::{Role, SaidHash, TaskRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::{Change, Reply};
 use boomerang_task::{
     Backoff, Callback, ClientId, ClientNumber, DedupHash, GroupId, Missed, NamespaceId, Owner, Policy, Protocol, Reach,
     Recurrence, Retry, Slot, SlotSet, TaskId,
@@ -496,11 +495,11 @@ enum To {
 
 /// What a get of the task is answered with; `None` when its slot is not, or no more, in this group.
 fn found(life: &Life, group: GroupId, id: TaskId) -> Result<Option<Answer>, StoreError> {
-    let found = shard::read_task(&life.store, group, id)?;
+    let found = boomerang_shard::read_task(&life.store, group, id)?;
     if !life.proposer.slots().owned(group)?.contains(id.slot()) {
         return Ok(None);
     }
-    let found = found.map(|found| shard::read_payload(&life.store, group, id, found)).transpose()?.flatten();
+    let found = found.map(|found| boomerang_shard::read_payload(&life.store, group, id, found)).transpose()?.flatten();
     Ok(Some(found.map_or(Answer::NotFound, |(_, at, payload)| {
         let version = Payload::read(&payload).map_or(0, |payload| payload.version);
         Answer::Found { due_ms: at.due_ms, occurrence: at.occurrence, attempt: at.attempt, version }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use boomerang::server::access;
-use boomerang::server::access::sessions::Session;
 use boomerang_client::ClientError;
+use boomerang_service::auth;
+use boomerang_service::auth::sessions::Session;
 use boomerang_task::locks::Mutex;
 use boomerang_task::{ClientLimits, ClientNumber, Grants, NamespaceId, Owner, Role};
 use boomerang_wire::answers::Answer;
@@ -38,7 +38,7 @@ pub struct AnyNode {
 
 pub fn caller(world: &Arc<World>) -> Caller<AnyNode> {
     let (name, grants) = ("flows".parse().expect("a valid name"), Grants::one(Role::Producer, OWNER.namespace));
-    let who = access::caller::Caller::new(name, OWNER, &grants, [127, 0, 0, 1].into());
+    let who = auth::caller::Caller::new(name, OWNER, &grants, [127, 0, 0, 1].into());
     let session = Arc::new(Session::of_node(who, None, ClientLimits::default()));
     let door = AnyNode { world: world.clone(), session, rng: Mutex::new(chance(world.seed, 8)) };
     Caller::new(door, FLOWS_URL.to_owned(), world.recorder.clone(), Arc::new(AtomicU32::new(FIRST_PROCESS)))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use boomerang::firing::hand_over::hand_over;
+use boomerang_dispatch::leader_transfer::hand_over;
 use boomerang_task::GroupId;
 use boomerang_task::locks::Mutex;
 use rand::RngExt;

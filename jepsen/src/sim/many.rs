@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use boomerang::sabotage::Fault;
+use boomerang_faults::Fault;
 use boomerang_task::locks::Mutex;
 use tracing::subscriber::NoSubscriber;
 

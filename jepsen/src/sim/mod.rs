@@ -9,7 +9,7 @@
 //!
 //! What runs is the real code: openraft, `raft`, `propose`, `firing`, `shard`, keys, rows and log entries of `store`, the
 //! gates and lines of `callback`, how `placement` plans rows, follows them and changes members, and the messages between
-//! nodes over HTTP/2. What is simulated is what is under it: the disk ([`boomerang::store::memory`]), the network ([`net`]),
+//! nodes over HTTP/2. What is simulated is what is under it: the disk ([`boomerang_store::memory`]), the network ([`net`]),
 //! the clocks, etcd ([`placement`]) and the receivers; and there is no listener for clients. Only schedules with timetables and
 //! workflows have group 0 and the room `server` ([`service`], [`door`]); one of them lasts a [`year`].
 //!
@@ -48,29 +48,27 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use boomerang::inspect::{Digest, digest};
-use boomerang::raft::ReplicaId;
-use boomerang::sabotage::{self, Fault};
-use boomerang::shard;
-use boomerang::store::codec;
-use boomerang::store::keys::{Key, Parsed, parse_state};
-use boomerang::store::overlay::get_row;
-use boomerang::store::rows::DeadLetterRow;
+use boomerang_faults::Fault;
+use boomerang_raft::ReplicaId;
+use boomerang_raft::inspect::{Digest, digest};
+use boomerang_schema::codec;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::DeadLetterRow;
 use boomerang_task::GroupId;
 use bytes::Bytes;
+use clients::Client;
 use data_encoding::HEXLOWER;
+pub use many::{Broken, Many, Summary, many};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
+use world::World;
 
 use crate::check::{self, Limits, Verdict, Violation};
 use crate::history::{History, Left, LeftAs, What};
 use crate::load::flows::Flows;
 use crate::payload::Payload;
-use clients::Client;
-use world::World;
-
-pub use many::{Broken, Many, Summary, many};
 
 /// When every run begins, by the clock of the simulation.
 const BEGAN_MS: u64 = 1_700_000_000_000;
@@ -203,8 +201,8 @@ impl Outcome {
 /// Runs the schedule of `seed` on this thread.
 pub fn run(seed: u64, plan: &Plan) -> Outcome {
     hear_panics();
-    boomerang::random::seed_this_thread(Some(seed));
-    sabotage::on_this_thread(&plan.sabotage);
+    boomerang_base::random::seed_this_thread(Some(seed));
+    boomerang_faults::on_this_thread(&plan.sabotage);
     PANICS.set(Some(Vec::new()));
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     #[cfg(tokio_unstable)]
@@ -214,8 +212,8 @@ pub fn run(seed: u64, plan: &Plan) -> Outcome {
     let (history, stopped, misplaced) = runtime.block_on(simulate(seed, plan));
     drop(runtime);
     let panics = PANICS.take().unwrap_or_default();
-    sabotage::on_this_thread(&[]);
-    boomerang::random::seed_this_thread(None);
+    boomerang_faults::on_this_thread(&[]);
+    boomerang_base::random::seed_this_thread(None);
     let mut verdicts = check::all(&history, &plan.limits());
     verdicts.push(seen_here(
         "nodes",
@@ -331,8 +329,8 @@ fn left(life: &node::Life, group: GroupId, key: &[u8], value: &[u8]) -> Option<L
     let token = |payload: Bytes| Payload::read(&payload).map(|payload| payload.token);
     match parse_state(key)?.1 {
         Parsed::Task(id) => {
-            let found = shard::read_task(&life.store, group, id).expect("memory does not fail")?;
-            let whole = shard::read_payload(&life.store, group, id, found).expect("memory does not fail");
+            let found = boomerang_shard::read_task(&life.store, group, id).expect("memory does not fail")?;
+            let whole = boomerang_shard::read_payload(&life.store, group, id, found).expect("memory does not fail");
             let (_, at, payload) = whole?;
             let state = LeftAs::Pending { due_ms: at.due_ms, occurrence: at.occurrence };
             Some(Left { token: token(payload), task: id.to_string(), state })
@@ -340,7 +338,7 @@ fn left(life: &node::Life, group: GroupId, key: &[u8], value: &[u8]) -> Option<L
         Parsed::DeadLetter(letter) => {
             let row: DeadLetterRow = codec::decode(value).expect("what was encoded is decoded");
             let again = || get_row(&life.store, &Key::dead_letter(group, letter));
-            let whole = shard::with_payload(&life.store, group, row, |row| &row.payload, again);
+            let whole = boomerang_shard::with_payload(&life.store, group, row, |row| &row.payload, again);
             let (row, payload) = whole.expect("memory does not fail")?;
             let state = LeftAs::DeadLetter { occurrence: row.occurrence, attempts: row.attempts };
             Some(Left { token: token(payload), task: letter.task.to_string(), state })

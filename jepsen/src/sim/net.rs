@@ -18,7 +18,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use boomerang::raft::dial::{Dial, Wire};
+use boomerang_raft::dial::{Dial, Wire};
 use boomerang_task::locks::{Mutex, MutexGuard};
 use bytes::{Buf, Bytes};
 use futures::FutureExt;

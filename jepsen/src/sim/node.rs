@@ -1,4 +1,4 @@
-//! One life of a simulated node: the rooms of the server, put together by `boomerang::node::assembly`, on a disk in memory,
+//! One life of a simulated node: the rooms of the server, put together by `boomerang_cluster::assembly`, on a disk in memory,
 //! a simulated network and a clock that may be wrong. Without etcd, listeners for clients, and what looks after a
 //! real disk.
 //!
@@ -10,26 +10,27 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use boomerang::callback::{CallbackSettings, Callbacks};
-use boomerang::clock::Clock;
-use boomerang::firing::{Firing, FiringSettings, Ledger};
-use boomerang::inspect::Digest;
-use boomerang::metrics::Metrics;
-use boomerang::node::assembly::{Foundation, NodeParts, Rooms as Assembled};
-use boomerang::placement::{self, Cluster, Digests, NodeInfo, NodesService, Table, nodes};
-use boomerang::propose::{DiskState, Proposer};
-use boomerang::raft::groups::GroupError;
-use boomerang::raft::log_kept::LogKept;
-use boomerang::raft::{Groups, Observer, PeerNetwork, PeerService, peer_service};
-use boomerang::server::Service;
-use boomerang::server::routing::Router;
-use boomerang::shard::Effect;
-use boomerang::store::Store;
-use boomerang::store::format::{Format, Formats};
-use boomerang::store::memory::MemoryDisk;
-use boomerang::store::rows::ShardMetaRow;
-use boomerang::store::syncer::Rounds;
-use boomerang::store::writer::Writer;
+use boomerang_base::clock::Clock;
+use boomerang_base::metrics::Metrics;
+use boomerang_callback::{CallbackSettings, Callbacks};
+use boomerang_cluster::assembly::{Components as Assembled, Foundation, NodeParts};
+use boomerang_cluster::{Cluster, Digests, NodeInfo, NodesService, Table, nodes};
+use boomerang_dispatch::propose::{DiskState, Proposer};
+use boomerang_dispatch::{Dispatch, DispatchSettings, LeaderState};
+use boomerang_raft::groups::GroupError;
+use boomerang_raft::inspect::Digest;
+use boomerang_raft::log_retention::LogRetention;
+use boomerang_raft::{Groups, Observer, PeerNetwork, PeerService, peer_service};
+use boomerang_schema::format::Format;
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_service::Service;
+use boomerang_service::routing::Router;
+use boomerang_shard::Effect;
+use boomerang_store::Store;
+use boomerang_store::formats::Formats;
+use boomerang_store::memory::MemoryDisk;
+use boomerang_store::syncer::Rounds;
+use boomerang_store::writer::Writer;
 use boomerang_task::GroupId;
 use boomerang_task::locks::Mutex;
 use futures::future::BoxFuture;
@@ -136,8 +137,8 @@ pub struct Release {
 }
 
 /// A replica that was away catches up by the log of one leader, and by a snapshot of the next.
-fn log_kept(node: NodeId) -> LogKept {
-    if node.is_multiple_of(2) { LogKept::default() } else { LogKept { time: Duration::ZERO, bytes: 0 } }
+fn log_kept(node: NodeId) -> LogRetention {
+    if node.is_multiple_of(2) { LogRetention::default() } else { LogRetention { time: Duration::ZERO, bytes: 0 } }
 }
 
 /// Tells those who wait for something to be applied.
@@ -171,7 +172,7 @@ pub struct Life {
     pub store: Store,
     pub groups: Groups,
     pub cluster: Cluster,
-    pub ledger: Arc<Ledger>,
+    pub ledger: Arc<LeaderState>,
     pub proposer: Proposer,
     pub router: Router,
     pub service: Option<Arc<Service>>,
@@ -182,7 +183,7 @@ pub struct Life {
 }
 
 struct Running {
-    _firing: Firing,
+    _firing: Dispatch,
     _helpers: JoinSet<()>,
     _tasks: JoinSet<()>,
     _disk: watch::Sender<DiskState>,
@@ -239,7 +240,7 @@ impl Machine {
         tasks.spawn(nodes::ask_around(cluster.clone(), everyday.clone()));
         let known = self.known.lock().clone();
         cluster.set_table((*known).clone());
-        placement::follow(&cluster, &everyday, &foundation.hand_over(), &mut tasks).await;
+        boomerang_cluster::follow(&cluster, &everyday, &foundation.hand_over(), &mut tasks).await;
         let gone = CancellationToken::new();
         let carrier = Carrier { receivers: self.receivers.clone(), gone: gone.clone() };
         let callbacks = Callbacks::carried(callback_settings(), Arc::new(carrier));
@@ -282,8 +283,8 @@ async fn sync(rounds: Rounds, pace: Arc<DiskPace>) {
     }
 }
 
-fn firing_settings() -> FiringSettings {
-    FiringSettings { window_ms: WINDOW_MS, awaited_ms: AWAITED_MS, ..FiringSettings::default() }
+fn firing_settings() -> DispatchSettings {
+    DispatchSettings { window_ms: WINDOW_MS, awaited_ms: AWAITED_MS, ..DispatchSettings::default() }
 }
 
 fn callback_settings() -> CallbackSettings {

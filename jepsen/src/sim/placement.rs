@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang::inspect::digest;
-use boomerang::placement::agent::{has_followed, unsettled};
-use boomerang::placement::etcd::controller::FRESH;
-use boomerang::placement::nodes::own_status;
-use boomerang::placement::plan::{self, NodeState, Nodes, move_replica};
-use boomerang::placement::{GroupRow, Table};
+use boomerang_cluster::agent::{has_followed, unsettled};
+use boomerang_cluster::etcd::controller::FRESH;
+use boomerang_cluster::nodes::own_status;
+use boomerang_cluster::plan::{NodeState, Nodes, move_replica};
+use boomerang_cluster::{GroupRow, Table, plan};
+use boomerang_raft::inspect::digest;
 use boomerang_task::GroupId;
 use boomerang_task::locks::Mutex;
 use rand::RngExt;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use boomerang::callback;
 use boomerang_task::locks::Mutex;
 use boomerang_task::{Delivery, Failure, FailureClass, Protocol};
 use bytes::Bytes;
@@ -110,7 +109,7 @@ pub struct Carrier {
     pub gone: CancellationToken,
 }
 
-impl callback::Carrier for Carrier {
+impl boomerang_callback::Carrier for Carrier {
     fn carry(&self, delivery: Delivery, within: Duration) -> BoxFuture<'static, Result<(), Failure>> {
         self.carry_for_output(delivery, within).map_ok(drop).boxed()
     }

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang::placement::{Cluster, GroupRow, Table};
-use boomerang::random;
+use boomerang_base::random;
+use boomerang_cluster::{Cluster, GroupRow, Table};
 use boomerang_task::GroupId;
 use boomerang_task::locks::Mutex;
 use rand::RngExt;

@@ -3,27 +3,27 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use boomerang::callback::Callbacks;
-use boomerang::clock::Clock;
-use boomerang::metrics::Metrics;
-use boomerang::node::assembly::Rooms;
-use boomerang::placement::Control;
-use boomerang::placement::verify::Marks;
-use boomerang::propose::DiskState;
-use boomerang::raft::Observer;
-use boomerang::server::Service;
-use boomerang::server::access::auth::Auth;
-use boomerang::server::access::sessions::Sessions;
-use boomerang::server::logs::LogSettings;
-use boomerang::server::logs::local::Logs;
-use boomerang::server::peer::Forwarding;
-use boomerang::server::quotas::Quotas;
-use boomerang::server::readers::Readers;
-use boomerang::server::routing::Router;
-use boomerang::server::task_jobs::TaskJobs;
-use boomerang::server::work::Work;
-use boomerang::store::Store;
-use boomerang::task::Retry;
+use boomerang_base::clock::Clock;
+use boomerang_base::metrics::Metrics;
+use boomerang_callback::Callbacks;
+use boomerang_cluster::Control;
+use boomerang_cluster::assembly::Components;
+use boomerang_cluster::verify::Marks;
+use boomerang_dispatch::propose::DiskState;
+use boomerang_raft::Observer;
+use boomerang_server::peer::Forwarding;
+use boomerang_service::Service;
+use boomerang_service::auth::authenticator::Auth;
+use boomerang_service::auth::sessions::Sessions;
+use boomerang_service::jobs::Work;
+use boomerang_service::jobs::logs::LogSettings;
+use boomerang_service::jobs::logs::local::Logs;
+use boomerang_service::quotas::Quotas;
+use boomerang_service::read_pool::ReadPool;
+use boomerang_service::routing::Router;
+use boomerang_service::targets::TaskJobs;
+use boomerang_store::Store;
+use boomerang_task::Retry;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -46,11 +46,17 @@ impl Serving {
     }
 
     /// From here on requests are answered, also those of other nodes.
-    pub fn begin(self, rooms: &Rooms, clock: Arc<dyn Clock>, callbacks: &Callbacks, history_ms: u64) -> Arc<Service> {
+    pub fn begin(
+        self,
+        rooms: &Components,
+        clock: Arc<dyn Clock>,
+        callbacks: &Callbacks,
+        history_ms: u64,
+    ) -> Arc<Service> {
         let Self { forwarding, store, quotas, work } = self;
         let logs = Logs::open(Path::new("no-folder"), LogSettings::default(), watch::channel(DiskState::Fine).1);
         let service = Arc::new(Service {
-            readers: Readers::new(Handle::current(), 1),
+            readers: ReadPool::new(Handle::current(), 1),
             logs: logs.expect("a folder that is not there is empty"),
             clock,
             proposer: rooms.proposer.clone(),
@@ -62,7 +68,7 @@ impl Serving {
             auth: Auth::new(store.clone(), Handle::current(), false),
             tokens: None,
             keyring: Arc::default(),
-            sightings: Default::default(),
+            audit_buffer: Default::default(),
             throttle: Default::default(),
             metrics: Arc::new(Metrics::new()),
             limits: Default::default(),

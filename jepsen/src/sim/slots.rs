@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang::propose::Ask;
-use boomerang::rebalance::here::{Here, NotDone};
-use boomerang::rebalance::steps::{Leaders, Rows, Stepped, bring_over, clear};
-use boomerang::shard::{Map, MapStep, Move, Request};
+use boomerang_cluster::rebalance::local::{Here, NotDone};
+use boomerang_cluster::rebalance::steps::{Leaders, Rows, Stepped, bring_over, clear};
+use boomerang_dispatch::propose::Ask;
+use boomerang_shard::{Map, MapStep, Move, Request};
 use boomerang_task::locks::Mutex;
 use boomerang_task::{GroupId, ShardId, SlotMove, SlotSet};
 use bytes::Bytes;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use boomerang::raft::groups::GroupError;
-use boomerang::store::engine::Family;
-use boomerang::store::format::Format;
-use boomerang::store::keys::Key;
-use boomerang::store::memory::MemoryDisk;
+use boomerang_raft::groups::GroupError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_store::engine::Family;
+use boomerang_store::memory::MemoryDisk;
 use boomerang_task::locks::Mutex;
 use boomerang_task::{GroupId, Slots};
 use rand::rngs::SmallRng;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use boomerang_task::{ClientId, InstantMs};
 use percent_encoding::percent_decode_str;
 use rustls::pki_types::CertificateDer;
 use x509_cert::Certificate;
@@ -9,8 +10,6 @@ use x509_cert::der::Decode;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::{DirectoryString, GeneralName};
-
-use crate::task::{ClientId, InstantMs};
 
 /// Before the name of a client, in a certificate's alternative name of the kind URI.
 const CLIENT_URI: &str = "boomerang:client/";

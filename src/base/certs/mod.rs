@@ -8,6 +8,6 @@
 //! Who is let in by a certificate is decided by whoever listens: `raft::peer_tls` for nodes, `server::tls` for clients.
 
 pub mod contents;
-pub mod current;
 pub mod files;
-pub mod make;
+pub mod generate;
+pub mod reload;

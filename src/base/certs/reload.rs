@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::contents::Validity;
 use super::files::{TlsFiles, TlsParts};
+use crate::critical;
 use crate::flags::WrongFlag;
-use crate::vital;
 
 /// How often the files are looked at. What replaces them may do so in several steps.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ impl<T: Send + Sync + 'static> Current<T> {
         let Made { value, digest, validity } = Made::of(&files, make, None)?.expect("nothing was made before");
         let (value, current) = watch::channel(Arc::new(value));
         expires.set(shown(validity.until));
-        vital::spawn(
+        critical::spawn(
             "who renews certificates",
             Renewal { files, make, expires, digest, validity, warned: None, value }.run(),
         );

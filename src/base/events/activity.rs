@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use boomerang_task::{InstantMs, Owner, Reach};
+
 use super::{SECOND_MS, What};
-use crate::task::{InstantMs, Owner, Reach};
 
 /// Whole seconds that can be asked for.
 pub const SECONDS: u64 = 60;

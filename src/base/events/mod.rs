@@ -9,11 +9,10 @@ pub mod activity;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use tokio::sync::watch;
-
-use crate::task::locks::Mutex;
-use crate::task::{ClientId, GroupId, InstantMs, Owner, Reach, Tags, TaskId, WorkerId};
 use activity::{Activity, Tally};
+use boomerang_task::locks::Mutex;
+use boomerang_task::{ClientId, GroupId, InstantMs, Owner, Reach, Tags, TaskId, WorkerId};
+use tokio::sync::watch;
 
 /// Events that are remembered.
 const KEPT: usize = 10_000;
@@ -249,8 +248,9 @@ impl Events {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::{ClientNumber, NamespaceId, Slot};
+
     use super::*;
-    use crate::task::{ClientNumber, NamespaceId, Slot};
 
     fn owner(number: u64) -> Owner {
         Owner { client: ClientNumber(number), namespace: NamespaceId::DEFAULT }

@@ -2,16 +2,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::Router;
 use axum::http::HeaderMap;
+use boomerang_wire::proto::CallbackRequest;
+use boomerang_wire::proto::boomerang_callback_server::{BoomerangCallback, BoomerangCallbackServer};
 use rustls::RootCertStore;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request, Response, Status as GrpcStatus};
 
-use super::http::secure;
 use super::*;
-use crate::wire::proto::CallbackRequest;
-use crate::wire::proto::boomerang_callback_server::{BoomerangCallback, BoomerangCallbackServer};
+use crate::test_util::secure;
 
 /// Answers by the payload.
 #[derive(Clone, Default)]

@@ -5,8 +5,8 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
 use tokio::net::UdpSocket;
 
-use super::super::guard::{Place, Untouchable};
 use super::*;
+use crate::guard::{Place, Untouchable};
 
 /// Nothing but the public network.
 fn guarded() -> Callbacks {

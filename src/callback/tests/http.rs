@@ -9,15 +9,14 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
+use boomerang_task::{DeadLetterId, DeadLetterNotice, Headers, Secret};
 use rustls::RootCertStore;
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 
 use super::*;
-use crate::task::{DeadLetterId, DeadLetterNotice, Headers, Secret};
+use crate::test_util::secure;
 
 #[derive(Debug, Clone)]
 pub struct Seen {
@@ -399,52 +398,6 @@ impl axum::serve::Listener for Counted {
     fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.inner.local_addr()
     }
-}
-
-/// A receiver with a certificate.
-struct Secure {
-    inner: TcpListener,
-    acceptor: TlsAcceptor,
-}
-
-impl axum::serve::Listener for Secure {
-    type Io = TlsStream<TcpStream>;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Self::Io, SocketAddr) {
-        loop {
-            let (stream, from) = self.inner.accept().await.unwrap();
-            // Whoever does not trust us leaves.
-            if let Ok(stream) = self.acceptor.accept(stream).await {
-                return (stream, from);
-            }
-        }
-    }
-
-    fn local_addr(&self) -> std::io::Result<SocketAddr> {
-        self.inner.local_addr()
-    }
-}
-
-/// Its port, and those who trust it.
-pub async fn secure(router: Router, versions: &[&[u8]]) -> (u16, RootCertStore) {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let key = rustls::pki_types::PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
-    let mut roots = RootCertStore::empty();
-    roots.add(made.cert.der().clone()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut config = rustls::ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(vec![made.cert.der().clone()], key)
-        .unwrap();
-    config.alpn_protocols = versions.iter().map(|version| version.to_vec()).collect();
-    let inner = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = inner.local_addr().unwrap().port();
-    let listener = Secure { inner, acceptor: TlsAcceptor::from(Arc::new(config)) };
-    tokio::spawn(async move { axum::serve(listener, router).await });
-    (port, roots)
 }
 
 #[tokio::test]

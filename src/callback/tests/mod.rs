@@ -3,7 +3,7 @@
 mod grpc;
 mod guard;
 pub mod http;
-mod lines;
+mod queueing;
 mod socket;
 mod tcp;
 mod udp;
@@ -12,29 +12,26 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_client::fake::dead_address;
+use boomerang_task::{CallbackOptions, Fence, Policy, Retry};
+use boomerang_wire::proto::BoomerangEnvelope;
+use boomerang_wire::proto::boomerang_envelope::Payload;
 use bytes::Bytes;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-use super::guard::Allowed;
 use super::*;
-use crate::task::{CallbackOptions, Fence, Policy, Retry, Slot};
-use crate::wire::proto::{BoomerangEnvelope, boomerang_envelope::Payload};
-use boomerang_client::fake::dead_address;
+use crate::guard::Allowed;
+pub use crate::test_util::ticket;
 
 /// Longer than anything takes that works.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// Short enough to be waited for by a test that means to.
 const SHORT: Duration = Duration::from_millis(150);
 
-pub fn ticket(number: u64) -> Ticket {
-    let task = TaskId::new(1_000, Slot(0), number);
-    Ticket { client: ClientNumber(1), group: GroupId(1), term: 1, task, due_ms: 1_000 }
-}
-
 /// The payload of the callback request in an envelope.
 fn payload_in(envelope: Bytes) -> Bytes {
-    match crate::wire::decode_envelope(envelope).unwrap().payload {
+    match boomerang_wire::decode_envelope(envelope).unwrap().payload {
         Some(Payload::CallbackRequest(request)) => request.payload,
         other => panic!("not a callback request: {other:?}"),
     }
@@ -156,35 +153,4 @@ fn listen(callbacks: &Callbacks) -> mpsc::UnboundedReceiver<Reported> {
     let (out, told) = mpsc::unbounded_channel();
     callbacks.set_waiters(Arc::new(Channel(out)));
     told
-}
-
-/// A permit for tests of whoever holds permits: it came from a destination nobody waits for.
-pub(crate) fn loose_permit() -> Permit {
-    struct Nobody;
-    impl Waiters for Nobody {
-        fn go(&self, _: Vec<(Ticket, Permit)>) {}
-        fn down(&self, _: Vec<Ticket>, _: &Failure, _: &DestinationName) {}
-        fn again(&self, _: Vec<Ticket>) {}
-    }
-    static PLACE: std::sync::LazyLock<(tokio::runtime::Runtime, Destinations)> = std::sync::LazyLock::new(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let _entered = runtime.enter();
-        let unbounded = usize::MAX / 2;
-        let settings = CallbackSettings {
-            in_flight_max: unbounded,
-            in_flight_of_all_max: unbounded,
-            ..CallbackSettings::default()
-        };
-        let destinations = Destinations::new(settings, Arc::default());
-        destinations.set_waiters(Arc::new(Nobody));
-        drop(_entered);
-        (runtime, destinations)
-    });
-    let callback = Callback::new(Protocol::Udp, "h:1").unwrap();
-    PLACE.1.admit(&callback, ticket(0)).expect("there is always room")
-}
-
-/// The name of a destination, for the same.
-pub(crate) fn loose_name() -> DestinationName {
-    DestinationName::new(&Callback::new(Protocol::Udp, "h:1").unwrap())
 }

@@ -8,8 +8,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, timeout};
 
-use super::super::gate::{CoolDowns, Evidence, Gate, Pass};
 use super::*;
+use crate::gate::{CoolDowns, Evidence, Gate, Pass};
 
 const MS: Duration = Duration::from_millis(1);
 

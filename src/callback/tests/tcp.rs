@@ -1,5 +1,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use boomerang_wire::proto::BoomerangEnvelope;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::{FRAME_BYTES_MAX, decode_envelope, encode_frame, frame_codec};
 use bytes::BytesMut;
 use futures::StreamExt;
 use tokio::io::AsyncWriteExt;
@@ -7,8 +10,6 @@ use tokio::net::TcpStream;
 use tokio_util::codec::Framed;
 
 use super::*;
-use crate::wire::proto::{BoomerangEnvelope, boomerang_envelope::Payload};
-use crate::wire::{FRAME_BYTES_MAX, decode_envelope, encode_frame, frame_codec};
 
 type Frames = Framed<TcpStream, tokio_util::codec::LengthDelimitedCodec>;
 

@@ -1,10 +1,10 @@
+use boomerang_wire::proto::CallbackRequest;
 use prost::Message;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use super::super::udp::DATAGRAM_BYTES_MAX;
 use super::*;
-use crate::wire::proto::CallbackRequest;
+use crate::udp::DATAGRAM_BYTES_MAX;
 
 fn acknowledged(address: SocketAddr) -> Callback {
     with(&format!("udp://{address}"), CallbackOptions { acknowledge: true, ..CallbackOptions::default() })
@@ -106,7 +106,7 @@ async fn what_fits_no_datagram_is_not_sent() {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let to = callback(&format!("udp://{}", socket.local_addr().unwrap()));
     let sized = |bytes: usize| Delivery { payload: Bytes::from(vec![b'x'; bytes]), ..delivery(to.clone(), 1) };
-    let frame = crate::wire::convert::callback_request(&sized(60_000)).encoded_len() - 60_000;
+    let frame = boomerang_wire::convert::callback_request(&sized(60_000)).encoded_len() - 60_000;
     attempt(&callbacks, sized(DATAGRAM_BYTES_MAX - frame)).await.unwrap();
     assert_eq!(request(&socket).await.0.payload.len(), DATAGRAM_BYTES_MAX - frame);
     let ended = attempt(&callbacks, sized(DATAGRAM_BYTES_MAX - frame + 1)).await;

@@ -3,10 +3,9 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use boomerang_base::certs::files::PemFile;
+use boomerang_base::flags::{WrongFlag, contents, wrong};
 use etcd_client::{Certificate, ConnectOptions, Identity, TlsOptions};
-
-use crate::certs::files::PemFile;
-use crate::flags::{WrongFlag, contents, wrong};
 
 /// What is given about it.
 #[derive(Clone, PartialEq, Eq, Default)]

@@ -11,6 +11,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::clock::Clock;
+use boomerang_dispatch::propose::slots::SlotOwners;
+use boomerang_raft::ReplicaId;
+use boomerang_task::GroupId;
+use boomerang_wire::peer::NodeStatus;
 use etcd_client::{Client, Compare, CompareOp, PutOptions, Txn, TxnOp};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -19,15 +24,10 @@ use tokio_util::task::AbortOnDropHandle;
 use super::register::{Registration, lease_of};
 use super::view::{ControllerRow, View, wall_ms};
 use super::{EtcdError, Link, absent, answer, backoff, json, node_states, unchanged, wait};
-use crate::clock::Clock;
-use crate::placement::agent::unsettled;
-use crate::placement::nodes::own_status;
-use crate::placement::plan::{Nodes, first_rows, plan};
-use crate::placement::{Cluster, GroupRow, ReplicaAt, Table};
-use crate::propose::slots::SlotOwners;
-use crate::raft::ReplicaId;
-use crate::task::GroupId;
-use crate::wire::peer::NodeStatus;
+use crate::agent::unsettled;
+use crate::nodes::own_status;
+use crate::plan::{Nodes, first_rows, plan};
+use crate::{Cluster, GroupRow, ReplicaAt, Table};
 
 /// It looks when something has changed, and this often besides.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -316,8 +316,9 @@ fn held_rows(statuses: &[NodeStatus], known: &Table, seconds: u64) -> Result<Tab
 
 #[cfg(test)]
 mod tests {
+    use boomerang_wire::peer::{GroupMember, GroupStatus};
+
     use super::*;
-    use crate::wire::peer::{GroupMember, GroupStatus};
 
     #[test]
     fn rows_are_made_of_groups_that_are_there() {

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::{Control, ControlError, backoff, wait};
-use crate::placement::cluster::Cluster;
-use crate::placement::files::{self, FileError};
+use crate::files;
+use crate::files::FileError;
+use crate::state::Cluster;
 
 /// There from before the store is put aside until the node may hold replicas again.
 const LOST_FILE: &str = "lost.json";

@@ -25,17 +25,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use access::Access;
+use boomerang_task::{GroupId, Pauses};
 use etcd_client::{Client, Compare, CompareOp, ConnectOptions, EventType, GetOptions, WatchOptions};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-
-use super::files::{self, FileError};
-use super::plan::{CannotMove, NodeState, Nodes, move_replica};
-use super::{Cluster, NodeInfo, Table};
-use crate::task::{GroupId, Pauses};
-use access::Access;
 use view::{Change, DrainRow, Keys, View, wall_ms};
+
+use crate::files::FileError;
+use crate::plan::{CannotMove, NodeState, Nodes, move_replica};
+use crate::{Cluster, NodeInfo, Table, files};
 
 /// What was last known of the placement, for a start without etcd.
 pub const KNOWN_FILE: &str = "placement.json";
@@ -388,7 +388,7 @@ impl Control {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::fixed;
+    use crate::fixed;
 
     #[test]
     fn a_row_never_goes_back() {

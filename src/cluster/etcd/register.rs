@@ -7,15 +7,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use boomerang_raft::ReplicaId;
+use boomerang_task::GroupId;
 use etcd_client::{Client, GetOptions, PutOptions, Txn, TxnOp};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::view::{Config, FORMAT, IdRow};
 use super::{EtcdError, Link, absent, answer, backoff, json, wait};
-use crate::placement::{GroupRow, NodeInfo};
-use crate::raft::ReplicaId;
-use crate::task::GroupId;
+use crate::{GroupRow, NodeInfo};
 
 /// A node that says nothing for this long is away.
 const LEASE_SECONDS: i64 = 5;

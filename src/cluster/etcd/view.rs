@@ -15,12 +15,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use boomerang_task::{GroupId, InstantMs};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::placement::{GroupRow, NodeInfo, Table};
-use crate::task::{GroupId, InstantMs};
+use crate::{GroupRow, NodeInfo, Table};
 
 /// The newest format of these keys that this binary writes and understands.
 pub const FORMAT: u32 = 1;

@@ -3,6 +3,14 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_schema::codec;
+use boomerang_schema::rows::PolicyRow;
+use boomerang_shard::Move;
+use boomerang_task::{GroupId, SlotSet};
+use boomerang_wire::peer;
+use boomerang_wire::peer::moves_client::MovesClient;
+use boomerang_wire::peer::moves_server::{Moves, MovesServer};
+use boomerang_wire::peer::{move_response, moved_rows_response};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -11,27 +19,14 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
-use super::here::{Here, NotDone};
+use super::local::{Here, NotDone};
 use super::steps::{Leaders, Rows, Stepped};
-use crate::placement::{Cluster, LeaderAt};
-use crate::shard::{Floors, Move};
-use crate::store::codec::{self, stored};
-use crate::store::rows::PolicyRow;
-use crate::task::{GroupId, SlotSet};
-use crate::wire::peer::moves_client::MovesClient;
-use crate::wire::peer::moves_server::{Moves, MovesServer};
-use crate::wire::peer::{self, move_response, moved_rows_response};
+use crate::{Cluster, LeaderAt};
 
 /// An entry is stored within ten seconds, or nobody knows whether it is.
 const ANSWER_WITHIN: Duration = Duration::from_secs(12);
 /// Above what one answer holds, with a row of any size.
 const MESSAGE_BYTES_MAX: usize = 72 * 1024 * 1024;
-
-stored! {
-    Move: "a step of a move",
-    Floors: "where a shard stood",
-    SlotSet: "slots",
-}
 
 /// The leaders of all shards; cheap to clone.
 #[derive(Clone)]

@@ -7,24 +7,25 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_dispatch::LeaderState;
+use boomerang_dispatch::leader_transfer::without;
+use boomerang_dispatch::propose::{Ask, Proposer, Refused};
+use boomerang_raft::inspect::rows::decode_state;
+use boomerang_raft::{Group, Groups};
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{PolicyRow, SlotsRow, TaskRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::{Move, MoveStep, Reply, Request};
+use boomerang_store::Store;
+use boomerang_store::engine::BorrowedRow;
+use boomerang_task::{GroupId, PolicyId, SLOTS, Slot, SlotSet};
 use bytes::Bytes;
 use openraft::ReadPolicy;
 
 use super::steps::{Rows, Stepped};
-use crate::blocking;
-use crate::firing::Ledger;
-use crate::firing::hand_over::without;
-use crate::inspect::rows::decode_state;
-use crate::propose::{Ask, Proposer, Refused};
-use crate::raft::{Group, Groups};
-use crate::shard::{Move, MoveStep, Reply, Request};
-use crate::store::engine::BorrowedRow;
-use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::{PolicyRow, SlotsRow, TaskRow};
-use crate::store::{Store, StoreError, codec};
-use crate::task::{GroupId, PolicyId, SLOTS, Slot, SlotSet};
 
 /// Rows in one answer, about: each answer is one log entry of the new shard.
 const BYTES_AT_ONCE: usize = 512 * 1024;
@@ -39,7 +40,7 @@ const BYTES_LOOKED_AT_MAX: usize = 64 * 1024 * 1024;
 pub struct Here {
     pub groups: Groups,
     pub store: Store,
-    pub ledger: Arc<Ledger>,
+    pub ledger: Arc<LeaderState>,
     pub proposer: Proposer,
 }
 
@@ -199,11 +200,12 @@ fn rows_in(store: &Store, group: GroupId, slots: &SlotSet, behind: &[u8], keys_o
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::overlay::Write;
+    use boomerang_schema::rows::PayloadId;
+    use boomerang_store::memory::MemoryDisk;
+    use boomerang_task::TaskId;
+
     use super::*;
-    use crate::store::memory::MemoryDisk;
-    use crate::store::overlay::Write;
-    use crate::store::rows::PayloadId;
-    use crate::task::TaskId;
 
     #[test]
     fn pages_of_rows_hold_all_of_some_slots_and_nothing_of_others() {

@@ -11,23 +11,22 @@
 //! - [`steps`]: the steps of one move, whoever is asked for them
 //! - [`leaders`]: asks the leader of a shard, wherever that is; [`here`]: does what is asked, and reads what lies in slots
 
-pub mod here;
 pub mod leaders;
+pub mod local;
 pub mod steps;
 
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
-
-use crate::propose::Ask;
-use crate::shard::{Map, MapStep, Reply, Request};
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::SlotsRow;
-use crate::task::{GroupId, SlotMove, SlotSet};
+use boomerang_dispatch::propose::Ask;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::SlotsRow;
+use boomerang_shard::{Map, MapStep, Reply, Request};
+use boomerang_task::{GroupId, SlotMove, SlotSet};
 use leaders::Everywhere;
 use steps::{bring_over, clear, is_ready};
+use tokio::time::{Instant, timeout};
 
 /// What is under way is looked for this often, besides when something has changed.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

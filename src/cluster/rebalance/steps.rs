@@ -1,10 +1,9 @@
 //! The steps of one move, in their order; see `shard::slots`. All of them can be taken again.
 
+use boomerang_shard::{Floors, Move, MoveStep};
+use boomerang_task::{GroupId, Policy, SlotMove, SlotSet};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-
-use crate::shard::{Floors, Move, MoveStep};
-use crate::task::{GroupId, Policy, SlotMove, SlotSet};
 
 /// Asks leaders of shards for something. An error says why it is not known whether it was done.
 pub trait Leaders: Send + Sync {

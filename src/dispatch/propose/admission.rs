@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_task::GroupId;
 use tokio::sync::mpsc::error::SendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::maker::Asked;
-use super::pressure::{Line, Place};
+use super::backpressure::{Line, Place};
+use super::batch_builder::Asked;
 use super::{Answer, Ask, DiskState, FULL_DISK_RETRY_MS, FULL_RETRY, Proposer, Refused, busy};
-use crate::task::GroupId;
 
 /// Asks of one group that are not in an entry yet: so many new ones, and so many others.
 const ASKS_WAITING_MAX: usize = 8_192;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use boomerang_faults::Fault;
+use boomerang_raft::Groups;
+use boomerang_task::locks::Mutex;
 use tokio::time::Instant;
 
 use super::{BYTES_PER_ENTRY_MAX, REQUESTS_PER_ENTRY_MAX};
-use crate::raft::Groups;
-use crate::sabotage::Fault;
-use crate::task::locks::Mutex;
 
 /// A new request is not let in that would wait longer for its entry to be stored.
 const WAIT_MAX: Duration = Duration::from_millis(75);
@@ -39,7 +39,7 @@ const MERGES_RETRY: Duration = Duration::from_millis(250);
 
 /// What is measured on this node; cheap to clone.
 #[derive(Clone)]
-pub struct Pressure {
+pub struct Backpressure {
     inner: Arc<PressureInner>,
 }
 
@@ -196,7 +196,7 @@ impl fmt::Display for Why {
     }
 }
 
-impl Pressure {
+impl Backpressure {
     /// Measures until the returned handle and its clones are gone. `waiting` is what all lines have in common.
     pub fn start(groups: Groups, waiting: Arc<AtomicUsize>) -> Self {
         let inner = Arc::new(PressureInner::new(groups, waiting));

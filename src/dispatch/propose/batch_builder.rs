@@ -4,23 +4,24 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_base::clock::Clock;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_shard::{
+    Backfill, Batch, Cancel, Change, ClockOfShard, Dedup, Detach, Edit, MoveStep, Pause, Register, Replay, Reply,
+    Request, STAND_INS_MAX, SetBack, Trigger,
+};
+use boomerang_store::Store;
+use boomerang_task::{GroupId, InstantMs, Policy, PolicyId, SLOTS, Slot, SlotSet, TaskId};
 use bytes::Bytes;
-use rand::{Rng, rngs::SmallRng};
+use rand::Rng;
+use rand::rngs::SmallRng;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::slots::SlotOwners;
 use super::{ARM_AHEAD_MS, Answer, Ask, Dispatches, REQUEST_BYTES, Refused};
-use crate::clock::Clock;
-use crate::shard::{
-    Backfill, Batch, Cancel, Change, ClockOfShard, Dedup, Detach, Edit, MoveStep, Pause, Register, Replay, Reply,
-    Request, STAND_INS_MAX, SetBack, Trigger,
-};
-use crate::store::Store;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::ShardMetaRow;
-use crate::task::{GroupId, InstantMs, Policy, PolicyId, SLOTS, Slot, SlotSet, TaskId};
 
 /// A slot is nobody's for about as long as it takes to store a few entries.
 const ON_ITS_WAY_RETRY_MS: u64 = 50;
@@ -101,7 +102,7 @@ impl Entry {
 }
 
 /// Makes log entries: the only place where the leader's time, ids and knowledge become values.
-pub(crate) struct Maker {
+pub(crate) struct BatchBuilder {
     group: GroupId,
     clock: Arc<dyn Clock>,
     dispatches: Arc<dyn Dispatches>,
@@ -129,7 +130,7 @@ fn on_its_way() -> Refused {
     Refused::Overloaded { why, retry_after_ms: ON_ITS_WAY_RETRY_MS }
 }
 
-impl Maker {
+impl BatchBuilder {
     /// `history_each`: see [`ProposerParts`](super::ProposerParts). Ids come from `random`, in slots that the group owns.
     pub fn new(
         group: GroupId,

@@ -5,16 +5,17 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
-use crate::blocking;
-use crate::store::calendar_keys::CalendarKey;
-use crate::store::codec::Stored;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::timetable_rows::{Anchored, CalendarRow, DatesRow, Timed, UTC, ZoneRow};
-use crate::store::{Store, StoreError};
-use crate::task::locks::Mutex;
-use crate::task::timetable::{Compiled, Context, Dates, Zone};
-use crate::task::{GroupId, Invalid, NamespaceId};
+use boomerang_base::blocking;
+use boomerang_schema::StoreError;
+use boomerang_schema::codec::Stored;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::calendar::CalendarKey;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::schedules::{Anchored, CalendarRow, DatesRow, Timed, UTC, ZoneRow};
+use boomerang_store::Store;
+use boomerang_task::locks::Mutex;
+use boomerang_task::timetable::{Compiled, Context, Dates, Zone};
+use boomerang_task::{GroupId, Invalid, NamespaceId};
 
 /// Zones that are kept decoded, and as many date lists.
 const KEPT_MAX: usize = 1_024;

@@ -13,10 +13,10 @@
 //! already waited, [`Refused::Stopping`] are the ones where it may.
 
 mod admission;
+pub mod backpressure;
+pub(crate) mod batch_builder;
 pub mod calendar;
-pub(crate) mod maker;
 pub mod planner;
-pub mod pressure;
 pub mod slots;
 #[cfg(test)]
 mod tests;
@@ -28,35 +28,34 @@ use std::time::Duration;
 
 pub use admission::Admission;
 use admission::{Message, Queue, Waiting};
+use backpressure::{Backpressure, Line};
+pub use batch_builder::part_of_shard;
+use batch_builder::{BatchBuilder, Entry};
+use boomerang_base::clock::Clock;
+use boomerang_base::random;
+use boomerang_raft::types::{Command, leader_of};
+use boomerang_raft::{Group, Groups, LEASE};
+use boomerang_schema::rows::SaidHash;
+use boomerang_shard::{
+    Act, Change, Claim, MapStep, MoveStep, NewSchedule, Numbered, Reply, Request, Rider, STAND_INS_MAX, Settle,
+};
+use boomerang_store::Store;
+use boomerang_task::locks::Mutex;
+use boomerang_task::{
+    ClientId, DeadLetterId, DedupHash, Due, GroupId, Headers, InstantMs, Outcome, Owner, Policy, Reach, Recurrence,
+    SHARDS_MAX, Tags, TaskId,
+};
 use bytes::Bytes;
 use calendar::Calendar;
-pub use maker::part_of_shard;
-use maker::{Entry, Maker};
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::rt::WatchReceiver as _;
-use pressure::{Line, Pressure};
 use slots::SlotOwners;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-use crate::clock::Clock;
-use crate::raft::types::{Command, leader_of};
-use crate::raft::{Group, Groups, LEASE};
-use crate::random;
-use crate::shard::{
-    Act, Change, Claim, MapStep, MoveStep, NewSchedule, Numbered, Reply, Request, Rider, STAND_INS_MAX, Settle,
-};
-use crate::store::Store;
-use crate::store::rows::SaidHash;
-use crate::task::locks::Mutex;
-use crate::task::{
-    ClientId, DeadLetterId, DedupHash, Due, GroupId, Headers, InstantMs, Outcome, Owner, Policy, Reach, Recurrence,
-    SHARDS_MAX, Tags, TaskId,
-};
 
 /// How far ahead of now the armed watermark is set. After a failover a cancel of what is due within this span can only
 /// be answered "too late"; the shorter it is, the more entries an otherwise idle shard writes while it fires.
@@ -311,7 +310,7 @@ struct ProposerInner {
     lines: TaskTracker,
     ending: CancellationToken,
     parts: Arc<ProposerParts>,
-    pressure: Pressure,
+    pressure: Backpressure,
     room: Arc<Semaphore>,
     disk: watch::Receiver<DiskState>,
     turns: Turns,
@@ -380,7 +379,7 @@ impl Proposer {
         let inner = ProposerInner {
             groups: parts.groups.clone(),
             queues: (0..=SHARDS_MAX).map(|_| OnceLock::new()).collect(),
-            pressure: Pressure::start(parts.groups.clone(), Arc::clone(&waiting_everywhere)),
+            pressure: Backpressure::start(parts.groups.clone(), Arc::clone(&waiting_everywhere)),
             waiting_everywhere,
             threads: Handle::current(),
             lines: TaskTracker::new(),
@@ -458,7 +457,8 @@ async fn run(
 ) {
     let _alarm = parts.groups.alarm("who proposes for a group");
     let (clock, dispatches) = (parts.clock.clone(), parts.dispatches.clone());
-    let mut maker = Maker::new(group, parts.slots.clone(), clock, dispatches, parts.history_each, random::source());
+    let mut maker =
+        BatchBuilder::new(group, parts.slots.clone(), clock, dispatches, parts.history_each, random::source());
     let mut disk = parts.disk.clone();
     // After a round, `waiting` holds what did not fit into its entry, and `next` the message that came after that.
     let mut waiting = Message::new();
@@ -578,7 +578,7 @@ async fn propose(node: &Group, term: u64, entry: Entry, dispatches: &Arc<dyn Dis
     entry.end(result, &**dispatches)
 }
 
-fn refusal(group: GroupId, error: &ClientWriteError<crate::raft::TypeConfig>) -> Refused {
+fn refusal(group: GroupId, error: &ClientWriteError<boomerang_raft::TypeConfig>) -> Refused {
     match error {
         // Certainly not appended.
         ClientWriteError::ForwardToLeader(_) => Refused::NotLeader { group },

@@ -3,13 +3,14 @@
 //! Instants that have passed meet three rules in turn: for a pause, for overlap, for what was missed. The work is bounded: a plan that
 //! does not get to the next instant says how far it came, and the task is planned again from there.
 
+use boomerang_faults::Fault;
+use boomerang_schema::rows::schedules::{Next, Reason, Timed, Timing};
+use boomerang_schema::rows::{CursorRow, Ended, TaskRow};
+use boomerang_shard::{LeftOut, Plan};
+use boomerang_task::timetable::{Compiled, Overlap, Timetable};
+use boomerang_task::{InstantMs, Missed, NamespaceId};
+
 use super::calendar::Calendar;
-use crate::sabotage::Fault;
-use crate::shard::{LeftOut, Plan};
-use crate::store::rows::{CursorRow, Ended, TaskRow};
-use crate::store::timetable_rows::{Next, Reason, Timed, Timing};
-use crate::task::timetable::{Compiled, Overlap, Timetable};
-use crate::task::{InstantMs, Missed, NamespaceId};
 
 /// The least grace: storing a plan takes time, too.
 const GRACE_MS_MIN: u64 = 1_000;
@@ -253,11 +254,11 @@ impl Walk<'_> {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::rows::schedules::Anchored;
+    use boomerang_store::memory::MemoryDisk;
     use futures::FutureExt;
 
     use super::*;
-    use crate::store::memory::MemoryDisk;
-    use crate::store::timetable_rows::Anchored;
 
     const MINUTE: u64 = 60_000;
     /// A full hour.

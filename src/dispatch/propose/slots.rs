@@ -6,16 +6,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_raft::Observer;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{ShardMetaRow, SlotsRow};
+use boomerang_shard::Effect;
+use boomerang_store::Store;
+use boomerang_task::locks::RwLock;
+use boomerang_task::{GroupId, ShardId, SlotSet, Slots};
 use tokio::sync::watch;
-
-use crate::raft::Observer;
-use crate::shard::{self, Effect};
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::{ShardMetaRow, SlotsRow};
-use crate::store::{Store, StoreError};
-use crate::task::locks::RwLock;
-use crate::task::{GroupId, ShardId, SlotSet, Slots};
 
 /// Which shard of the cluster owns which slots.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,7 +85,7 @@ impl SlotOwners {
             return Ok(owned.clone());
         }
         let stored = get_row(&self.store, &Key::owned(group))?;
-        let owned = Arc::new(shard::owned(stored, group, self.began_with).slots);
+        let owned = Arc::new(boomerang_shard::owned(stored, group, self.began_with).slots);
         known.insert(group, owned.clone());
         Ok(owned)
     }

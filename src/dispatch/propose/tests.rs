@@ -3,32 +3,32 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::clock::{ManualClock, SystemClock};
+use boomerang_raft::groups::{Begin, GroupsParts};
+use boomerang_raft::log_retention::LogRetention;
+use boomerang_raft::test_util::{GROUP, NEVER, SingleReplica};
+use boomerang_raft::{Groups, Observer, PeerNetwork};
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_shard::{Claim, Floors, Move, MoveStep, Reply, Request};
+use boomerang_store::Store;
+use boomerang_store::memory::MemoryDisk;
+use boomerang_store::writer::Writer;
+use boomerang_task::{
+    Callback, DeadLetterId, DedupHash, Due, GroupId, InstantMs, Owner, Policy, Protocol, Reach, Retry, Slot, SlotSet,
+    TaskId,
+};
 use futures::FutureExt;
 use tokio::sync::{Barrier, Semaphore, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::admission::Waiting;
-use super::maker::Asked;
-use super::pressure::Line;
+use super::backpressure::Line;
+use super::batch_builder::Asked;
 use super::slots::SlotOwners;
 use super::{Ask, BYTES_PER_ENTRY_MAX, DiskState, Dispatches, Proposer, ProposerParts, Refused, fitting};
-use crate::clock::{ManualClock, SystemClock};
-use crate::raft::alone::{Alone, GROUP, NEVER};
-use crate::raft::groups::{Begin, GroupsParts};
-use crate::raft::log_kept::LogKept;
-use crate::raft::{Groups, Observer, PeerNetwork};
-use crate::shard::{Claim, Floors, Move, MoveStep, Reply, Request};
-use crate::store::Store;
-use crate::store::keys::Key;
-use crate::store::memory::MemoryDisk;
-use crate::store::overlay::get_row;
-use crate::store::rows::ShardMetaRow;
-use crate::store::writer::Writer;
-use crate::task::{
-    Callback, DeadLetterId, DedupHash, Due, GroupId, InstantMs, Owner, Policy, Protocol, Reach, Retry, Slot, SlotSet,
-    TaskId,
-};
 
 /// Holds nothing back.
 struct Nothing;
@@ -47,14 +47,14 @@ impl Dispatches for Nothing {
 
 /// A node with one shard, which it leads.
 struct Node {
-    alone: Alone,
+    alone: SingleReplica,
     proposer: Proposer,
     disk: watch::Sender<DiskState>,
 }
 
 impl Node {
     async fn start(disk: DiskState) -> Self {
-        let alone = Alone::start(|_| Arc::new(Vec::<Arc<dyn Observer>>::new())).await;
+        let alone = SingleReplica::start(|_| Arc::new(Vec::<Arc<dyn Observer>>::new())).await;
         let group = alone.groups.get(GROUP).unwrap();
         let wait = group.raft.wait(Some(NEVER));
         let leads = wait.metrics(
@@ -212,7 +212,7 @@ impl Life {
             staging: "no-folder".into(),
             network: PeerNetwork::alone("test", 1),
             observer: Arc::new(Vec::<Arc<dyn Observer>>::new()),
-            log_kept: LogKept::default(),
+            log_kept: LogRetention::default(),
             store: store.clone(),
         });
         let groups = groups.await.unwrap();
@@ -266,7 +266,7 @@ async fn restarted_single_voter_skips_election_timeout() {
 
     let restarted = tokio::time::Instant::now();
     let _second = Life::start(&disk, DAY_MS).await;
-    assert!(restarted.elapsed() < crate::raft::LEASE, "election took {:?}", restarted.elapsed());
+    assert!(restarted.elapsed() < boomerang_raft::LEASE, "election took {:?}", restarted.elapsed());
 }
 
 /// Or a key would have expired when it is stored, and a delay would be over.

@@ -1,31 +1,34 @@
 //! The ledger, moved by hand: a clock that stands still, effects as `apply` would tell of them, turns one by one.
 
+mod panics;
+mod races;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use boomerang_base::clock::{Clock, ManualClock, SystemClock};
+use boomerang_callback::test_util::{loose_name, loose_permit};
+use boomerang_callback::{Ticket, Waiters};
+use boomerang_raft::Observer;
+use boomerang_schema::codec;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::Write;
+use boomerang_schema::rows::{CursorRow, NEVER, OwnedRow, Payload, Role, ShardMetaRow, TaskRow};
+use boomerang_shard::{Claim, Effect, OutAttempt, StillOut};
+use boomerang_store::Store;
+use boomerang_store::memory::MemoryDisk;
+use boomerang_task::locks::Mutex;
+use boomerang_task::{ClientNumber, Failure, FailureClass, Fence, GroupId, InstantMs, Owner, PolicyId, Slot, TaskId};
 use tokio::sync::mpsc;
 
-use super::FiringSettings;
-use super::driver::Driver;
-use super::hand_over::{name_what_is_out, without};
-use super::ledger::{DueIds, Handed, Ledger, News};
-use crate::callback::tests::{loose_name, loose_permit};
-use crate::callback::{Ticket, Waiters};
-use crate::clock::{Clock, ManualClock, SystemClock};
+use crate::DispatchSettings;
+use crate::driver::Driver;
+use crate::leader_state::{DueIds, Handed, LeaderState, News};
+use crate::leader_transfer::{name_what_is_out, without};
 use crate::propose::Dispatches;
-use crate::raft::Observer;
-use crate::shard::{Claim, Effect, OutAttempt, StillOut};
-use crate::store::Store;
-use crate::store::codec;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::memory::MemoryDisk;
-use crate::store::overlay::Write;
-use crate::store::rows::{CursorRow, NEVER, OwnedRow, Payload, Role, ShardMetaRow, TaskRow};
-use crate::task::locks::Mutex;
-use crate::task::{ClientNumber, Failure, FailureClass, Fence, GroupId, InstantMs, Owner, PolicyId, Slot, TaskId};
 
 const GROUP: GroupId = GroupId(1);
 const TERM: u64 = 7;
@@ -55,7 +58,7 @@ fn due_of(handed: Handed) -> DueIds {
 
 /// A ledger that leads one shard from 1,000 ms on, with everything before 1,000,000 ms in the window.
 struct Bench {
-    ledger: Arc<Ledger>,
+    ledger: Arc<LeaderState>,
     clock: Arc<ManualClock>,
     store: Store,
     dues: mpsc::UnboundedReceiver<Handed>,
@@ -66,12 +69,12 @@ struct Bench {
 }
 
 impl Bench {
-    fn new(settings: FiringSettings, armed_before_ms: InstantMs) -> Self {
+    fn new(settings: DispatchSettings, armed_before_ms: InstantMs) -> Self {
         let temp = tempfile::tempdir().unwrap();
         let store = Store::open(&temp.path().join("db")).unwrap();
         let clock = Arc::new(ManualClock::at_ms(1_000));
         own_all(&store, [1, 2].map(GroupId));
-        let ledger = Ledger::new(store.clone(), clock.clone(), settings, 2);
+        let ledger = LeaderState::new(store.clone(), clock.clone(), settings, 2);
         let meta = ShardMetaRow { armed_ms: armed_before_ms, ..ShardMetaRow::default() };
         store.write_state([(Key::shard_meta(GROUP), Write::Put(codec::encode(Format::NEWEST, &meta)))]).unwrap();
         let (dues, news) = ledger.lead(GROUP, TERM).unwrap();
@@ -120,7 +123,8 @@ impl Bench {
         self.clock.advance(Duration::from_millis(now_ms - self.clock.now_ms()));
         let mut handed_over = Vec::new();
         loop {
-            while let super::ledger::Turn::Again = self.ledger.turn(&|_, _, up_to| self.arms.lock().push(up_to)) {}
+            while let crate::leader_state::Turn::Again = self.ledger.turn(&|_, _, up_to| self.arms.lock().push(up_to)) {
+            }
             let before = handed_over.len();
             while let Ok(handed) = self.dues.try_recv() {
                 let due = due_of(handed);
@@ -159,7 +163,7 @@ impl Bench {
 }
 
 fn bench() -> Bench {
-    Bench::new(FiringSettings::default(), 0)
+    Bench::new(DispatchSettings::default(), 0)
 }
 
 #[test]
@@ -197,7 +201,7 @@ fn a_watermark_that_was_not_raised_is_asked_for_again() {
 
 #[test]
 fn overdue_tasks_leave_first_and_in_due_order() {
-    let mut bench = Bench::new(FiringSettings::default(), 5_000);
+    let mut bench = Bench::new(DispatchSettings::default(), 5_000);
     let rows: Vec<_> = [10, 20, 500, 900, 1_100, 1_101].into_iter().zip(1..).map(|(due, n)| (due, id(n))).collect();
     assert_eq!(load(&bench.ledger, GROUP, TERM, &rows), Some(true));
     bench.meta.armed_ms = 5_000;
@@ -262,7 +266,7 @@ fn what_lies_in_a_slot_fires_where_that_is_owned() {
 
 #[test]
 fn a_full_wheel_ends_the_window_and_tells_of_room() {
-    let mut bench = Bench::new(FiringSettings { timers_max: 1_000, ..FiringSettings::default() }, 0);
+    let mut bench = Bench::new(DispatchSettings { timers_max: 1_000, ..DispatchSettings::default() }, 0);
     let rows: Vec<_> = (0..1_000).map(|n| (20_000 + n, id(n))).collect();
     assert_eq!(load(&bench.ledger, GROUP, TERM, &rows), Some(false));
     assert!(!bench.ledger.has_room(GROUP, TERM));
@@ -279,7 +283,7 @@ fn a_full_wheel_ends_the_window_and_tells_of_room() {
 /// What comes by itself takes room, too: the last give way, and are read again.
 #[test]
 fn the_window_moves_in_when_too_much_is_new() {
-    let mut bench = Bench::new(FiringSettings { timers_max: 1_000, ..FiringSettings::default() }, 0);
+    let mut bench = Bench::new(DispatchSettings { timers_max: 1_000, ..DispatchSettings::default() }, 0);
     assert_eq!(load(&bench.ledger, GROUP, TERM, &[(500_000, id(1))]), Some(true));
     let mut moved_in = tokio_test_poll(async { bench.news.moved_in.notified().await });
     (0..1_000).for_each(|n| bench.schedule(10 + n, 2_000 + n));
@@ -307,7 +311,7 @@ fn the_window_moves_in_when_too_much_is_new() {
 }
 
 /// Rows of the timeline as they are read, up to the last of them.
-fn load(ledger: &Ledger, group: GroupId, term: u64, rows: &[(InstantMs, TaskId)]) -> Option<bool> {
+fn load(ledger: &LeaderState, group: GroupId, term: u64, rows: &[(InstantMs, TaskId)]) -> Option<bool> {
     let upto = rows.last().map_or((0, None), |(due_ms, id)| (*due_ms, Some(*id)));
     ledger.widen(group, term, upto)?;
     let rows: Vec<_> = rows.iter().map(|(due_ms, id)| (*due_ms, (*id).into())).collect();
@@ -325,7 +329,7 @@ fn tokio_test_poll(future: impl Future<Output = ()>) -> impl FnMut() -> bool {
 
 #[test]
 fn a_burst_gives_way_to_another_client_until_it_must_hurry() {
-    let mut bench = Bench::new(FiringSettings { burst_rate: 10_000, ..FiringSettings::default() }, 0);
+    let mut bench = Bench::new(DispatchSettings { burst_rate: 10_000, ..DispatchSettings::default() }, 0);
     bench.arm(10_000);
     let scheduled = |n, due_ms, client| Effect::Scheduled { id: id(n), due_ms, client: ClientNumber(client) };
     bench.applied(&(0..1_000).map(|n| scheduled(n, 2_000, 1)).collect::<Vec<_>>());
@@ -333,13 +337,13 @@ fn a_burst_gives_way_to_another_client_until_it_must_hurry() {
     assert_eq!(bench.at(1_900), [5_000]);
     assert_eq!(bench.at(2_000), (0..40).collect::<Vec<_>>(), "what was saved up in four milliseconds");
     assert_eq!(bench.at(2_001), [40, 5_001, 41, 42, 43, 44, 45, 46, 47, 48, 49]);
-    bench.ledger.hurry(GROUP, TERM, super::lines::Timer::new(id(49), ClientNumber(1)));
+    bench.ledger.hurry(GROUP, TERM, crate::fair_queue::Timer::new(id(49), ClientNumber(1)));
     assert_eq!(bench.at(2_002), (50..1_000).collect::<Vec<_>>());
 }
 
 #[test]
 fn no_more_are_out_than_allowed() {
-    let mut bench = Bench::new(FiringSettings { in_flight_max: 10, ..FiringSettings::default() }, 0);
+    let mut bench = Bench::new(DispatchSettings { in_flight_max: 10, ..DispatchSettings::default() }, 0);
     bench.arm(10_000);
     for n in 0..25 {
         bench.schedule(n, 1_100 + n);
@@ -505,7 +509,7 @@ async fn a_hand_over_names_what_is_out_again_if_refused_and_tells_of_it_before_t
 
 #[test]
 fn a_time_that_was_set_back_leaves_no_doubt_of_what_is_new() {
-    let mut bench = Bench::new(FiringSettings::default(), 5_000);
+    let mut bench = Bench::new(DispatchSettings::default(), 5_000);
     bench.store_task(1, 4_000);
     assert_eq!(bench.ledger.hold(GROUP, TERM, id(1)), Claim::MayBeOut { occurrence: 0, attempt: 1 });
     bench.meta.armed_ms = 2_000;
@@ -518,7 +522,7 @@ fn a_time_that_was_set_back_leaves_no_doubt_of_what_is_new() {
 fn a_wheel_catches_up_with_the_time_before_anything_is_due() {
     const NOW_MS: InstantMs = 1_800_000_000_000;
     const TIMERS: u64 = 50_000;
-    let mut bench = Bench::new(FiringSettings::default(), 0);
+    let mut bench = Bench::new(DispatchSettings::default(), 0);
     bench.ledger.widen(GROUP, TERM, (NOW_MS + 1_800_000, None)).unwrap();
     assert_eq!(bench.at(NOW_MS), NOTHING);
     bench.meta.now_ms = NOW_MS;
@@ -541,7 +545,7 @@ fn a_wheel_catches_up_with_the_time_before_anything_is_due() {
 /// may be out.
 #[test]
 fn what_is_overdue_waits_for_the_watermark() {
-    let mut bench = Bench::new(FiringSettings::default(), 400);
+    let mut bench = Bench::new(DispatchSettings::default(), 400);
     assert_eq!(load(&bench.ledger, GROUP, TERM, &[(300, id(1)), (500, id(2)), (1_000, id(3))]), Some(true));
     assert_eq!(bench.at(1_000), [1]);
     assert_eq!(bench.arms(), 1);
@@ -553,7 +557,7 @@ fn what_is_overdue_waits_for_the_watermark() {
 
 #[test]
 fn a_pause_does_not_hide_what_an_earlier_leader_had_armed() {
-    let bench = Bench::new(FiringSettings::default(), 1_500);
+    let bench = Bench::new(DispatchSettings::default(), 1_500);
     for (n, out_due_ms) in [(1, Some(1_500)), (2, Some(1_501)), (3, None)] {
         bench.store_task(n, out_due_ms.unwrap_or(1_200));
         let paused =
@@ -669,7 +673,7 @@ fn a_stale_row_puts_the_task_back_to_where_it_stands() {
 /// Two shards and little room: each has its share, and is told of room by its own timers.
 #[test]
 fn each_shard_has_its_share_of_the_timers() {
-    let bench = Bench::new(FiringSettings { timers_max: 1_000, ..FiringSettings::default() }, 0);
+    let bench = Bench::new(DispatchSettings { timers_max: 1_000, ..DispatchSettings::default() }, 0);
     let other = GroupId(2);
     let (_dues, _room) = bench.ledger.lead(other, TERM).unwrap();
     bench.ledger.widen(other, TERM, (1_000_000, None)).unwrap();
@@ -683,7 +687,7 @@ fn each_shard_has_its_share_of_the_timers() {
 
 #[test]
 fn a_task_an_earlier_leader_had_armed_may_be_out() {
-    let mut bench = Bench::new(FiringSettings::default(), 1_500);
+    let mut bench = Bench::new(DispatchSettings::default(), 1_500);
     bench.store_task(1, 1_500);
     bench.store_task(2, 1_501);
     load(&bench.ledger, GROUP, TERM, &[(1_500, id(1)), (1_501, id(2))]);
@@ -764,7 +768,7 @@ fn what_is_out_stays_known_while_leading_is_suspended() {
 /// It may last for hours, when the others of one shard are away.
 #[test]
 fn a_suspended_shard_takes_no_room_from_others() {
-    let mut bench = Bench::new(FiringSettings { in_flight_max: 10, ..FiringSettings::default() }, 0);
+    let mut bench = Bench::new(DispatchSettings { in_flight_max: 10, ..DispatchSettings::default() }, 0);
     let other = GroupId(2);
     let (mut dues, _room) = bench.ledger.lead(other, TERM).unwrap();
     bench.ledger.widen(other, TERM, (1_000_000, None)).unwrap();
@@ -797,7 +801,7 @@ fn a_suspended_shard_takes_no_room_from_others() {
 
 #[test]
 fn claims_stay_true_while_leading_is_suspended() {
-    let mut bench = Bench::new(FiringSettings::default(), 1_050);
+    let mut bench = Bench::new(DispatchSettings::default(), 1_050);
     bench.arm(10_000);
     for n in 1..=4 {
         bench.store_task(n, 1_100);
@@ -909,8 +913,8 @@ fn feeding_from_several_threads_while_the_clock_runs() {
     let temp = tempfile::tempdir().unwrap();
     let store = Store::open(&temp.path().join("db")).unwrap();
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let settings = FiringSettings { in_flight_max: 1 << 20, ..FiringSettings::default() };
-    let ledger = Ledger::new(store, clock.clone(), settings, 1);
+    let settings = DispatchSettings { in_flight_max: 1 << 20, ..DispatchSettings::default() };
+    let ledger = LeaderState::new(store, clock.clone(), settings, 1);
     let (mut dues, _room) = ledger.lead(GROUP, TERM).unwrap();
     ledger.widen(GROUP, TERM, (InstantMs::MAX, None)).unwrap();
     let armed = Arc::new(AtomicU64::new(0));
@@ -998,9 +1002,9 @@ fn shards_side_by_side_miss_no_turn() {
     let temp = tempfile::tempdir().unwrap();
     let store = Store::open(&temp.path().join("db")).unwrap();
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let settings = FiringSettings { in_flight_max: 3, ..FiringSettings::default() };
+    let settings = DispatchSettings { in_flight_max: 3, ..DispatchSettings::default() };
     own_all(&store, (1..=SHARDS).map(GroupId));
-    let ledger = Ledger::new(store, clock.clone(), settings, SHARDS);
+    let ledger = LeaderState::new(store, clock.clone(), settings, SHARDS);
     let driver = Driver::on_a_thread(ledger.clone(), |_, _, _| panic!("all of it is armed"), ());
     let shards: Vec<_> = (1..=SHARDS)
         .map(|shard| {
@@ -1044,9 +1048,9 @@ fn shards_side_by_side_miss_no_turn() {
 fn shards_side_by_side_get_as_many_turns() {
     const LED: [GroupId; 2] = [GroupId(5), GroupId(6)];
     let store = MemoryDisk::default().open();
-    let settings = FiringSettings { in_flight_max: 1, ..FiringSettings::default() };
+    let settings = DispatchSettings { in_flight_max: 1, ..DispatchSettings::default() };
     own_all(&store, LED);
-    let ledger = Ledger::new(store, Arc::new(ManualClock::at_ms(10_000)), settings, 64);
+    let ledger = LeaderState::new(store, Arc::new(ManualClock::at_ms(10_000)), settings, 64);
     let meta = ShardMetaRow { armed_ms: InstantMs::MAX, ..ShardMetaRow::default() };
     let mut handed = LED.map(|group| {
         let (dues, _) = ledger.lead(group, TERM).unwrap();

@@ -4,22 +4,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use boomerang_base::clock::{Clock, SystemClock};
+use boomerang_base::metrics::Metrics;
+use boomerang_callback::guard::Guard;
+use boomerang_callback::{CallbackSettings, Callbacks};
+use boomerang_raft::test_util::{GROUP, NEVER, SingleReplica};
+use boomerang_shard::{Claim, Settle};
+use boomerang_task::{GroupId, NamespaceId, Reach, Slot, TaskId};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
-use super::{Firing, FiringSettings, Ledger, NextLeader};
-use crate::callback::guard::Guard;
-use crate::callback::{CallbackSettings, Callbacks};
-use crate::clock::{Clock, SystemClock};
-use crate::metrics::Metrics;
 use crate::propose::slots::SlotOwners;
 use crate::propose::{self, Ask, DiskState, Dispatches, Proposer};
-use crate::raft::alone::{Alone, GROUP, NEVER};
-use crate::shard::{Claim, Settle};
-use crate::task::{GroupId, NamespaceId, Reach, Slot, TaskId};
+use crate::{Dispatch, DispatchSettings, LeaderState, NextLeader};
 
 /// Nobody leads after this node.
 struct Nobody;
@@ -73,10 +73,10 @@ struct Node {
     of_driver: Arc<Faulty>,
     /// And whoever reads the timeline ahead.
     of_follower: Arc<Faulty>,
-    ledger: Arc<Ledger>,
+    ledger: Arc<LeaderState>,
     proposer: Proposer,
-    firing: Firing,
-    alone: Alone,
+    firing: Dispatch,
+    alone: SingleReplica,
     _disk: watch::Sender<DiskState>,
 }
 
@@ -84,10 +84,11 @@ impl Node {
     async fn start() -> Self {
         let (of_driver, of_follower) = (Faulty::new(), Faulty::new());
         // Read again every second.
-        let settings = FiringSettings { window_ms: 1, ..FiringSettings::default() };
+        let settings = DispatchSettings { window_ms: 1, ..DispatchSettings::default() };
         let mut ledger = None;
-        let alone =
-            Alone::start(|store| ledger.insert(Ledger::new(store.clone(), of_driver.clone(), settings, 1)).clone());
+        let alone = SingleReplica::start(|store| {
+            ledger.insert(LeaderState::new(store.clone(), of_driver.clone(), settings, 1)).clone()
+        });
         let alone = alone.await;
         let ledger = ledger.expect("it was made for the groups");
         let (groups, store) = (alone.groups.clone(), alone.store());
@@ -101,7 +102,7 @@ impl Node {
             slots: SlotOwners::new(store.clone(), 1).unwrap(),
             history_each: u64::MAX,
         });
-        let firing = Firing::start(super::FiringParts {
+        let firing = Dispatch::start(crate::DispatchParts {
             ledger: ledger.clone(),
             clock: of_follower.clone(),
             store,

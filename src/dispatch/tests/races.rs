@@ -1,7 +1,7 @@
 //! The ledger, the state machine and those between them, interleaved at random: whatever was answered stays true.
 //!
-//! Real, on a store in memory that checks what is written once: the ledger, the maker of entries, `shard::apply`, the
-//! steps of the dispatcher ([`steps`](super::steps)) and of whoever reads the timeline ahead ([`Reading`]), and the
+//! Real, on a store in memory that checks what is written once: the ledger, the maker of entries, `boomerang_shard::apply`, the
+//! steps of the dispatcher ([`steps`](crate::steps)) and of whoever reads the timeline ahead ([`Reading`]), and the
 //! destinations with their places, lines and breakers ([`Callbacks`]). Anything can come between any two steps: a command
 //! is held, then applied, then answered; an id is handed over, then looked up, read, judged and begun.
 //!
@@ -20,6 +20,26 @@ use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::clock::{Clock, ManualClock};
+use boomerang_base::metrics::Metrics;
+use boomerang_callback::{CallbackSettings, Callbacks, Carrier, Ticket};
+use boomerang_faults::Fault;
+use boomerang_raft::Observer;
+use boomerang_schema::codec;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::{Overlay, Write};
+use boomerang_schema::rows::{CursorRow, NEVER, Role, Schedule, ScheduleRow, ShardMetaRow, TaskRow};
+use boomerang_shard::{
+    Batch, Cancel, CatchUp, Change, Claim, Detach, Edit, Look, NewSchedule, Pause, Reply, Request, Settle, Trigger,
+};
+use boomerang_store::Store;
+use boomerang_store::memory::MemoryDisk;
+use boomerang_task::locks::Mutex;
+use boomerang_task::{
+    Callback, ClientNumber, DedupHash, Delivery, Due, Failure, FailureClass, Fence, GroupId, InstantMs, Missed,
+    NamespaceId, Owner, Policy, Protocol, Reach, Recurrence, Retry, Slot, TaskId,
+};
 use boomerang_testkit::seed;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
@@ -28,36 +48,15 @@ use rand::{RngExt, SeedableRng};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 
-use super::dispatch::{MESSAGES_AT_ONCE, attempt};
-use super::ledger::{Handed, Ledger, Turn};
-use super::lines::Timer;
-use super::steps::{Departure, Dispatcher, Done, Means, Move, Ready, Work};
-use super::window::{Loaded, Reading};
-use super::{FiringSettings, forget};
-use crate::callback::{CallbackSettings, Callbacks, Carrier, Ticket};
-use crate::clock::{Clock, ManualClock};
-use crate::metrics::Metrics;
-use crate::propose::maker::{Asked, Maker};
+use crate::dispatcher::{MESSAGES_AT_ONCE, attempt};
+use crate::fair_queue::Timer;
+use crate::leader_state::{Handed, LeaderState, Turn};
+use crate::propose::batch_builder::{Asked, BatchBuilder};
 use crate::propose::slots::SlotOwners;
 use crate::propose::{self, Dispatches, Refused};
-use crate::raft::Observer;
-use crate::sabotage::{self, Fault};
-use crate::shard::{
-    self, Batch, Cancel, CatchUp, Change, Claim, Detach, Edit, Look, NewSchedule, Pause, Reply, Request, Settle,
-    Trigger,
-};
-use crate::store::Store;
-use crate::store::codec;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::memory::MemoryDisk;
-use crate::store::overlay::{Overlay, Write};
-use crate::store::rows::{CursorRow, NEVER, Role, Schedule, ScheduleRow, ShardMetaRow, TaskRow};
-use crate::task::locks::Mutex;
-use crate::task::{
-    Callback, ClientNumber, DedupHash, Delivery, Due, Failure, FailureClass, Fence, GroupId, InstantMs, Missed,
-    NamespaceId, Owner, Policy, Protocol, Reach, Recurrence, Retry, Slot, TaskId,
-};
+use crate::steps::{Departure, Dispatcher, Done, Means, Move, Ready, Work};
+use crate::window::{Loaded, Reading};
+use crate::{DispatchSettings, retention};
 
 const SCHEDULES: u64 = 2_000;
 const STEPS: usize = 400;
@@ -102,7 +101,7 @@ struct Entry {
     /// Who has to be told that it was of no use.
     moves: Vec<Option<TaskId>>,
     /// With those who wait for it, until they have heard of it.
-    made: Option<propose::maker::Entry>,
+    made: Option<propose::batch_builder::Entry>,
     replies: Option<Vec<Reply>>,
     /// Nobody waits for it any more; it is applied all the same.
     timed_out: bool,
@@ -237,8 +236,8 @@ struct World<'r> {
     /// Of the destinations' timers; its time goes with the clock.
     runtime: &'r Runtime,
     clock: Arc<ManualClock>,
-    settings: FiringSettings,
-    ledger: Arc<Ledger>,
+    settings: DispatchSettings,
+    ledger: Arc<LeaderState>,
     callbacks: Callbacks,
     receivers: Arc<Receivers>,
     /// Which receivers cannot be reached.
@@ -248,7 +247,7 @@ struct World<'r> {
     term: u64,
     /// This node has won `term`, and has a lease. What is asked is proposed from then on.
     won: bool,
-    maker: Maker,
+    maker: BatchBuilder,
     leads: Option<Leads>,
     lease: Lease,
     /// The last term in which the ledger led, and whether it has begun in it more than once: then it has forgotten what was
@@ -283,10 +282,11 @@ impl<'r> World<'r> {
     fn new(mut rng: StdRng, runtime: &'r Runtime) -> Self {
         let (group, store) = (GroupId(1), MemoryDisk::default().open());
         let clock = Arc::new(ManualClock::at_ms(1_000));
-        let timers_max = [FiringSettings::default().timers_max, 4][rng.random_range(0..2)];
-        let in_flight_max = [FiringSettings::default().in_flight_max, 2][rng.random_range(0..2)];
-        let settings = FiringSettings { window_ms: WINDOW_MS, timers_max, in_flight_max, ..FiringSettings::default() };
-        let ledger = Ledger::new(store.clone(), clock.clone(), settings, group.0);
+        let timers_max = [DispatchSettings::default().timers_max, 4][rng.random_range(0..2)];
+        let in_flight_max = [DispatchSettings::default().in_flight_max, 2][rng.random_range(0..2)];
+        let settings =
+            DispatchSettings { window_ms: WINDOW_MS, timers_max, in_flight_max, ..DispatchSettings::default() };
+        let ledger = LeaderState::new(store.clone(), clock.clone(), settings, group.0);
         let receivers = Arc::new(Receivers(Mutex::new(Ok(()))));
         let callbacks = callbacks(&receivers, &ledger, &mut rng);
         let maker = maker(group, &store, &clock, &ledger, &mut rng);
@@ -420,7 +420,7 @@ impl<'r> World<'r> {
         let ask = match self.rng.random_range(0..12) {
             11 => Ask::Trigger(id),
             10 => {
-                let seen = forget::look_for_first(self.group, &self.store, 1).unwrap();
+                let seen = retention::look_for_first(self.group, &self.store, 1).unwrap();
                 let Some(look) = seen else { return };
                 Ask::Look(look)
             }
@@ -569,7 +569,7 @@ impl<'r> World<'r> {
             };
             let before = of.and_then(|id| standing(&overlay, self.group, id));
             let request = part.requests.first().cloned();
-            let mut applied = shard::apply(self.group, &mut overlay, &mut self.meta, part).unwrap();
+            let mut applied = boomerang_shard::apply(self.group, &mut overlay, &mut self.meta, part).unwrap();
             effects.append(&mut applied.effects);
             let after = of.and_then(|id| standing(&overlay, self.group, id));
             if let (Some(request), Some(reply)) = (request, applied.replies.first()) {
@@ -1108,7 +1108,7 @@ impl<'r> World<'r> {
         self.failing.clear();
         (self.reading, self.full) = (None, false);
         self.out.clear();
-        self.ledger = Ledger::new(self.store.clone(), self.clock.clone(), self.settings, self.group.0);
+        self.ledger = LeaderState::new(self.store.clone(), self.clock.clone(), self.settings, self.group.0);
         self.callbacks = callbacks(&self.receivers, &self.ledger, &mut self.rng);
         self.maker = maker(self.group, &self.store, &self.clock, &self.ledger, &mut self.rng);
         self.end_entries(false);
@@ -1168,7 +1168,7 @@ impl<'r> World<'r> {
     }
 }
 
-fn callbacks(receivers: &Arc<Receivers>, ledger: &Arc<Ledger>, rng: &mut StdRng) -> Callbacks {
+fn callbacks(receivers: &Arc<Receivers>, ledger: &Arc<LeaderState>, rng: &mut StdRng) -> Callbacks {
     let settings = CallbackSettings {
         // A receiver that has shown that it can has two attempts at a time.
         connections_max: 1,
@@ -1192,8 +1192,14 @@ fn callback(destination: usize) -> Callback {
     Callback::new(Protocol::Tcp, DESTINATIONS[destination]).unwrap()
 }
 
-fn maker(group: GroupId, store: &Store, clock: &Arc<ManualClock>, ledger: &Arc<Ledger>, rng: &mut StdRng) -> Maker {
-    Maker::new(
+fn maker(
+    group: GroupId,
+    store: &Store,
+    clock: &Arc<ManualClock>,
+    ledger: &Arc<LeaderState>,
+    rng: &mut StdRng,
+) -> BatchBuilder {
+    BatchBuilder::new(
         group,
         SlotOwners::new(store.clone(), 1).unwrap(),
         clock.clone(),
@@ -1221,7 +1227,7 @@ fn large(byte: u8) -> bytes::Bytes {
 fn standing(rows: &Overlay<'_>, group: GroupId, id: TaskId) -> Option<(TaskRow, CursorRow)> {
     let task: TaskRow = rows.get(&Key::task(group, id)).unwrap()?;
     let at = rows.get(&Key::cursor(group, id)).unwrap();
-    let at = at.unwrap_or_else(|| shard::first_cursor(&task));
+    let at = at.unwrap_or_else(|| boomerang_shard::first_cursor(&task));
     Some((task, at))
 }
 
@@ -1239,9 +1245,9 @@ fn schedule(rng: StdRng) -> Met {
 #[test]
 fn a_timeline_that_is_read_from_too_late_on_is_noticed() {
     let holds = |seed| {
-        sabotage::on_this_thread(&[Fault::ForgetEarlier]);
+        boomerang_faults::on_this_thread(&[Fault::ForgetEarlier]);
         let held = catch_unwind(|| schedule(StdRng::seed_from_u64(seed))).is_ok();
-        sabotage::on_this_thread(&[]);
+        boomerang_faults::on_this_thread(&[]);
         held
     };
     assert!(!(0..4_000).all(holds), "4000 schedules, and nothing was lost");

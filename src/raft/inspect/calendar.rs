@@ -1,9 +1,9 @@
 //! The rows of the calendar, for people.
 
-use crate::store::StoreError;
-use crate::store::calendar_keys::CalendarKey;
-use crate::store::codec::decode;
-use crate::store::timetable_rows::{CalendarRow, DatesRow, MovedRow, ReviewRow, ZoneRow};
+use boomerang_schema::StoreError;
+use boomerang_schema::codec::decode;
+use boomerang_schema::keys::calendar::CalendarKey;
+use boomerang_schema::rows::schedules::{CalendarRow, DatesRow, MovedRow, ReviewRow, ZoneRow};
 
 pub(super) fn kind(key: &CalendarKey) -> &'static str {
     match key {

@@ -3,23 +3,24 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use boomerang_store::Store;
+use boomerang_store::data_dir::{DataDirError, Identity, check_not_in_use, database_in};
+
 use super::InspectError;
-use crate::store::Store;
-use crate::store::folder::{FolderError, Identity, check_not_in_use, database_in};
 
 /// A data folder as it was when it was opened. Nothing in it is changed, and what a node does to it later is not seen.
-pub struct StoppedFolder {
+pub struct OfflineDataDir {
     pub path: PathBuf,
     pub identity: Identity,
     pub store: Store,
 }
 
-impl StoppedFolder {
+impl OfflineDataDir {
     pub fn open(path: &Path) -> Result<Self, InspectError> {
         let identity = match Identity::read(path) {
             Ok(Some(identity)) => identity,
             Ok(None) => return Err(not_a_data_folder(path)),
-            Err(FolderError::Older { path, found }) => return Err(InspectError::Older { path, found }),
+            Err(DataDirError::Older { path, found }) => return Err(InspectError::Older { path, found }),
             Err(error) => return Err(error.into()),
         };
         check_stopped(path)?;
@@ -36,7 +37,7 @@ impl StoppedFolder {
 
 fn check_stopped(path: &Path) -> Result<(), InspectError> {
     check_not_in_use(path).map_err(|error| match error {
-        FolderError::Locked { path, holder } => InspectError::Running { path, holder },
+        DataDirError::Locked { path, holder } => InspectError::Running { path, holder },
         error => error.into(),
     })
 }

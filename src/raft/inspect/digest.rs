@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::RecvError;
 use std::thread::JoinHandle;
 
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::Applied;
+use boomerang_schema::{StoreError, codec};
+use boomerang_store::Store;
+use boomerang_store::engine::Family;
+use boomerang_task::GroupId;
+use boomerang_task::locks::Mutex;
 use data_encoding::HEXLOWER;
 use sha2::{Digest as _, Sha256};
-
-use crate::store::engine::Family;
-use crate::store::keys::Key;
-use crate::store::rows::Applied;
-use crate::store::{Store, StoreError, codec};
-use crate::task::GroupId;
-use crate::task::locks::Mutex;
 
 /// What a group holds, in short. Two replicas that have applied the same entries have equal digests, whatever they
 /// have flushed, replayed or taken in as a snapshot on the way.
@@ -143,10 +143,11 @@ impl Digester {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{GROUP, fill, id, put};
+    use boomerang_schema::rows::{ShardMetaRow, TimelineRow};
+    use boomerang_task::NamespaceId;
+
     use super::*;
-    use crate::store::rows::{ShardMetaRow, TimelineRow};
-    use crate::task::NamespaceId;
+    use crate::inspect::tests::{GROUP, fill, id, put};
 
     #[test]
     fn a_digest_sees_every_byte_of_its_group_and_no_other() {
@@ -168,7 +169,7 @@ mod tests {
                 attempt: 3,
                 recurring: false,
                 namespace: NamespaceId::DEFAULT,
-                client: crate::task::ClientNumber::default(),
+                client: boomerang_task::ClientNumber::default(),
             },
         );
         assert_ne!(digest(&store, GROUP).unwrap().hash, before.hash);

@@ -2,16 +2,15 @@
 
 use std::fmt::Debug;
 
-use data_encoding::HEXLOWER;
-
-use crate::store::StoreError;
-use crate::store::codec::{Stored, decode};
-use crate::store::work_keys::WorkKey;
-use crate::store::work_rows::{
+use boomerang_schema::StoreError;
+use boomerang_schema::codec::{Stored, decode};
+use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::rows::jobs::{
     CensusRow, EndedRow, HolderRow, JobRow, LaneRow, OutputRow, PartitionRow, PointerCheckRow, PointerRow, QueueRow,
     RunRow, WorkRow, WorkerRow,
 };
-use crate::task::Partition;
+use boomerang_task::Partition;
+use data_encoding::HEXLOWER;
 
 /// The kind of a row, as it is counted and named.
 pub(super) fn kind(key: &WorkKey) -> &'static str {

@@ -8,30 +8,25 @@
 //!   task; [`inspect`] puts them together as `boomerang inspect`
 
 mod calendar;
+mod data_dir;
 pub mod digest;
-mod folder;
-#[cfg(test)]
-mod frozen;
+mod jobs;
 pub mod rows;
-mod runs;
 mod summary;
 mod task;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod timetable_samples;
-mod work;
+mod workflows;
 
 use std::io::{self, Write};
 use std::path::PathBuf;
 
+use boomerang_schema::StoreError;
+use boomerang_store::data_dir::DataDirError;
+use boomerang_task::{GroupId, SHARDS_MAX, TaskId};
+use data_dir::OfflineDataDir;
 pub use digest::{Digest, DigestThreads, digest};
 pub use rows::dump;
-
-use crate::store::StoreError;
-use crate::store::folder::FolderError;
-use crate::task::{GroupId, SHARDS_MAX, TaskId};
-use folder::StoppedFolder;
 use rows::{Line, each_line};
 use summary::Summary;
 
@@ -82,7 +77,7 @@ pub enum InspectError {
     )]
     Older { path: String, found: u32 },
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Folder(#[from] DataDirError),
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("there is nothing of group {group} in {path}; it holds {held}")]
@@ -97,7 +92,7 @@ pub enum InspectError {
 
 /// Shows to `out` what is asked for. An error after all was shown says that some of it is damaged.
 pub fn inspect(asked: &Asked, out: &mut dyn Write) -> Result<(), InspectError> {
-    let folder = StoppedFolder::open(&asked.data_dir)?;
+    let folder = OfflineDataDir::open(&asked.data_dir)?;
     let shown = match asked.task {
         Some(id) => task::show(&folder, id, &mut Lines { out, json: asked.json, damaged: 0 }),
         None if asked.rows => show_rows(&folder, asked.group, &mut Lines { out, json: asked.json, damaged: 0 }),
@@ -110,7 +105,7 @@ pub fn inspect(asked: &Asked, out: &mut dyn Write) -> Result<(), InspectError> {
     }
 }
 
-fn show_summary(folder: &StoppedFolder, asked: &Asked, out: &mut dyn Write) -> Result<(), InspectError> {
+fn show_summary(folder: &OfflineDataDir, asked: &Asked, out: &mut dyn Write) -> Result<(), InspectError> {
     let summary = Summary::of(folder, asked.group)?;
     if asked.json {
         let json = serde_json::to_string(&summary).map_err(io::Error::other)?;
@@ -127,7 +122,7 @@ fn show_summary(folder: &StoppedFolder, asked: &Asked, out: &mut dyn Write) -> R
     }
 }
 
-fn show_rows(folder: &StoppedFolder, group: Option<GroupId>, lines: &mut Lines<'_>) -> Result<(), InspectError> {
+fn show_rows(folder: &OfflineDataDir, group: Option<GroupId>, lines: &mut Lines<'_>) -> Result<(), InspectError> {
     let mut some = false;
     each_line(&folder.store, group, |line| {
         some = true;

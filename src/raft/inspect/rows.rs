@@ -11,26 +11,27 @@
 use std::fmt::{self, Write as _};
 use std::io::{self, Write};
 
-use data_encoding::HEXLOWER;
-use openraft::entry::EntryPayload;
-use serde::ser::{Serialize, SerializeStruct, Serializer};
-
-use super::{calendar, runs, work};
-use crate::raft::state_machine::decode_membership;
-use crate::raft::types::{LogId, Membership, ReplicaId, StoredMembership, Vote, VoteRow, decode_entry, term_of};
-use crate::shard::Batch;
-use crate::store::codec::Stored;
-use crate::store::engine::Family;
-use crate::store::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
-use crate::store::logouts::LogoutsRow;
-use crate::store::rows::{
+use boomerang_schema::codec::Stored;
+use boomerang_schema::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
+use boomerang_schema::rows::logouts::LogoutsRow;
+use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkRow, ClientRow, CursorRow, DeadLetterRow, DedupRow, HistoryRow,
     HistoryUseRow, LabelUseRow, MovingRow, NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow,
     PolicyRow, QuotaRow, Role, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StandInsRow, TaskRow, TimelineRow,
     UsageRow,
 };
-use crate::store::{Store, StoreError, codec};
-use crate::task::{DedupHash, GroupId, Headers, NamespaceId, Owner, Policy, PolicyId, Quota, SlotMove, SlotSet};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::Batch;
+use boomerang_store::Store;
+use boomerang_store::engine::Family;
+use boomerang_task::{DedupHash, GroupId, Headers, NamespaceId, Owner, Policy, PolicyId, Quota, SlotMove, SlotSet};
+use data_encoding::HEXLOWER;
+use openraft::entry::EntryPayload;
+use serde::ser::{Serialize, SerializeStruct, Serializer};
+
+use super::{calendar, jobs, workflows};
+use crate::state_machine::decode_membership;
+use crate::types::{LogId, Membership, ReplicaId, StoredMembership, Vote, VoteRow, decode_entry, term_of};
 
 /// What is shown of a payload; it may be half a megabyte.
 const PAYLOAD_BYTES_SHOWN: usize = 32;
@@ -211,8 +212,8 @@ pub fn decode_state(key: &Parsed, value: &[u8]) -> Result<StateRow, StoreError> 
         Parsed::Usage(_) => StateRow::Usage(read(value)?),
         Parsed::HistoryUse(_) => StateRow::HistoryUse(read(value)?),
         Parsed::Quota(_) => StateRow::Quota(read(value)?),
-        Parsed::Run(key) => StateRow::Work(runs::shown(key, value)?),
-        Parsed::Work(key) => StateRow::Work(work::shown(key, value)?),
+        Parsed::Run(key) => StateRow::Work(workflows::shown(key, value)?),
+        Parsed::Work(key) => StateRow::Work(jobs::shown(key, value)?),
         Parsed::Bulk(_) => StateRow::Bulk(read(value)?),
         Parsed::LabelUse(..) => StateRow::LabelUse(read(value)?),
         // Written at every start, and empty.
@@ -254,8 +255,8 @@ pub fn kind(key: &Parsed) -> &'static str {
         Parsed::Usage(_) => "usage",
         Parsed::HistoryUse(_) => "history-use",
         Parsed::Quota(_) => "quota",
-        Parsed::Run(key) => runs::kind(key),
-        Parsed::Work(key) => work::kind(key),
+        Parsed::Run(key) => workflows::kind(key),
+        Parsed::Work(key) => jobs::kind(key),
         Parsed::Bulk(_) => "bulk-changes",
         Parsed::ByLabel(..) => "by-label",
         Parsed::LabelUse(..) => "label-use",
@@ -286,8 +287,8 @@ fn state_name(key: &Parsed) -> String {
         Parsed::Payload(PayloadId { task, version }) | Parsed::PayloadUses(PayloadId { task, version }) => {
             format!("{kind} {task} version={version}")
         }
-        Parsed::Run(key) => format!("{kind} {}", runs::name(key)),
-        Parsed::Work(key) => format!("{kind} {}", work::name(key)),
+        Parsed::Run(key) => format!("{kind} {}", workflows::name(key)),
+        Parsed::Work(key) => format!("{kind} {}", jobs::name(key)),
         Parsed::Usage(of) | Parsed::HistoryUse(of) | Parsed::Quota(of) | Parsed::Bulk(of) => {
             format!("{kind} {}", owner(*of))
         }
@@ -686,12 +687,13 @@ fn bytes(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{GROUP, fill};
-    use super::*;
-    use crate::raft::types::{LogEntry, encode_entry, log_id};
-    use crate::store::LogWrite;
-    use crate::store::overlay::Write as StateWrite;
+    use boomerang_schema::overlay::Write as StateWrite;
+    use boomerang_store::LogWrite;
     use openraft::entry::Entry;
+
+    use super::*;
+    use crate::inspect::tests::{GROUP, fill};
+    use crate::types::{LogEntry, encode_entry, log_id};
 
     fn lines(store: &Store) -> Vec<String> {
         let mut out = Vec::new();

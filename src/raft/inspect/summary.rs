@@ -3,20 +3,21 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
+use boomerang_schema::rows::Applied;
+use boomerang_store::engine::Family;
+use boomerang_task::when::format_instant;
+use boomerang_task::{GroupId, InstantMs, SHARDS_MAX};
 use data_encoding::HEXLOWER;
 use serde::Serialize;
 
 use super::InspectError;
+use super::data_dir::OfflineDataDir;
 use super::digest::Digester;
-use super::folder::StoppedFolder;
 use super::rows::{Line, LogRow, StateRow, decode_log, decode_state, kind};
-use crate::raft::types::{LogId, Membership, ReplicaId};
-use crate::store::StoreError;
-use crate::store::engine::Family;
-use crate::store::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
-use crate::store::rows::Applied;
-use crate::task::when::format_instant;
-use crate::task::{GroupId, InstantMs, SHARDS_MAX};
+use crate::state_machine::to_row;
+use crate::types::{LogId, Membership, ReplicaId};
 
 /// Damage beyond this is counted and not named: where it is everywhere, that is what has to be said.
 const DAMAGE_NAMED_MAX: usize = 20;
@@ -240,9 +241,9 @@ impl Reader {
                 if to_apply(id) {
                     summary.next_membership = Some(MembershipSummary::of(Some(id), &membership));
                 }
-                summary.log.last = Some(id.into());
+                summary.log.last = Some(to_row(id));
             }
-            Ok(LogRow::Blank(id) | LogRow::Command(id, ..)) => summary.log.last = Some(id.into()),
+            Ok(LogRow::Blank(id) | LogRow::Command(id, ..)) => summary.log.last = Some(to_row(id)),
             Err(_) => self.damaged_row(Family::Log, key, value),
         }
     }
@@ -283,7 +284,7 @@ impl Reader {
 
 impl Summary {
     /// Reads all there is, or all there is of one group.
-    pub fn of(folder: &StoppedFolder, group: Option<GroupId>) -> Result<Self, InspectError> {
+    pub fn of(folder: &OfflineDataDir, group: Option<GroupId>) -> Result<Self, InspectError> {
         let mut reader = Reader::default();
         let range = group.map(Key::group_range);
         let (from, until) = range.map_or((Key::first(), None), |(from, until)| (from, Some(until)));
@@ -482,7 +483,7 @@ fn entries(count: u64) -> String {
 }
 
 /// Says which groups there are instead.
-pub(super) fn no_group(folder: &StoppedFolder, group: GroupId) -> Result<InspectError, StoreError> {
+pub(super) fn no_group(folder: &OfflineDataDir, group: GroupId) -> Result<InspectError, StoreError> {
     let mut held = Vec::new();
     for family in [Family::State, Family::Log] {
         // From group to group, without reading what is between.

@@ -1,18 +1,19 @@
 //! What there is of one task: its rows, and the log entries that name it.
 
-use super::folder::StoppedFolder;
+use boomerang_schema::keys::{Key, Parsed, parse_log, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{Applied, Payload, Role, SlotsRow, StandInsRow};
+use boomerang_shard::Request;
+use boomerang_store::engine::Family;
+use boomerang_task::{Slots, TaskId};
+
+use super::data_dir::OfflineDataDir;
 use super::rows::{Line, LogRow, StateRow, decode_log, decode_state};
 use super::{InspectError, Lines};
-use crate::raft::types::term_of;
-use crate::shard::Request;
-use crate::store::engine::Family;
-use crate::store::keys::{Key, Parsed, parse_log, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::{Applied, Payload, Role, SlotsRow, StandInsRow};
-use crate::task::{Slots, TaskId};
+use crate::types::term_of;
 
 /// All rows of its group are read: what is looked for may be missing in an index.
-pub(super) fn show(folder: &StoppedFolder, id: TaskId, lines: &mut Lines<'_>) -> Result<(), InspectError> {
+pub(super) fn show(folder: &OfflineDataDir, id: TaskId, lines: &mut Lines<'_>) -> Result<(), InspectError> {
     let began = Slots::even(folder.identity.shards);
     let stored: Option<SlotsRow> = get_row(&folder.store, &Key::slots())?;
     let group = stored.map_or(Ok(began), |row| row.slots())?.group_of(id.slot());
@@ -79,7 +80,7 @@ pub(super) fn show(folder: &StoppedFolder, id: TaskId, lines: &mut Lines<'_>) ->
 }
 
 /// A row that the task names.
-fn write_named(folder: &StoppedFolder, key: Key, lines: &mut Lines<'_>) -> Result<(), InspectError> {
+fn write_named(folder: &OfflineDataDir, key: Key, lines: &mut Lines<'_>) -> Result<(), InspectError> {
     match folder.store.get_state(&key)? {
         Some(value) => lines.write(&Line::of(Family::State, key.as_ref(), &value)),
         None => {

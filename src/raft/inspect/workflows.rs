@@ -2,15 +2,14 @@
 
 use std::fmt::Debug;
 
-use data_encoding::HEXLOWER;
-
-use crate::store::StoreError;
-use crate::store::codec::{Stored, decode};
-use crate::store::run_keys::{Part, RunKey};
-use crate::store::run_rows::{
+use boomerang_schema::StoreError;
+use boomerang_schema::codec::{Stored, decode};
+use boomerang_schema::keys::workflows::{Part, RunKey};
+use boomerang_schema::rows::workflows::{
     AgendaRow, CatalogRow, GateRow, HeadRow, ItemsRow, PlanRow, RunHistoryRow, RunHolderRow, RunRow, RunSpec, StepRow,
     ValueRow, VersionRow, WorkflowRow,
 };
+use data_encoding::HEXLOWER;
 
 /// The kind of a row, as it is counted and named.
 pub(super) fn kind(key: &RunKey) -> &'static str {

@@ -5,22 +5,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use openraft::entry::{Entry, EntryPayload};
-use rand::{RngExt, SeedableRng, rngs::StdRng};
-
-use crate::inspect::rows::Line;
-use crate::raft::types::{Command, LogEntry, Member, Membership, log_id};
-use crate::shard::{self, Batch, Cancel, Claim, Register, Request, Settle};
-use crate::store::codec;
-use crate::store::engine::Family;
-use crate::store::keys::Key;
-use crate::store::overlay::{MemoryRows, Overlay};
-use crate::store::rows::{Applied, ShardMetaRow};
-use crate::store::{Row, Store};
-use crate::task::{
+use boomerang_schema::codec;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::{MemoryRows, Overlay};
+use boomerang_schema::rows::{Applied, ShardMetaRow};
+use boomerang_shard::{Batch, Cancel, Claim, Register, Request, Settle};
+use boomerang_store::engine::Family;
+use boomerang_store::{Row, Store};
+use boomerang_task::{
     Backoff, Callback, ClientId, Failure, FailureClass, GroupId, Outcome, Owner, Policy, Protocol, Reach, Recurrence,
     Retry, Slot, Tags, TaskId,
 };
+use openraft::entry::{Entry, EntryPayload};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::inspect::rows::Line;
+use crate::types::{Command, LogEntry, Member, Membership, log_id};
 
 pub const TERM: u64 = 1;
 
@@ -80,7 +81,10 @@ impl World {
                     Request::Cancel(Cancel { id, reach, claim: Claim::NotDispatched })
                 }
                 (2..=5, Some(id)) => {
-                    let at = shard::read_task(&self.rows, self.group, id).unwrap().expect("live tasks are there").1;
+                    let at = boomerang_shard::read_task(&self.rows, self.group, id)
+                        .unwrap()
+                        .expect("live tasks are there")
+                        .1;
                     let failed = rng.random_ratio(1, 2);
                     let outcome = if failed {
                         Outcome::Failed(Failure::new(FailureClass::Refused, "refused"))
@@ -112,7 +116,7 @@ impl World {
             batch.requests.push(request);
         }
         let mut overlay = Overlay::new(&self.rows);
-        shard::apply(self.group, &mut overlay, &mut self.meta, batch.clone()).expect("a map does not fail");
+        boomerang_shard::apply(self.group, &mut overlay, &mut self.meta, batch.clone()).expect("a map does not fail");
         let writes = overlay.into_writes();
         self.rows.store(writes);
         self.live.extend(batch.requests.iter().filter_map(|request| match request {

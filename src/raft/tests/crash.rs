@@ -9,20 +9,21 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use boomerang_schema::rows::Applied;
+use boomerang_store::Store;
+use boomerang_store::export::Staging;
+use boomerang_task::GroupId;
 use boomerang_testkit::seed;
 use futures::StreamExt;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine};
 use openraft::type_config::TypeConfigExt;
-use rand::{RngExt, SeedableRng, rngs::StdRng};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
-use super::bench::{Bench, append, apply, copy};
+use super::cluster::{TERM, World, rows_of};
+use super::fixture::{Bench, append, apply, copy};
 use super::log::whole_log;
-use super::world::{TERM, World, rows_of};
-use crate::raft::types::{TypeConfig, Vote, log_id};
-use crate::store::Store;
-use crate::store::export::Staging;
-use crate::store::rows::Applied;
-use crate::task::GroupId;
+use crate::types::{TypeConfig, Vote, log_id};
 
 const GROUP: GroupId = GroupId(1);
 const CHURNING: [GroupId; 3] = [GroupId(1), GroupId(2), GroupId(3)];
@@ -76,7 +77,7 @@ pub struct Child {
 impl Child {
     pub fn start(mode: &str, folder: &Path, seed: u64) -> Self {
         let mut process = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "raft::tests::crash::child_process", "--nocapture", "--test-threads=1"])
+            .args(["--exact", "tests::crash::child_process", "--nocapture", "--test-threads=1"])
             .env(MODE, mode)
             .env(FOLDER, folder)
             .env(CHILD_SEED, seed.to_string())
@@ -285,7 +286,7 @@ async fn stage(folder: &Path, seed: u64, ingest: bool) {
 }
 
 /// Rows of another history of the same group.
-fn other_rows(seed: u64) -> Vec<crate::store::Row> {
+fn other_rows(seed: u64) -> Vec<boomerang_store::Row> {
     let temp = tempfile::tempdir().unwrap();
     let bench = Bench::open(temp.path());
     let entries = World::new(seed + 1, GROUP).take(ROWS_AFTER);

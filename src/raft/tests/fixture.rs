@@ -4,18 +4,18 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_shard::Effect;
+use boomerang_store::Store;
+use boomerang_store::syncer::Rounds;
+use boomerang_store::writer::{Writer, WriterThreads};
+use boomerang_task::GroupId;
 use futures::StreamExt;
 use openraft::storage::{RaftLogStorageExt, RaftStateMachine};
 
-use crate::raft::log_store::LogStore;
-use crate::raft::state_machine::{Observer, StateMachine};
-use crate::raft::types::LogEntry;
-use crate::shard::Effect;
-use crate::store::Store;
-use crate::store::rows::ShardMetaRow;
-use crate::store::syncer::Rounds;
-use crate::store::writer::{Writer, WriterThreads};
-use crate::task::GroupId;
+use crate::log_store::LogStore;
+use crate::state_machine::{Observer, StateMachine};
+use crate::types::LogEntry;
 
 pub struct Ignore;
 

@@ -5,24 +5,24 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use boomerang_schema::keys::Key;
+use boomerang_shard::Batch;
+use boomerang_store::Store;
+use boomerang_store::writer::{Writer, WriterThreads};
+use boomerang_task::GroupId;
 use boomerang_testkit::{assert_timing, seed};
 use futures::future::{FutureExt as _, join_all};
 use openraft::rt::WatchReceiver as _;
 use openraft::storage::RaftLogStorage;
 
-use super::bench::{Bench, Ignore, append};
+use super::cluster::{TERM, World};
 use super::crash::{Child, tell};
-use super::world::{TERM, World};
+use super::fixture::{Bench, Ignore, append};
+use crate::groups::{Group, GroupError, Groups, GroupsParts};
 use crate::inspect::{Digest, digest, dump};
-use crate::raft::groups::{Group, GroupError, Groups, GroupsParts};
-use crate::raft::log_kept::LogKept;
-use crate::raft::types::{Command, Replies, log_id};
-use crate::raft::{Begin, PeerNetwork};
-use crate::shard::Batch;
-use crate::store::Store;
-use crate::store::keys::Key;
-use crate::store::writer::{Writer, WriterThreads};
-use crate::task::GroupId;
+use crate::log_retention::LogRetention;
+use crate::types::{Command, Replies, log_id};
+use crate::{Begin, PeerNetwork};
 
 /// Shorter than a lease: a single voter does not wait for an election timeout.
 const LEADS_WITHIN: Duration = Duration::from_millis(400);
@@ -53,7 +53,7 @@ impl Node {
             staging: folder.join("staging"),
             network: PeerNetwork::alone("test", 1),
             observer: Arc::new(Ignore),
-            log_kept: LogKept::default(),
+            log_kept: LogRetention::default(),
         };
         let groups = Groups::start(parts).await?;
         for id in (0..=shards).map(GroupId) {

@@ -6,23 +6,24 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_shard::Batch;
+use boomerang_store::LogWrite;
+use boomerang_task::GroupId;
 use boomerang_testkit::seed;
 use futures::{StreamExt, TryStreamExt, poll};
 use openraft::entry::{Entry, EntryPayload};
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftStateMachine};
 use openraft::type_config::TypeConfigExt;
-use rand::{RngExt, rngs::StdRng};
+use rand::RngExt;
+use rand::rngs::StdRng;
 use tokio::time::Instant;
 
-use super::bench::{Bench, PowerCut, append, apply, copy, wal_files};
-use super::world::{TERM, World, rows_of};
-use crate::raft::log_store::LogStore;
-use crate::raft::types::{Command, LogEntry, TypeConfig, Vote, log_id};
-use crate::shard::Batch;
-use crate::store::LogWrite;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::task::GroupId;
+use super::cluster::{TERM, World, rows_of};
+use super::fixture::{Bench, PowerCut, append, apply, copy, wal_files};
+use crate::log_store::LogStore;
+use crate::types::{Command, LogEntry, TypeConfig, Vote, log_id};
 
 const GROUP: GroupId = GroupId(1);
 

@@ -12,12 +12,12 @@
 //! what was written to a file is safe in the system's cache. It is tried for real, by SIGKILL on a child process: a
 //! copy of an open database would be of many moments at once. A *power cut* loses as well what was not synced; no
 //! process can do that to itself, so it is simulated by cutting the newest WAL file back to what was synced, see
-//! [`bench::PowerCut`].
+//! [`fixture::PowerCut`].
 
-mod bench;
+mod cluster;
 mod crash;
+mod fixture;
 mod groups;
 mod log;
 mod snapshot;
 mod suite;
-mod world;

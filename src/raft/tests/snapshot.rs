@@ -4,21 +4,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use boomerang_schema::codec;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::Applied;
+use boomerang_store::export::{Export, Staged, Staging, export};
+use boomerang_store::{Row, Store};
+use boomerang_task::{GroupId, TaskId};
 use boomerang_testkit::seed;
 use futures::FutureExt;
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 use rand::RngExt;
 
-use super::bench::{Bench, apply};
-use super::world::{TERM, World, membership, rows_of};
+use super::cluster::{TERM, World, membership, rows_of};
+use super::fixture::{Bench, apply};
 use crate::inspect::{digest, dump};
-use crate::raft::state_machine::{SnapshotData, decode_membership};
-use crate::raft::types::{SnapshotMeta, StoredMembership, log_id};
-use crate::store::export::{Export, Staged, Staging, export};
-use crate::store::keys::Key;
-use crate::store::rows::Applied;
-use crate::store::{Row, Store, codec};
-use crate::task::{GroupId, TaskId};
+use crate::state_machine::{SnapshotData, decode_membership};
+use crate::types::{SnapshotMeta, StoredMembership, log_id};
 
 const GROUP: GroupId = GroupId(1);
 const NEIGHBOUR: GroupId = GroupId(2);

@@ -1,13 +1,13 @@
 //! openraft's conformance suite on the store as it is.
 
+use boomerang_task::GroupId;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
-use super::bench::Bench;
-use crate::raft::log_store::LogStore;
-use crate::raft::state_machine::StateMachine;
-use crate::raft::types::TypeConfig;
-use crate::task::GroupId;
+use super::fixture::Bench;
+use crate::log_store::LogStore;
+use crate::state_machine::StateMachine;
+use crate::types::TypeConfig;
 
 struct Fresh;
 

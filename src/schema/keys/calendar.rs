@@ -9,7 +9,7 @@
 //!       48 moved     namespace:u32 id
 //! ```
 
-use crate::task::{NamespaceId, TaskId};
+use boomerang_task::{NamespaceId, TaskId};
 
 const VERSION: u8 = 43;
 const ZONE: u8 = 44;
@@ -18,8 +18,8 @@ const REVIEW: u8 = 46;
 const USER: u8 = 47;
 const MOVED: u8 = 48;
 
-pub(super) const READ_ALONE: [u8; 4] = [VERSION, ZONE, DATES, REVIEW];
-pub(super) const SELDOM_WRITTEN: [u8; 2] = [VERSION, REVIEW];
+pub(crate) const READ_ALONE: [u8; 4] = [VERSION, ZONE, DATES, REVIEW];
+pub(crate) const SELDOM_WRITTEN: [u8; 2] = [VERSION, REVIEW];
 
 /// A key without its group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub enum CalendarPrefix {
 }
 
 impl CalendarPrefix {
-    pub(super) fn with(self, rest: &[u8]) -> Vec<u8> {
+    pub(crate) fn with(self, rest: &[u8]) -> Vec<u8> {
         let (tag, namespace) = match self {
             Self::Zones => (ZONE, None),
             Self::Dates(namespace) => (DATES, Some(namespace)),
@@ -58,7 +58,7 @@ impl CalendarPrefix {
 }
 
 impl CalendarKey {
-    pub(super) fn bytes(&self) -> Vec<u8> {
+    pub(crate) fn bytes(&self) -> Vec<u8> {
         match self {
             Self::Version => vec![VERSION],
             Self::Zone(name) => CalendarPrefix::Zones.with(name.as_bytes()),
@@ -69,11 +69,11 @@ impl CalendarKey {
         }
     }
 
-    pub(super) fn has_tag(tag: u8) -> bool {
+    pub(crate) fn has_tag(tag: u8) -> bool {
         (VERSION..=MOVED).contains(&tag)
     }
 
-    pub(super) fn parse(tag: u8, rest: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(tag: u8, rest: &[u8]) -> Option<Self> {
         let id = |bytes: &[u8]| Some(TaskId::from_stored(bytes.try_into().ok()?));
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
         let within = rest.split_first_chunk().map(|(number, rest)| (NamespaceId(u32::from_be_bytes(*number)), rest));

@@ -1,4 +1,4 @@
-//! The keys of queues, jobs and workers: what follows the group in a [`Key`](super::keys::Key).
+//! The keys of queues, jobs and workers: what follows the group in a [`Key`](super::Key).
 //!
 //! ```text
 //!   tag 28 job        id                    34 count      partition, hash
@@ -15,7 +15,7 @@
 //!       72 its check  at:u64 partition, hash
 //! ```
 
-use crate::task::{InstantMs, JobState, NamespaceId, Partition, QueueName, Slot, TaskId, WorkerId};
+use boomerang_task::{InstantMs, JobState, NamespaceId, Partition, QueueName, Slot, TaskId, WorkerId};
 
 const JOB: u8 = 28;
 const WORK: u8 = 29;
@@ -36,11 +36,11 @@ const POINTER: u8 = 71;
 const POINTER_CHECK: u8 = 72;
 
 /// Whether rows with this tag are read by their whole key.
-pub(super) fn is_read_alone(tag: u8) -> bool {
+pub(crate) fn is_read_alone(tag: u8) -> bool {
     matches!(tag, JOB..=CENSUS | POINTER)
 }
 
-pub(super) const SELDOM_WRITTEN: [u8; 3] = [QUEUE, WORKER, CENSUS];
+pub(crate) const SELDOM_WRITTEN: [u8; 3] = [QUEUE, WORKER, CENSUS];
 
 /// Stands for a lane or for a job's key.
 pub type Hash = [u8; 16];
@@ -54,7 +54,7 @@ pub struct Place {
     pub id: TaskId,
 }
 
-/// Each with the row of [`super::work_rows`] that has its name, unless something else is said.
+/// Each with the row of [`crate::rows::jobs`] that has its name, unless something else is said.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WorkKey {
     Job(TaskId),
@@ -111,7 +111,7 @@ pub fn inverted(id: &[u8; 16]) -> [u8; 16] {
 }
 
 impl WorkPrefix {
-    pub(super) fn bytes(self) -> Vec<u8> {
+    pub(crate) fn bytes(self) -> Vec<u8> {
         match self {
             Self::Jobs => join(JOB, &[]),
             Self::Partitions(None) => join(PARTITION, &[]),
@@ -129,7 +129,7 @@ impl WorkPrefix {
 }
 
 impl WorkKey {
-    pub(super) fn bytes(&self) -> Vec<u8> {
+    pub(crate) fn bytes(&self) -> Vec<u8> {
         match self {
             Self::Job(id) => join(JOB, &[id.as_bytes()]),
             Self::Work(id) => join(WORK, &[id.as_bytes()]),
@@ -158,7 +158,7 @@ impl WorkKey {
         }
     }
 
-    pub(super) fn parse(tag: u8, fields: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(tag: u8, fields: &[u8]) -> Option<Self> {
         let mut f = Fields(fields);
         let key = match tag {
             JOB => Self::Job(f.id()?),

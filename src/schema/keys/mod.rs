@@ -44,15 +44,20 @@
 //! All numbers are big-endian, so that the order of bytes is the order of values. A tag is never reused and a key never
 //! changes its meaning.
 
+pub mod calendar;
+pub mod jobs;
+pub mod workflows;
+
 use std::sync::LazyLock;
 
-use super::calendar_keys::{self, CalendarKey, CalendarPrefix};
-use super::rows::PayloadId;
-use super::run_keys::{self, At, Part, RunKey, RunPrefix};
-use super::work_keys::{self, WorkKey, WorkPrefix};
-use crate::task::{
+use boomerang_task::{
     ClientNumber, DeadLetterId, DedupHash, GroupId, InstantMs, NamespaceName, Owner, PolicyId, Slot, TaskId,
 };
+use calendar::{CalendarKey, CalendarPrefix};
+use jobs::{WorkKey, WorkPrefix};
+use workflows::{At, Part, RunKey, RunPrefix};
+
+use crate::rows::PayloadId;
 
 const TASK: u8 = 1;
 const TIMELINE: u8 = 2;
@@ -116,9 +121,9 @@ pub fn is_read_alone(key: &[u8]) -> bool {
     static BY_KIND: LazyLock<Vec<bool>> = LazyLock::new(|| (0..=u8::MAX).map(|tag| is_listed(&tag)).collect());
     fn is_listed(tag: &u8) -> bool {
         READ_ALONE.contains(tag)
-            || work_keys::is_read_alone(*tag)
-            || calendar_keys::READ_ALONE.contains(tag)
-            || run_keys::is_read_alone(*tag)
+            || jobs::is_read_alone(*tag)
+            || calendar::READ_ALONE.contains(tag)
+            || workflows::is_read_alone(*tag)
     }
     key.get(2).is_some_and(|tag| BY_KIND[usize::from(*tag)])
 }
@@ -135,9 +140,9 @@ pub fn history_hour(at_ms: InstantMs) -> InstantMs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TagKind {
     Name = 0,
-    /// `key=value`, of tasks from before [`Format::QUOTAS`](super::format::Format::QUOTAS).
+    /// `key=value`, of tasks from before [`Format::QUOTAS`](crate::format::Format::QUOTAS).
     Label = 1,
-    /// The name once more, of schedules since [`Format::PANEL`](super::format::Format::PANEL).
+    /// The name once more, of schedules since [`Format::PANEL`](crate::format::Format::PANEL).
     Schedule = 2,
 }
 
@@ -151,17 +156,17 @@ pub enum Index {
 
 impl Index {
     /// What comes before the owner; the same for all kinds of tags.
-    pub(super) fn prefix(self, group: GroupId) -> [u8; 3] {
+    pub fn prefix(self, group: GroupId) -> [u8; 3] {
         let [high, low] = group.0.to_be_bytes();
         [high, low, self.tag()]
     }
 
-    pub(super) fn range(self, group: GroupId) -> (Key, Key) {
+    pub fn range(self, group: GroupId) -> (Key, Key) {
         (Key::new(group.0, self.tag(), &[]), Key::new(group.0, self.tag() + 1, &[]))
     }
 
     /// Behind the last row of an owner: no text has a byte of 255.
-    pub(super) fn behind(self, group: GroupId, owner: Owner) -> Key {
+    pub fn behind(self, group: GroupId, owner: Owner) -> Key {
         let next = if let Self::Tags(kind) = self { kind as u8 + 1 } else { u8::MAX };
         Key::new(group.0, self.tag(), &[&owner.to_bytes(), &[next]])
     }
@@ -176,7 +181,7 @@ impl Index {
 }
 
 /// The beginning of a key of an [`Index`]; `None` of any other key.
-pub(super) fn index_head(key: &[u8]) -> Option<(GroupId, Index, Owner)> {
+pub fn index_head(key: &[u8]) -> Option<(GroupId, Index, Owner)> {
     let (&[high, low, tag], rest) = key.split_first_chunk::<3>()?;
     let (owner, rest) = rest.split_first_chunk()?;
     let index = match (tag, rest.first()) {
@@ -264,15 +269,15 @@ impl Key {
     }
 
     /// Group and tag, if this is the key of a task or a cursor: rows that share them lie in the order of their tasks' ids.
-    pub(super) fn before_task_id(&self) -> Option<[u8; 3]> {
+    pub fn before_task_id(&self) -> Option<[u8; 3]> {
         self.0.first_chunk().copied().filter(|[_, _, tag]| matches!(*tag, TASK | CURSOR))
     }
 
     /// Whether it is of a small row that is read far more often than it is written, and so worth keeping in memory.
-    pub(super) fn is_seldom_written(&self) -> bool {
+    pub fn is_seldom_written(&self) -> bool {
         match self.0[..] {
             [_, _, META, name] => name == META_OWNED,
-            [_, _, tag, ..] => work_keys::SELDOM_WRITTEN.contains(&tag) || calendar_keys::SELDOM_WRITTEN.contains(&tag),
+            [_, _, tag, ..] => jobs::SELDOM_WRITTEN.contains(&tag) || calendar::SELDOM_WRITTEN.contains(&tag),
             _ => false,
         }
     }
@@ -298,7 +303,7 @@ impl Key {
         (Self::new(group.0, SCHEDULE, &[]), Self::new(group.0, SCHEDULE + 1, &[]))
     }
 
-    pub(super) fn is_schedule(&self) -> bool {
+    pub fn is_schedule(&self) -> bool {
         self.0.get(2) == Some(&SCHEDULE)
     }
 
@@ -823,7 +828,7 @@ pub fn parse_state(bytes: &[u8]) -> Option<(GroupId, Parsed)> {
         QUOTA => Parsed::Quota(Owner::from_bytes(rest.try_into().ok()?)),
         USAGE => Parsed::Usage(Owner::from_bytes(rest.try_into().ok()?)),
         HISTORY_USE => Parsed::HistoryUse(Owner::from_bytes(rest.split_first_chunk::<8>()?.1.try_into().ok()?)),
-        tag if run_keys::TAGS.contains(&tag) => Parsed::Run(RunKey::parse(tag, rest)?),
+        tag if workflows::TAGS.contains(&tag) => Parsed::Run(RunKey::parse(tag, rest)?),
         tag => Parsed::Work(WorkKey::parse(tag, rest)?),
     };
     Some((GroupId(group), parsed))
@@ -858,10 +863,11 @@ pub fn parse_log(bytes: &[u8]) -> Option<(GroupId, ParsedLog)> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::task::Slot;
+    use boomerang_task::Slot;
     use boomerang_testkit::seed;
     use rand::RngExt;
+
+    use super::*;
 
     #[test]
     fn what_is_read_alone_keeps_its_name() {

@@ -10,11 +10,10 @@
 
 use std::ops::RangeInclusive;
 
+use boomerang_task::workflow::StepNumber;
+use boomerang_task::{DedupHash, InstantMs, NamespaceId, Slot, TaskId, WorkflowName};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-
-use crate::task::workflow::StepNumber;
-use crate::task::{DedupHash, InstantMs, NamespaceId, Slot, TaskId, WorkflowName};
 
 const PARTS: u8 = 50;
 const HOLDER: u8 = 60;
@@ -24,9 +23,9 @@ const EXPIRY: u8 = 63;
 const WORKFLOW: u8 = 64;
 const VERSION: u8 = 65;
 const CATALOG: u8 = 66;
-pub(super) const TAGS: RangeInclusive<u8> = PARTS..=CATALOG;
+pub(crate) const TAGS: RangeInclusive<u8> = PARTS..=CATALOG;
 
-pub(super) fn is_read_alone(tag: u8) -> bool {
+pub(crate) fn is_read_alone(tag: u8) -> bool {
     TAGS.contains(&tag) && ![LISTED, EXPIRY].contains(&tag)
 }
 
@@ -136,7 +135,7 @@ fn joined(tag: u8, fields: &[&[u8]]) -> Vec<u8> {
 }
 
 impl RunPrefix {
-    pub(super) fn bytes(self) -> Vec<u8> {
+    pub(crate) fn bytes(self) -> Vec<u8> {
         match self {
             Self::Listed(list) => joined(LISTED, &[&list.0]),
             Self::Expiries => vec![EXPIRY],
@@ -146,7 +145,7 @@ impl RunPrefix {
 }
 
 impl RunKey {
-    pub(super) fn bytes(&self) -> Vec<u8> {
+    pub(crate) fn bytes(&self) -> Vec<u8> {
         match self {
             Self::Part(part, id, At { step, child }) => {
                 let child = child.map_or(0, |index| index.saturating_add(1));
@@ -166,7 +165,7 @@ impl RunKey {
         }
     }
 
-    pub(super) fn parse(tag: u8, fields: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(tag: u8, fields: &[u8]) -> Option<Self> {
         fn at<const N: usize>(fields: &[u8], offset: usize) -> Option<[u8; N]> {
             fields.get(offset..)?.first_chunk().copied()
         }

@@ -1,16 +1,16 @@
-//! The rows of queues, jobs and workers, since [`Format::QUEUES`](super::format::Format::QUEUES). Their keys are in
-//! [`super::work_keys`]. All enums are append only.
+//! The rows of queues, jobs and workers, since [`Format::QUEUES`](crate::format::Format::QUEUES). Their keys are in
+//! [`crate::keys::jobs`]. All enums are append only.
 
+use boomerang_task::{
+    ClientId, ClientNumber, Fence, Headers, InstantMs, JobState, Owner, Partition, QueueName, QueueSettings, Resources,
+    Retry, Tags, TaskId, WorkerId,
+};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::codec::stored;
-use super::work_keys::Hash;
-use crate::task::{
-    ClientId, ClientNumber, Fence, Headers, InstantMs, JobState, Owner, Partition, QueueName, QueueSettings, Resources,
-    Retry, Tags, TaskId, WorkerId,
-};
+use crate::codec::stored;
+use crate::keys::jobs::Hash;
 
 /// What was decided about a job when it was submitted. An empty key is none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -225,7 +225,7 @@ pub struct EndedRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderRow(pub TaskId);
 
-/// Where the job with a deduplication key is, if not at the key's home. Since [`Format::POINTERS`](super::format::Format::POINTERS).
+/// Where the job with a deduplication key is, if not at the key's home. Since [`Format::POINTERS`](crate::format::Format::POINTERS).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PointerRow {
     pub partition: u8,

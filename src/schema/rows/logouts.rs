@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use boomerang_task::InstantMs;
 use serde::{Deserialize, Serialize};
 
-use super::codec::stored;
-use crate::task::InstantMs;
+use crate::codec::stored;
 
 /// Logouts of a client that are remembered one by one.
 const EACH_MAX: usize = 256;

@@ -1,23 +1,28 @@
 //! What the stored values hold. Kept apart from what the code computes with, so that a change here is seen for what it
-//! is: a change of the stored format (see [`super::codec`]).
+//! is: a change of the stored format (see [`crate::codec`]).
+
+pub mod jobs;
+pub mod logouts;
+pub mod schedules;
+pub mod workflows;
 
 use std::net::IpAddr;
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use super::codec::{Stored, read_fields, stored, write_fields};
-use super::error::StoreError;
-use super::format::Format;
-use super::run_rows::Duty;
-use super::timetable_rows::{Recorded, Timed, Timing};
-use crate::sabotage::Fault;
-use crate::sealing::WrappedKey;
-use crate::task::{
+use boomerang_faults::Fault;
+use boomerang_task::{
     ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Failure, Grants, Headers, InstantMs, NamespaceId,
     Owner, Policy, PolicyId, Quota, Recurrence, Roles, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags,
     TaskId,
 };
+use bytes::Bytes;
+use schedules::{Recorded, Timed, Timing};
+use serde::{Deserialize, Serialize};
+use workflows::Duty;
+
+use crate::codec::{Stored, read_fields, stored, write_fields};
+use crate::error::StoreError;
+use crate::format::Format;
+use crate::sealing::WrappedKey;
 
 /// What a client gave a task to carry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

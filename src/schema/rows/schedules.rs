@@ -1,12 +1,12 @@
 //! What is stored of tasks with a timetable, and of the calendar: the zones and date lists in group 0. All of it since
-//! [`Format::TIMETABLES`](super::format::Format::TIMETABLES).
+//! [`Format::TIMETABLES`](crate::format::Format::TIMETABLES).
 
+use boomerang_task::timetable::{Dates, Overlap, Timetable};
+use boomerang_task::{InstantMs, TaskId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::codec::stored;
-use crate::task::timetable::{Dates, Overlap, Timetable};
-use crate::task::{InstantMs, TaskId};
+use crate::codec::stored;
 
 /// The one zone that needs no data.
 pub const UTC: &str = "UTC";

@@ -1,17 +1,17 @@
-//! The stored values of workflows and their runs; since [`Format::WORKFLOWS`](super::format::Format::WORKFLOWS). All enums are append
+//! The stored values of workflows and their runs; since [`Format::WORKFLOWS`](crate::format::Format::WORKFLOWS). All enums are append
 //! only. Instants are Unix milliseconds by the shard's time, and 0 until they have come.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use boomerang_task::workflow::{Child, Edges, Head, Step, StepNumber, StepState, Tally};
+use boomerang_task::{ClientId, DedupHash, InstantMs, Owner, Quota, Reach, Secret, TaskId, WorkflowName};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
-use super::codec::stored;
-use super::run_keys::{At, hash_of};
-use crate::task::workflow::{Child, Edges, Head, Step, StepNumber, StepState, Tally};
-use crate::task::{ClientId, DedupHash, InstantMs, Owner, Quota, Reach, Secret, TaskId, WorkflowName};
+use crate::codec::stored;
+use crate::keys::workflows::{At, hash_of};
 
 /// Children in one [`ItemsRow`].
 pub const ITEMS_PER_PAGE: u32 = 128;

@@ -12,8 +12,8 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{self, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::http::Watched;
-use super::rest::asker::Connected;
+use crate::http::Watched;
+use crate::rest::auth::caller::Connected;
 
 /// What can be asked about: the node, and what it serves.
 const NAMES: [&str; 4] = ["", "boomerang.v1.Boomerang", "boomerang.v1.Workers", "boomerang.v1.Workflows"];
@@ -65,7 +65,7 @@ impl health_server::Health for Health {
     }
 }
 
-pub(super) fn routes(node: Arc<dyn Watched>) -> Router {
+pub(crate) fn routes(node: Arc<dyn Watched>) -> Router {
     let service = HealthServer::new(Health(node)).max_decoding_message_size(NAME_BYTES_MAX);
     Router::new().route_service("/grpc.health.v1.Health/{method}", service)
 }

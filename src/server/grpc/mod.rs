@@ -1,5 +1,7 @@
 //! The same operations over gRPC: `proto/api.proto`, at the same port.
 
+pub(crate) mod health;
+
 use std::future::ready;
 use std::pin::Pin;
 
@@ -10,26 +12,16 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response as HttpResponse};
-use futures::{Stream, StreamExt, stream};
-use prost::Message;
-use tonic::metadata::{BinaryMetadataValue, MetadataMap, MetadataValue};
-use tonic::{Request, Response, Status, Streaming};
-
-use super::Rest;
-use super::asker::Asker;
-use super::events::Watching;
-use super::failure::Failure;
-use super::json::whole;
-use super::{logs, waiting};
-use crate::server::api::operation::Operation;
-use crate::server::problem::Problem;
-use crate::wire::answers::Answer;
-use crate::wire::problems::Code;
-use crate::wire::proto::v1::boomerang_server::{Boomerang, BoomerangServer};
-use crate::wire::proto::v1::workers_server::{Workers, WorkersServer};
-use crate::wire::proto::v1::workflows_server::{Workflows, WorkflowsServer};
-use crate::wire::proto::{
-    self, ActivityRequest, ActivityResponse, ApiKeyRequest, ApiKeyResponse, ApiKeyRevocation, ApiKeyRevocationResponse,
+use boomerang_service::operation::Operation;
+use boomerang_service::problem::Problem;
+use boomerang_wire::answers::Answer;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::v1::boomerang_server::{Boomerang, BoomerangServer};
+use boomerang_wire::proto::v1::workers_server::{Workers, WorkersServer};
+use boomerang_wire::proto::v1::workflows_server::{Workflows, WorkflowsServer};
+use boomerang_wire::proto::{
+    ActivityRequest, ActivityResponse, ApiKeyRequest, ApiKeyResponse, ApiKeyRevocation, ApiKeyRevocationResponse,
     BackfillTaskRequest, BackfillTaskResponse, CancellationBatch, CancellationBatchResponse, CancellationRequest,
     CancellationResponse, ClientDeregistrationRequest, ClientDeregistrationResponse, ClientRegistrationRequest,
     ClientRegistrationResponse, ClusterRequest, ClusterResponse, CountTasksRequest, CountTasksResponse, Event,
@@ -44,6 +36,17 @@ use crate::wire::proto::{
     StopBulkResponse, Task, TriggerTaskRequest, TriggerTaskResponse, UpdateTaskRequest, UpdateTaskResponse,
     UsageRequest, UsageResponse,
 };
+use futures::{Stream, StreamExt, stream};
+use prost::Message;
+use tonic::metadata::{BinaryMetadataValue, MetadataMap, MetadataValue};
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::rest::auth::caller::Asker;
+use crate::rest::error::Failure;
+use crate::rest::events::Watching;
+use crate::rest::jobs::logs;
+use crate::rest::json::whole;
+use crate::rest::{Rest, long_poll};
 
 /// Tasks of one stream that are on their way at a time.
 const REGISTERED_AT_ONCE: usize = 256;
@@ -259,7 +262,7 @@ macro_rules! serve_workers {
                 request: Request<proto::$waiting_request>,
             ) -> Result<Response<proto::$waiting_answer>, Status> {
                 let asker = asker(&request);
-                let answer = waiting::$waits(&asker, request.into_inner()).await;
+                let answer = long_poll::$waits(&asker, request.into_inner()).await;
                 answer.map(Response::new).map_err(|failure| refused(failure, false))
             })*
 
@@ -313,7 +316,7 @@ serve_workers! {
 async fn poll_of_stream(asker: Asker, poll: Result<proto::PollRequest, Status>) -> Result<proto::PollResponse, Status> {
     let poll = poll?;
     asker.is_still_known().map_err(|failure| refused(failure, true))?;
-    let answer = waiting::poll(&asker, poll).await;
+    let answer = long_poll::poll(&asker, poll).await;
     Ok(answer.unwrap_or_else(|failure| proto::PollResponse::refusing(failure.into_problem())))
 }
 
@@ -330,7 +333,7 @@ macro_rules! serve_workflows {
                 request: Request<proto::GetWorkflowRunRequest>,
             ) -> Result<Response<proto::GetWorkflowRunResponse>, Status> {
                 let asker = asker(&request);
-                let answer = waiting::get_workflow_run(&asker, request.into_inner()).await;
+                let answer = long_poll::get_workflow_run(&asker, request.into_inner()).await;
                 answer.map(Response::new).map_err(|failure| refused(failure, false))
             }
         }
@@ -356,7 +359,7 @@ serve_workflows! {
 }
 
 /// Besides the operations: what there is, for `grpcurl` and its like.
-pub(super) fn routes(rest: Rest) -> Router {
+pub(crate) fn routes(rest: Rest) -> Router {
     let bytes_max = rest.service.frame_bytes_max;
     let service = BoomerangServer::new(Grpc).max_decoding_message_size(bytes_max);
     let reflection =

@@ -4,19 +4,19 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use boomerang_service::operation::Operation;
+use boomerang_wire::proto;
 use data_encoding::HEXLOWER;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::asker::Asker;
-use super::failure::Failure;
-use crate::server::api::operation::Operation;
-use crate::wire::proto;
+use super::auth::caller::Asker;
+use super::error::Failure;
 
 const HASH_BYTES: usize = 4;
 
 /// A request for one page of what a filter names.
-pub(super) trait Paged: Operation + Message {
+pub trait Paged: Operation + Message {
     /// The encoded request without its token and its page size, which may differ from page to page.
     fn filter(&self) -> Vec<u8>;
     fn token(&mut self) -> &mut String;

@@ -4,22 +4,23 @@ use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use boomerang_service::problem::Problem;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{
+    DeadLetterFilter, GetDeadLetterRequest, GroupDeadLettersRequest, ListDeadLettersRequest, PurgeDeadLettersRequest,
+    ReplayDeadLettersRequest,
+};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
+use super::auth::caller::{Asker, Where};
+use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, object_if_any, ok, text_or_base64};
-use super::policy::{Callback, FailureShown, Retry};
-use super::task::Payload;
+use super::tasks::policy::{Callback, FailureShown, Retry};
+use super::tasks::response::Payload;
 use super::tasks::{next_of, page_limit};
 use super::times::Instant;
-use crate::server::problem::Problem;
-use crate::wire::problems::Code;
-use crate::wire::proto::{
-    self, DeadLetterFilter, GetDeadLetterRequest, GroupDeadLettersRequest, ListDeadLettersRequest,
-    PurgeDeadLettersRequest, ReplayDeadLettersRequest,
-};
 
 /// An occurrence whose every attempt has failed
 #[derive(Debug, Serialize, ToSchema)]

@@ -1,4 +1,4 @@
-//! The description of `/v1` as a page to read, at `/docs`. It needs nothing from elsewhere: `reader/redoc.js.gz` is `redoc.standalone.js` of the
+//! The description of `/v1` as a page to read, at `/docs`. It needs nothing from elsewhere: `docs/redoc.js.gz` is `redoc.standalone.js` of the
 //! npm package `redoc` 2.5.1, compressed, with its licence beside it.
 
 use axum::Router;
@@ -7,7 +7,7 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLIC
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 
-const SCRIPT: &[u8] = include_bytes!("reader/redoc.js.gz");
+const SCRIPT: &[u8] = include_bytes!("docs/redoc.js.gz");
 const PAGE: &str = r#"<!doctype html>
 <html lang="en">
 <meta charset="utf-8">

@@ -3,14 +3,13 @@
 use axum::http::header::{CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use boomerang_service::problem::Problem;
+use boomerang_task::Limited;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::Detail;
+use boomerang_wire::proto::detail::UsedUp;
 use serde::Serialize;
 use utoipa::{IntoResponses, ToSchema};
-
-use crate::server::problem::Problem;
-use crate::task::Limited;
-use crate::wire::problems::Code;
-use crate::wire::proto::Detail;
-use crate::wire::proto::detail::UsedUp;
 
 pub(super) const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 pub(super) const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
@@ -59,7 +58,7 @@ pub(super) struct ProblemShown {
 
 /// A problem as it is told over HTTP.
 #[derive(Debug)]
-pub(super) struct Failure {
+pub(crate) struct Failure {
     problem: Problem,
     status: StatusCode,
 }

@@ -9,6 +9,9 @@ use axum::body::{Body, Bytes};
 use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{ListEventsRequest, event};
 use futures::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -16,14 +19,12 @@ use tokio::time::{Instant as Moment, sleep_until, timeout, timeout_at};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::Asker;
-use super::failure::{Failure, ProblemShown, Refusals};
+use super::auth::caller::Asker;
+use super::error::{Failure, ProblemShown, Refusals};
 use super::json::{Query, ok};
+use super::stream_limiter::StreamPermit;
 use super::tasks::{header, page_limit};
 use super::times::Instant;
-use super::watchers::Watcher;
-use crate::wire::problems::Code;
-use crate::wire::proto::{self, ListEventsRequest, event};
 
 pub(super) const LAST_EVENT_ID: &str = "last-event-id";
 pub(super) const STREAM: &str = "text/event-stream";
@@ -245,18 +246,18 @@ pub(super) async fn list(asker: Asker, headers: HeaderMap, Query(filter): Query<
 const COUNTS_EVERY: Duration = Duration::from_secs(1);
 
 /// Whoever watches, and up to where it has heard.
-pub(super) struct Watching {
+pub(crate) struct Watching {
     asker: Asker,
     request: ListEventsRequest,
     news: watch::Receiver<u64>,
     looked: Moment,
-    _watcher: Watcher,
+    _watcher: StreamPermit,
 }
 
 impl Watching {
     /// With what there is already. What is wrong with the request is told here.
     pub async fn begin(asker: Asker, request: ListEventsRequest) -> Result<(Vec<proto::Event>, Self), Failure> {
-        let _watcher = Watcher::enter(asker.watchers(), asker.client())?;
+        let _watcher = StreamPermit::enter(asker.watchers(), asker.client())?;
         let (news, looked) = (asker.news(), Moment::now());
         let first = asker.ask(request.clone()).await?;
         let request = ListEventsRequest { next_token: first.next_token, from_now: false, ..request };

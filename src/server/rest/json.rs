@@ -18,13 +18,13 @@ use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
 
 use super::Rest;
-use super::failure::Failure;
+use super::error::Failure;
 
 /// For a whole body.
 const BODY_WITHIN: Duration = Duration::from_secs(30);
 
 /// A body of `application/json`.
-pub(super) struct Json<T>(pub T);
+pub(crate) struct Json<T>(pub T);
 
 impl<T: DeserializeOwned> FromRequest<Rest> for Json<T> {
     type Rejection = Failure;
@@ -51,7 +51,7 @@ impl<T: DeserializeOwned> FromRequest<Rest> for Json<T> {
 }
 
 /// What is written as an object. Of serde alone, a list of the members would do as well.
-pub(super) struct Object<T>(pub T);
+pub(crate) struct Object<T>(pub T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -100,7 +100,7 @@ pub(super) fn text_or_base64(
 }
 
 /// A body of any type, as it is.
-pub(super) struct Raw(pub Bytes);
+pub(crate) struct Raw(pub Bytes);
 
 impl FromRequest<Rest> for Raw {
     type Rejection = Failure;
@@ -110,7 +110,7 @@ impl FromRequest<Rest> for Raw {
     }
 }
 
-pub(super) fn whole(body: Body, bytes_max: usize) -> BoxFuture<'static, Result<Bytes, Failure>> {
+pub(crate) fn whole(body: Body, bytes_max: usize) -> BoxFuture<'static, Result<Bytes, Failure>> {
     Box::pin(async move {
         let body = tokio::time::timeout(BODY_WITHIN, to_bytes(body, bytes_max)).await;
         let body = body.map_err(|_| Failure::invalid(format!("the body did not come within {BODY_WITHIN:?}")))?;
@@ -122,7 +122,7 @@ pub(super) fn whole(body: Body, bytes_max: usize) -> BoxFuture<'static, Result<B
 }
 
 /// The part of the path that names something.
-pub(super) struct Path<T>(pub T);
+pub(crate) struct Path<T>(pub T);
 
 impl<T: DeserializeOwned + Send> FromRequestParts<Rest> for Path<T> {
     type Rejection = Failure;
@@ -134,7 +134,7 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Rest> for Path<T> {
 }
 
 /// What follows the `?`.
-pub(super) struct Query<T>(pub T);
+pub(crate) struct Query<T>(pub T);
 
 impl<T: DeserializeOwned> FromRequestParts<Rest> for Query<T> {
     type Rejection = Failure;
@@ -162,11 +162,11 @@ fn at_path(path: &str, error: &impl ToString) -> String {
 }
 
 /// An answer.
-pub(super) fn answer(status: StatusCode, value: &impl Serialize) -> Response {
+pub(crate) fn answer(status: StatusCode, value: &impl Serialize) -> Response {
     let text = serde_json::to_string(value).expect("our types always encode");
     (status, [(CONTENT_TYPE, "application/json")], text).into_response()
 }
 
-pub(super) fn ok(value: &impl Serialize) -> Response {
+pub(crate) fn ok(value: &impl Serialize) -> Response {
     answer(StatusCode::OK, value)
 }

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
-
-use super::asker::Asker;
-use super::failure::Failure;
-use super::times::Span;
-use crate::server::api::operation::Operation;
-use crate::wire::operations::WAIT_MS_MAX;
-use crate::wire::proto::{
+use boomerang_service::operation::Operation;
+use boomerang_wire::operations::WAIT_MS_MAX;
+use boomerang_wire::proto::{
     GetJobRequest, GetJobResponse, GetWorkflowRunRequest, GetWorkflowRunResponse, PollRequest, PollResponse,
     ReadLogRequest, ReadLogResponse,
 };
+use tokio::time::sleep;
+
+use super::auth::caller::Asker;
+use super::error::Failure;
+use super::times::Span;
 
 /// Time for a claim that is being replicated: dropping it would cost its job an attempt. A stopping listener waits longer than this.
 const GRACE: Duration = Duration::from_millis(500);
@@ -38,25 +38,25 @@ async fn unless_closing<O: Operation>(asker: &Asker, wait_ms: u64, request: O) -
     }
 }
 
-pub(super) async fn poll(asker: &Asker, request: PollRequest) -> Result<PollResponse, Failure> {
+pub(crate) async fn poll(asker: &Asker, request: PollRequest) -> Result<PollResponse, Failure> {
     Ok(unless_closing(asker, request.wait_ms, request).await?.unwrap_or_default())
 }
 
-pub(super) async fn get_job(asker: &Asker, request: GetJobRequest) -> Result<GetJobResponse, Failure> {
+pub(crate) async fn get_job(asker: &Asker, request: GetJobRequest) -> Result<GetJobResponse, Failure> {
     if let Some(answer) = unless_closing(asker, request.wait_ms, request.clone()).await? {
         return Ok(answer);
     }
     asker.ask(GetJobRequest { wait_ms: 0, ..request }).await
 }
 
-pub(super) async fn read_log(asker: &Asker, request: ReadLogRequest) -> Result<ReadLogResponse, Failure> {
+pub(crate) async fn read_log(asker: &Asker, request: ReadLogRequest) -> Result<ReadLogResponse, Failure> {
     if let Some(answer) = unless_closing(asker, request.wait_ms, request.clone()).await? {
         return Ok(answer);
     }
     asker.ask(ReadLogRequest { wait_ms: 0, ..request }).await
 }
 
-pub(super) async fn get_workflow_run(
+pub(crate) async fn get_workflow_run(
     asker: &Asker,
     request: GetWorkflowRunRequest,
 ) -> Result<GetWorkflowRunResponse, Failure> {

@@ -11,13 +11,13 @@ use axum::http::header::{
 use axum::http::{HeaderName, HeaderValue, Method};
 use axum::middleware::{self, Next};
 use axum::response::Response;
+use boomerang_service::auth::authenticator::random_hex;
 use tower_http::compression::CompressionLayer;
 use tower_http::compression::predicate::{DefaultPredicate, Predicate, SizeAbove};
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 use tracing::Instrument;
 
-use super::failure::{RATE_LIMIT, RATE_LIMIT_POLICY};
-use crate::server::access::auth::random_hex;
+use super::error::{RATE_LIMIT, RATE_LIMIT_POLICY};
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// Longer ones are not taken on.
@@ -64,7 +64,7 @@ pub(super) fn compressed<S: Clone + Send + Sync + 'static>(routes: Router<S>) ->
     routes.layer(CompressionLayer::new().compress_when(size))
 }
 
-pub(in crate::server) fn numbered(routes: Router) -> Router {
+pub(crate) fn numbered(routes: Router) -> Router {
     routes.layer(middleware::from_fn(with_id))
 }
 

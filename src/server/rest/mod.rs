@@ -1,6 +1,6 @@
 //! What can be asked for over HTTP, as JSON: `/v1`.
 //!
-//! A translation onto [`api`](super::api) and back: a request becomes the message of `proto/client.proto` that says the same,
+//! A translation onto [`api`](boomerang_service::api) and back: a request becomes the message of `proto/client.proto` that says the same,
 //! and its answer, or the problem, becomes JSON. No rule of scheduling is here.
 //!
 //! [`grpc`] is the same for those who would rather speak that, [`original_web`] for the panel of the original, and [`compat_jobs`]
@@ -19,78 +19,46 @@
 //!
 //! Each handler carries its description, from which `docs/openapi.json` is made; a node shows it at `/v1/openapi.json`.
 
-mod administration;
-mod alarms;
-pub(super) mod asker;
-mod bulk;
-mod cluster;
-mod compat_jobs;
-mod cookies;
+mod admin;
+pub(crate) mod auth;
 mod cursors;
-mod date_lists;
 mod dead_letters;
-mod events;
-mod failure;
-mod grpc;
-mod job;
-mod jobs;
-mod json;
-mod labels;
-pub(super) mod layers;
-mod leases;
-mod logs;
-mod new_job;
-mod new_task;
-mod occurrences;
-mod original_web;
-mod overview;
-mod panel;
-pub mod panel_flags;
-mod policy;
-mod preview;
-mod publish;
-mod queues;
+mod docs;
+pub(crate) mod error;
+pub(crate) mod events;
+pub(crate) mod jobs;
+pub(crate) mod json;
+pub(crate) mod long_poll;
+pub(crate) mod middleware;
+pub(crate) mod panel;
 mod quotas;
-mod reader;
-mod roles;
 mod schedules;
-mod session;
-mod steering;
-mod task;
-mod tasks;
+mod stream_limiter;
+pub(crate) mod tasks;
 #[cfg(test)]
 mod tests;
-mod times;
-mod timetable;
-mod waiting;
-mod watchers;
-mod workers;
-mod workflow_run;
-mod workflow_runs;
-mod workflow_verbs;
+pub(crate) mod times;
 mod workflows;
-mod zones;
 
 use std::ops::Deref;
 use std::sync::Arc;
 
+use auth::caller::Askers;
 use axum::Router;
 use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use boomerang_service::Service;
+use boomerang_service::auth::oidc::Provider;
+use boomerang_service::problem::Problem;
+use boomerang_wire::problems::Code;
+use error::Failure;
+use panel::flags::PanelSettings;
+use stream_limiter::StreamLimiter;
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
-
-use super::Service;
-use super::access::oidc::Provider;
-use super::problem::Problem;
-use crate::wire::problems::Code;
-use asker::Askers;
-use failure::Failure;
-use panel_flags::PanelSettings;
-use watchers::Watchers;
 
 /// Who may ask, and in what words.
 #[derive(Debug, Clone, Default)]
@@ -108,7 +76,7 @@ pub struct RestSettings {
 
 /// What every handler has. One pointer, because each layer clones it for each request.
 #[derive(Clone)]
-pub(super) struct Rest(Arc<RestParts>);
+pub(crate) struct Rest(Arc<RestParts>);
 
 impl Deref for Rest {
     type Target = RestParts;
@@ -118,11 +86,11 @@ impl Deref for Rest {
     }
 }
 
-pub(super) struct RestParts {
-    service: Arc<Service>,
+pub(crate) struct RestParts {
+    pub(crate) service: Arc<Service>,
     askers: Arc<Askers>,
     origins: Arc<[HeaderValue]>,
-    watchers: Arc<Watchers>,
+    watchers: Arc<StreamLimiter>,
     panel: Arc<PanelSettings>,
     provider: Option<Arc<Provider>>,
 }
@@ -154,7 +122,7 @@ pub(super) struct RestParts {
         (name = "cluster", description = "Nodes, and what they hold; for administrators of all namespaces"),
     ),
     // Its path is another one for whoever routes it.
-    paths(publish::publish)
+    paths(tasks::publish::publish)
 )]
 struct Description;
 
@@ -163,19 +131,19 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(tasks::create, tasks::list))
         .routes(routes!(tasks::create_batch))
         .routes(routes!(tasks::show, tasks::change, tasks::cancel))
-        .routes(routes!(labels::list))
-        .routes(routes!(bulk::cancel))
-        .routes(routes!(bulk::pause))
-        .routes(routes!(bulk::resume))
-        .routes(routes!(bulk::trigger))
-        .routes(routes!(bulk::list))
-        .routes(routes!(bulk::show))
-        .routes(routes!(bulk::stop))
-        .routes(routes!(occurrences::history))
-        .routes(routes!(occurrences::next_times))
-        .routes(routes!(occurrences::trigger))
-        .routes(routes!(occurrences::backfill))
-        .route("/v1/publish/{*url}", post(publish::publish))
+        .routes(routes!(tasks::labels::list))
+        .routes(routes!(tasks::bulk::cancel))
+        .routes(routes!(tasks::bulk::pause))
+        .routes(routes!(tasks::bulk::resume))
+        .routes(routes!(tasks::bulk::trigger))
+        .routes(routes!(tasks::bulk::list))
+        .routes(routes!(tasks::bulk::show))
+        .routes(routes!(tasks::bulk::stop))
+        .routes(routes!(tasks::occurrences::history))
+        .routes(routes!(tasks::occurrences::next_times))
+        .routes(routes!(tasks::occurrences::trigger))
+        .routes(routes!(tasks::occurrences::backfill))
+        .route("/v1/publish/{*url}", post(tasks::publish::publish))
         .routes(routes!(tasks::pause))
         .routes(routes!(tasks::resume))
         .routes(routes!(schedules::list))
@@ -186,12 +154,12 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(schedules::history))
         .routes(routes!(schedules::next_times))
         .routes(routes!(schedules::backfill))
-        .routes(routes!(preview::preview))
-        .routes(routes!(zones::status))
-        .routes(routes!(zones::update))
-        .routes(routes!(zones::list_changes))
-        .routes(routes!(date_lists::list))
-        .routes(routes!(date_lists::put, date_lists::show, date_lists::remove))
+        .routes(routes!(schedules::preview::preview))
+        .routes(routes!(schedules::zones::status))
+        .routes(routes!(schedules::zones::update))
+        .routes(routes!(schedules::zones::list_changes))
+        .routes(routes!(schedules::date_lists::list))
+        .routes(routes!(schedules::date_lists::put, schedules::date_lists::show, schedules::date_lists::remove))
         .routes(routes!(dead_letters::list))
         .routes(routes!(dead_letters::show, dead_letters::remove))
         .routes(routes!(dead_letters::replay))
@@ -203,71 +171,71 @@ fn described() -> OpenApiRouter<Rest> {
         .routes(routes!(jobs::runs))
         .routes(routes!(jobs::cancel))
         .routes(routes!(jobs::retry))
-        .routes(routes!(logs::read, logs::append))
-        .routes(routes!(queues::list))
-        .routes(routes!(queues::put, queues::show))
-        .routes(routes!(queues::pause))
-        .routes(routes!(queues::resume))
-        .routes(routes!(queues::purge))
-        .routes(routes!(leases::poll_queue))
-        .routes(routes!(leases::poll_queues))
-        .routes(routes!(leases::heartbeat))
-        .routes(routes!(leases::complete))
-        .routes(routes!(leases::fail))
-        .routes(routes!(leases::release))
-        .routes(routes!(workers::list))
-        .routes(routes!(workers::register, workers::show))
-        .routes(routes!(workers::heartbeat))
-        .routes(routes!(workers::drain))
-        .routes(routes!(workers::resume))
-        .routes(routes!(workers::leave))
+        .routes(routes!(jobs::logs::read, jobs::logs::append))
+        .routes(routes!(jobs::queues::list))
+        .routes(routes!(jobs::queues::put, jobs::queues::show))
+        .routes(routes!(jobs::queues::pause))
+        .routes(routes!(jobs::queues::resume))
+        .routes(routes!(jobs::queues::purge))
+        .routes(routes!(jobs::leases::poll_queue))
+        .routes(routes!(jobs::leases::poll_queues))
+        .routes(routes!(jobs::leases::heartbeat))
+        .routes(routes!(jobs::leases::complete))
+        .routes(routes!(jobs::leases::fail))
+        .routes(routes!(jobs::leases::release))
+        .routes(routes!(jobs::workers::list))
+        .routes(routes!(jobs::workers::register, jobs::workers::show))
+        .routes(routes!(jobs::workers::heartbeat))
+        .routes(routes!(jobs::workers::drain))
+        .routes(routes!(jobs::workers::resume))
+        .routes(routes!(jobs::workers::leave))
         .routes(routes!(workflows::list))
         .routes(routes!(workflows::put, workflows::show, workflows::remove))
         .routes(routes!(workflows::start))
         .routes(routes!(workflows::publish))
-        .routes(routes!(workflow_runs::list))
-        .routes(routes!(workflow_runs::show))
-        .routes(routes!(workflow_runs::steps))
-        .routes(routes!(workflow_runs::history))
-        .routes(routes!(workflow_verbs::cancel))
-        .routes(routes!(workflow_verbs::pause))
-        .routes(routes!(workflow_verbs::resume))
-        .routes(routes!(workflow_verbs::retry))
-        .routes(routes!(workflow_verbs::signal))
-        .routes(routes!(workflow_verbs::approve))
-        .routes(routes!(workflow_verbs::reject))
-        .routes(routes!(workflow_verbs::complete))
+        .routes(routes!(workflows::runs::list))
+        .routes(routes!(workflows::runs::show))
+        .routes(routes!(workflows::runs::steps))
+        .routes(routes!(workflows::runs::history))
+        .routes(routes!(workflows::control::cancel))
+        .routes(routes!(workflows::control::pause))
+        .routes(routes!(workflows::control::resume))
+        .routes(routes!(workflows::control::retry))
+        .routes(routes!(workflows::control::signal))
+        .routes(routes!(workflows::control::approve))
+        .routes(routes!(workflows::control::reject))
+        .routes(routes!(workflows::control::complete))
         .routes(routes!(events::list))
-        .routes(routes!(administration::clients))
-        .routes(routes!(administration::put_client, administration::remove_client))
-        .routes(routes!(administration::keys, administration::create_key))
-        .routes(routes!(administration::revoke_key))
-        .routes(routes!(administration::namespaces))
-        .routes(routes!(administration::put_namespace))
-        .routes(routes!(administration::audit))
-        .routes(routes!(roles::list))
+        .routes(routes!(auth::clients::clients))
+        .routes(routes!(auth::clients::put_client, auth::clients::remove_client))
+        .routes(routes!(auth::clients::keys, auth::clients::create_key))
+        .routes(routes!(auth::clients::revoke_key))
+        .routes(routes!(auth::clients::namespaces))
+        .routes(routes!(auth::clients::put_namespace))
+        .routes(routes!(auth::clients::audit))
+        .routes(routes!(auth::roles::list))
         .routes(routes!(quotas::stats))
         .routes(routes!(quotas::put_of_client))
         .routes(routes!(quotas::put_of_namespace))
-        .routes(routes!(cluster::summary))
-        .routes(routes!(cluster::nodes))
-        .routes(routes!(cluster::groups))
-        .routes(routes!(cluster::settings))
-        .routes(routes!(steering::drain))
-        .routes(routes!(steering::undrain))
-        .routes(routes!(steering::forget))
-        .routes(routes!(steering::move_replica))
-        .routes(routes!(steering::verify))
-        .routes(routes!(steering::rebalance))
-        .routes(routes!(overview::activity))
-        .routes(routes!(overview::count))
-        .routes(routes!(alarms::list))
+        .routes(routes!(admin::cluster::summary))
+        .routes(routes!(admin::cluster::nodes))
+        .routes(routes!(admin::cluster::groups))
+        .routes(routes!(admin::cluster::settings))
+        .routes(routes!(admin::control::drain))
+        .routes(routes!(admin::control::undrain))
+        .routes(routes!(admin::control::forget))
+        .routes(routes!(admin::control::move_replica))
+        .routes(routes!(admin::control::verify))
+        .routes(routes!(admin::control::rebalance))
+        .routes(routes!(admin::overview::activity))
+        .routes(routes!(admin::overview::count))
+        .routes(routes!(admin::alarms::list))
         .routes(routes!(dead_letters::groups))
-        .routes(routes!(session::ways))
-        .routes(routes!(session::show, session::log_in, session::log_out))
-        .routes(routes!(session::refresh))
-        .routes(routes!(session::to_provider))
-        .routes(routes!(session::from_provider))
+        .routes(routes!(auth::session::ways))
+        .routes(routes!(auth::session::show, auth::session::log_in, auth::session::log_out))
+        .routes(routes!(auth::session::refresh))
+        .routes(routes!(auth::session::to_provider))
+        .routes(routes!(auth::session::from_provider))
 }
 
 /// The description as it is shown. A test keeps it equal to what follows from the code, which takes megabytes to make.
@@ -292,29 +260,29 @@ fn description() -> String {
 /// What the `type` of a problem leads to.
 async fn error_page(Path(name): Path<String>) -> Response {
     match Code::ALL.iter().find(|code| code.name() == name) {
-        Some(code) => ([(header::CONTENT_TYPE, "text/markdown; charset=utf-8")], failure::page(*code)).into_response(),
+        Some(code) => ([(header::CONTENT_TYPE, "text/markdown; charset=utf-8")], error::page(*code)).into_response(),
         None => StatusCode::NOT_FOUND.into_response(),
     }
 }
 
 /// What is answered where nothing is.
-pub(super) async fn nothing(uri: Uri) -> Response {
+pub(crate) async fn nothing(uri: Uri) -> Response {
     let text = format!("there is nothing at {}; /v1/openapi.json says what there is", uri.path());
     Failure::from(Problem::new(Code::NotFound, text)).into_response()
 }
 
 /// All of `/v1`, what tells about it, and the same over gRPC.
-pub(super) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
+pub(crate) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
     let RestSettings { open, original_web, compat_jobs_timeout_ms, origins, panel } = settings;
     let (routes, _) = described().split_for_parts();
     let shown = || async { ([(header::CONTENT_TYPE, "application/json")], DESCRIPTION) };
-    let routes = layers::compressed(layers::for_browsers(routes));
+    let routes = middleware::compressed(middleware::for_browsers(routes));
     // What strangers may see is not compressed for each of them.
     let routes = routes.route("/v1/openapi.json", get(shown)).route("/docs/errors/{code}", get(error_page));
-    let routes = layers::open_to(routes, &origins).merge(reader::routes());
-    let routes = if original_web { routes.merge(original_web::routes()) } else { routes };
+    let routes = middleware::open_to(routes, &origins).merge(docs::routes());
+    let routes = if original_web { routes.merge(crate::compat::original::web::routes()) } else { routes };
     let routes = match compat_jobs_timeout_ms {
-        Some(timeout_ms) => routes.merge(layers::open_to(compat_jobs::routes(timeout_ms), &origins)),
+        Some(timeout_ms) => routes.merge(middleware::open_to(crate::compat::jobs::routes(timeout_ms), &origins)),
         None => routes,
     };
     let routes = if panel.is_off { routes } else { routes.merge(panel::routes(&panel)) };
@@ -327,5 +295,5 @@ pub(super) fn routes(service: Arc<Service>, settings: RestSettings) -> Router {
         panel: Arc::new(panel),
         provider,
     }));
-    routes.with_state(rest.clone()).merge(grpc::routes(rest))
+    routes.with_state(rest.clone()).merge(crate::grpc::routes(rest))
 }

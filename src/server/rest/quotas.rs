@@ -2,13 +2,14 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{QuotaRequest, UsageRequest};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
+use super::auth::caller::{Asker, Where};
+use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, ok};
-use crate::wire::proto::{self, QuotaRequest, UsageRequest};
 
 /// The most that somebody may have; what is absent is not limited
 ///

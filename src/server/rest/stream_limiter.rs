@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use super::failure::Failure;
-use crate::server::access::sessions::Counts;
-use crate::server::problem::Problem;
-use crate::task::ClientNumber;
-use crate::task::locks::Mutex;
-use crate::wire::problems::Code;
+use boomerang_service::auth::sessions::Counts;
+use boomerang_service::problem::Problem;
+use boomerang_task::ClientNumber;
+use boomerang_task::locks::Mutex;
+use boomerang_wire::problems::Code;
+
+use super::error::Failure;
 
 /// Of one client at this node, and of all.
 const EACH_MAX: usize = 64;
@@ -15,16 +16,16 @@ const ALL_MAX: usize = 512;
 
 /// How many watch at this node, of each client.
 #[derive(Default)]
-pub(super) struct Watchers(Mutex<Counts<ClientNumber>>);
+pub struct StreamLimiter(Mutex<Counts<ClientNumber>>);
 
 /// Its place among them, which it leaves when it is dropped.
-pub(super) struct Watcher {
-    all: Arc<Watchers>,
+pub(super) struct StreamPermit {
+    all: Arc<StreamLimiter>,
     client: ClientNumber,
 }
 
-impl Watcher {
-    pub fn enter(all: Arc<Watchers>, client: ClientNumber) -> Result<Self, Failure> {
+impl StreamPermit {
+    pub fn enter(all: Arc<StreamLimiter>, client: ClientNumber) -> Result<Self, Failure> {
         let mut counts = all.0.lock();
         for (count, max, whose) in
             [(counts.of(&client), EACH_MAX, "of one client"), (counts.all(), ALL_MAX, "of all clients")]
@@ -40,7 +41,7 @@ impl Watcher {
     }
 }
 
-impl Drop for Watcher {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
         self.all.0.lock().leave(self.client);
     }

@@ -2,22 +2,21 @@
 
 use std::borrow::Cow;
 
+use boomerang_task::InstantMs;
+use boomerang_task::when::{format_duration, format_instant, parse_duration, parse_instant};
 use serde::de::{Deserializer, Error, Unexpected, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, SchemaType, Type};
 use utoipa::openapi::{KnownFormat, RefOr, Schema, SchemaFormat};
 use utoipa::{PartialSchema, ToSchema};
 
-use crate::task::InstantMs;
-use crate::task::when::{format_duration, format_instant, parse_duration, parse_instant};
-
 /// Milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Span(pub u64);
+pub struct Span(pub u64);
 
 /// Since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Instant(pub InstantMs);
+pub(crate) struct Instant(pub InstantMs);
 
 impl Instant {
     /// The instant of a message's field, in which 0 is none.

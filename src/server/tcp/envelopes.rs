@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
+use boomerang_service::auth::Origin;
+use boomerang_service::auth::handshake::authenticate;
+use boomerang_service::problem::Problem;
+use boomerang_service::{Service, api};
+use boomerang_wire::answers::{Answer, Verdict};
+use boomerang_wire::proto::Status;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::{PROTOCOL, proto};
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use super::original;
-use crate::server::access::Origin;
-use crate::server::access::handshake::authenticate;
-use crate::server::problem::Problem;
-use crate::server::{Service, api};
-use crate::wire::PROTOCOL;
-use crate::wire::answers::{Answer, Verdict};
-use crate::wire::proto::boomerang_envelope::Payload;
-use crate::wire::proto::{self, Status};
+use crate::compat::original::tcp;
 
 /// Answers one envelope, which came from there. The next one may be read when the future, if there is one, has ended: for
 /// what changes state that is before the answer.
@@ -42,7 +42,7 @@ pub(super) fn handle<'a>(
             metrics.refusals.inc_by(refused(&answer, tasks));
         }
         if !extended {
-            original::told(&mut answer);
+            tcp::told(&mut answer);
         }
         respond(answer);
     };
@@ -61,8 +61,8 @@ pub(super) fn handle<'a>(
         Some(mut payload) => match session {
             Ok(session) if extended => return api::answer(service, session, payload, gone, respond),
             Ok(session) => {
-                original::meant(&mut payload, service.clock.now_ms());
-                let respond = original::in_time(&payload, respond);
+                tcp::meant(&mut payload, service.clock.now_ms());
+                let respond = tcp::in_time(&payload, respond);
                 return api::answer(service, session, payload, gone, respond);
             }
             Err(error) => api::refused(&payload, error.into()),
@@ -77,7 +77,7 @@ fn refresh(service: &Service, session_id: &str) -> Result<proto::SessionRefreshR
     let new_expires_at_ms = service.sessions.refresh(session_id, now_ms)?;
     if let Some(key_id) = &service.sessions.get(session_id, now_ms)?.key_id {
         // Connections stand for weeks.
-        service.sightings.key_used(key_id, now_ms);
+        service.audit_buffer.key_used(key_id, now_ms);
     }
     Ok(proto::SessionRefreshResponse { new_expires_at_ms, ..Default::default() })
 }

@@ -16,17 +16,27 @@
 //! most, and goes first when there are too many. What clients of the original protocol need besides is in [`original`] and [`quick`].
 
 mod envelopes;
-mod original;
-mod quick;
+mod quick_ack;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_service::auth::Origin;
+use boomerang_service::problem::Problem;
+use boomerang_service::{Service, api};
+use boomerang_wire::frames::{Frames, TooLarge};
+use boomerang_wire::operations::wait_ms;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::Status;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::{decode_envelope, encode_parts};
 use bytes::BytesMut;
+use envelopes::handle;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use quick_ack::QuickReader;
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -36,19 +46,8 @@ use tokio_util::codec::FramedRead;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::access::Origin;
-use super::guests::{Guest, GuestLimits, Guests};
-use super::problem::Problem;
-use super::tls::{Inside, Stream, Tls};
-use super::{Service, api};
-use crate::wire::frames::{Frames, TooLarge};
-use crate::wire::operations::wait_ms;
-use crate::wire::problems::Code;
-use crate::wire::proto::Status;
-use crate::wire::proto::boomerang_envelope::Payload;
-use crate::wire::{decode_envelope, encode_parts};
-use envelopes::handle;
-use quick::QuickReader;
+use crate::connection_limiter::{ConnectionLimiter, ConnectionLimits, ConnectionPermit};
+use crate::tls::{Inside, Stream, Tls};
 
 /// Answers to everything but lists and gets are about this long.
 const SMALL_ANSWER_BYTES: usize = 1024;
@@ -72,18 +71,18 @@ pub struct TcpSettings {
     pub write_timeout: Duration,
     /// A connection that has not authenticated by then is closed.
     pub handshake_timeout: Duration,
-    pub connections: GuestLimits,
+    pub connections: ConnectionLimits,
 }
 
 impl Default for TcpSettings {
     fn default() -> Self {
         Self {
-            frame_bytes_max: crate::wire::FRAME_BYTES_MAX,
+            frame_bytes_max: boomerang_wire::FRAME_BYTES_MAX,
             requests_max: 4_096,
             answer_bytes_max: 4 * 1024 * 1024,
             write_timeout: Duration::from_secs(10),
             handshake_timeout: Duration::from_secs(10),
-            connections: GuestLimits { all: 10_000, of_an_address: 5_000 },
+            connections: ConnectionLimits { all: 10_000, of_an_address: 5_000 },
         }
     }
 }
@@ -91,7 +90,7 @@ impl Default for TcpSettings {
 /// Serves until `stop`; then no request is read any more, and the answers under way still leave.
 pub async fn serve(
     listener: TcpListener,
-    guests: Guests,
+    guests: ConnectionLimiter,
     service: Arc<Service>,
     settings: TcpSettings,
     tls: Tls,
@@ -129,7 +128,7 @@ struct Answer {
 }
 
 /// Sets the options of a client's socket.
-pub(super) fn tune(stream: &TcpStream) {
+pub(crate) fn tune(stream: &TcpStream) {
     // An answer leaves when it is written.
     let _ = stream.set_nodelay(true);
     // Whoever has gone without a word is found out, also when nothing is to be said to it.
@@ -140,7 +139,7 @@ pub(super) fn tune(stream: &TcpStream) {
 async fn connection(
     stream: TcpStream,
     peer: SocketAddr,
-    guest: Guest,
+    guest: ConnectionPermit,
     service: &Arc<Service>,
     settings: TcpSettings,
     tls: Tls,
@@ -176,7 +175,7 @@ async fn serve_frames(
     writer: impl AsyncWrite + Send + Unpin + 'static,
     handshake_until: Instant,
     from: Origin,
-    mut guest: Guest,
+    mut guest: ConnectionPermit,
     service: &Arc<Service>,
     settings: TcpSettings,
     stop: CancellationToken,
@@ -209,7 +208,7 @@ async fn read_loop(
     reader: impl AsyncRead + Unpin,
     handshake_until: Instant,
     from: &Origin,
-    guest: &mut Guest,
+    guest: &mut ConnectionPermit,
     service: &Arc<Service>,
     settings: TcpSettings,
     answers: mpsc::UnboundedSender<Answer>,

@@ -7,33 +7,35 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::administration::administer;
-use super::operation::{Operation, Respond};
+use boomerang_cluster::agent::has_followed;
+use boomerang_cluster::nodes::{format_known, own_status};
+use boomerang_cluster::verify::{Verdict, verify};
+use boomerang_cluster::{Control, ControlError, GroupRow};
+use boomerang_raft::inspect::Digest;
+use boomerang_schema::format::Format;
+use boomerang_shard::Act;
+use boomerang_task::{GroupId, Invalid, SHARDS_MAX, ShardId};
+use boomerang_wire::peer::{GroupStatus, NodeStatus};
+use boomerang_wire::proto;
+use boomerang_wire::proto::cluster_group::State;
+use boomerang_wire::proto::cluster_nodes::Placement;
+use boomerang_wire::proto::cluster_request::Ask;
+use boomerang_wire::proto::cluster_response::Answer;
+use boomerang_wire::proto::{ClusterRequest, ClusterResponse};
+
+use super::administer;
 use super::repair_clock::repair;
-use super::tasks::since;
-use crate::inspect::Digest;
-use crate::placement::agent::has_followed;
-use crate::placement::nodes::{format_known, own_status};
-use crate::placement::verify::{Verdict, verify};
-use crate::placement::{Control, ControlError, GroupRow};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::access::sightings::{done_by, note};
-use crate::server::problem::Problem;
-use crate::shard::Act;
-use crate::store::format::Format;
-use crate::task::{GroupId, Invalid, SHARDS_MAX, ShardId};
-use crate::wire::peer::{GroupStatus, NodeStatus};
-use crate::wire::proto::cluster_group::State;
-use crate::wire::proto::cluster_nodes::Placement;
-use crate::wire::proto::cluster_request::Ask;
-use crate::wire::proto::cluster_response::Answer;
-use crate::wire::proto::{self, ClusterRequest, ClusterResponse};
+use crate::Service;
+use crate::auth::audit_buffer::{done_by, note};
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::tasks::since;
 
 /// Shards never become fewer, and a wrong number is easily typed.
 const GROWS_BY_MAX: u16 = 8;
 /// Who has not said anything for longer does not answer.
-pub(in crate::server) const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+pub(crate) const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
 impl Operation for ClusterRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -112,7 +114,7 @@ fn settings(service: &Service) -> proto::ClusterSettings {
     proto::ClusterSettings { node_id: service.cluster.node_id(), settings: shown.collect() }
 }
 
-/// Slots move from here on, until each shard has as many as the others: see [`crate::rebalance`].
+/// Slots move from here on, until each shard has as many as the others: see [`boomerang_cluster::rebalance`].
 async fn rebalance(service: &Service, session: &Session, shards: u32) -> Result<(), Problem> {
     let owners = service.proposer.slots();
     let before = owners.spread().shards;
@@ -300,13 +302,13 @@ fn count(number: usize) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_cluster::ReplicaAt;
+    use boomerang_wire::peer::{GroupMember, LogId};
+    use boomerang_wire::problems::Code;
     use openraft::rt::WatchReceiver as _;
 
-    use super::super::rig::{HERE, Rig, check};
     use super::*;
-    use crate::placement::ReplicaAt;
-    use crate::wire::peer::{GroupMember, LogId};
-    use crate::wire::problems::Code;
+    use crate::test_util::{HERE, TestNode, check};
 
     fn row() -> GroupRow {
         let at = |replica, node_id| ReplicaAt { replica, node_id, voter: true };
@@ -358,7 +360,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_its_group_has_not_followed_is_not_moved_by_hand() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let group = GroupId::of_shard(HERE);
         assert!(has_settled(&rig.service, group));
         let at = |replica, node_id| ReplicaAt { replica, node_id, voter: true };
@@ -376,7 +378,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_administrators_look_and_nobody_moves_what_is_alone() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let request = |ask| ClusterRequest { ask: Some(ask) };
         let nodes = request(Ask::Nodes(proto::ClusterNodesRequest {}));
         check("a client", &rig.refusal(&rig.client(), nodes).await, Code::Unauthorized, "administrator");

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use super::administration::{administer, unknown_key};
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::auth::new_key;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::{Act, PutApiKey, key_ends};
-use crate::task::{ClientId, InstantMs, Invalid};
-use crate::wire::problems::Code;
-use crate::wire::proto::{ApiKeyRequest, ApiKeyResponse};
+use boomerang_shard::{Act, PutApiKey, key_ends};
+use boomerang_task::{ClientId, InstantMs, Invalid};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{ApiKeyRequest, ApiKeyResponse};
+
+use super::{administer, unknown_key};
+use crate::Service;
+use crate::auth::authenticator::new_key;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 const LABEL_BYTES_MAX: usize = 128;
 /// That a client has at a time: they are read with it at each login.
@@ -70,16 +71,17 @@ fn keys_in_use(service: &Service, client: &ClientId, now_ms: InstantMs) -> Resul
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, Rig, check};
+    use boomerang_wire::proto::ClientRegistrationRequest;
+
     use super::*;
-    use crate::wire::proto::ClientRegistrationRequest;
+    use crate::test_util::{DISK, TestNode, check};
 
     fn key_for(client_id: &str) -> ApiKeyRequest {
         ApiKeyRequest { client_id: client_id.into(), label: "laptop".into(), ..Default::default() }
     }
 
-    async fn with_orders() -> Rig {
-        let rig = Rig::start().await;
+    async fn with_orders() -> TestNode {
+        let rig = TestNode::start().await;
         let orders =
             ClientRegistrationRequest { client_id: "orders".into(), password: "x".into(), ..Default::default() };
         rig.ask(&rig.admin(), orders).await.unwrap();
@@ -141,10 +143,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn full_and_hanging_disks_are_told_apart() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.let_disk_run_low();
         check("low", &rig.refusal(&rig.admin(), key_for("admin")).await, Code::Overloaded, DISK);
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.hang_disk();
         // Each repetition would make another one.
         check("hangs", &rig.refusal(&rig.admin(), key_for("admin")).await, Code::MaybeDone, "may have been");

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use super::administration::page_limit;
-use super::operation::{Operation, Respond};
-use crate::blocking;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::access::sightings;
-use crate::server::problem::Problem;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::rows::AuditRow;
-use crate::store::{StoreError, codec};
-use crate::wire::proto::{AuditEntry, ListAuditRequest, ListAuditResponse};
+use boomerang_base::blocking;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::AuditRow;
+use boomerang_schema::{StoreError, codec};
+use boomerang_wire::proto::{AuditEntry, ListAuditRequest, ListAuditResponse};
+
+use super::page_limit;
+use crate::Service;
+use crate::auth::audit_buffer;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 /// Entries looked at for one page: an administrator of one namespace sees only what was done there.
 const LOOKED_AT_MAX: usize = 10_000;
@@ -21,7 +22,7 @@ const ROWS_PER_READ: usize = 256;
 impl Operation for ListAuditRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         // Whoever looks sees what has happened by now, at this node.
-        sightings::tell(service, None).await;
+        audit_buffer::tell(service, None).await;
         respond(blocking::in_place(|| list(service, &session, &self)));
     }
 
@@ -69,16 +70,17 @@ fn shown(number: u64, row: AuditRow) -> AuditEntry {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{Rig, check};
+    use boomerang_shard::Seen;
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::{ApiKeyRequest, ApiKeyRevocation, ClientRegistrationRequest, NamespaceRequest};
+
     use super::*;
-    use crate::server::access::sightings::{AuditLimits, store};
-    use crate::shard::Seen;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::{ApiKeyRequest, ApiKeyRevocation, ClientRegistrationRequest, NamespaceRequest};
+    use crate::auth::audit_buffer::{AuditLimits, store};
+    use crate::test_util::{TestNode, check};
 
     #[tokio::test(start_paused = true)]
     async fn whatever_an_administrator_does_is_an_entry() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let admin = rig.admin();
         rig.ask(&admin, NamespaceRequest { name: "shop".into(), ..Default::default() }).await.unwrap();
         let orders =
@@ -118,20 +120,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn strangers_push_out_each_other_and_nothing_else() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let shop = || NamespaceRequest { name: "shop".into(), ..Default::default() };
         let limits = AuditLimits { refused_max: 2, ..AuditLimits::default() };
         rig.ask(&rig.admin(), shop()).await.unwrap();
         for round in 0..3 {
             for address in 0..5 {
                 let now_ms = rig.service.clock.now_ms() + u64::from(address);
-                rig.service.sightings.login_refused([10, 0, round, address].into(), "\x1b[2J", now_ms);
+                rig.service.audit_buffer.login_refused([10, 0, round, address].into(), "\x1b[2J", now_ms);
             }
             // Those of this round are there when the next one is stored.
-            sightings::tell(&rig.service, Some(limits)).await;
+            audit_buffer::tell(&rig.service, Some(limits)).await;
             rig.ask(&rig.admin(), shop()).await.unwrap();
         }
-        sightings::tell(&rig.service, Some(limits)).await;
+        audit_buffer::tell(&rig.service, Some(limits)).await;
         let entries = rig.ask(&rig.admin(), ListAuditRequest::default()).await.unwrap().entries;
         let refused: Vec<_> = entries.iter().filter(|entry| entry.action == "login.refused").collect();
         assert_eq!((entries.len(), refused.len()), (4 + 2, 2));
@@ -145,7 +147,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_old_is_forgotten() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         for name in ["a", "b", "c"] {
             rig.ask(&rig.admin(), NamespaceRequest { name: name.into(), ..Default::default() }).await.unwrap();
         }

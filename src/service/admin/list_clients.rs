@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use super::administration::{names, page, page_limit, shown_grants};
-use super::operation::{Operation, Respond};
-use crate::blocking;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::rows::ClientRow;
-use crate::store::{StoreError, codec};
-use crate::wire::convert::{callback_shown, dead_letter_shown, retry_to};
-use crate::wire::proto::{ClientDetails, ClientLimits, ListClientsRequest, ListClientsResponse};
+use boomerang_base::blocking;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::ClientRow;
+use boomerang_schema::{StoreError, codec};
+use boomerang_wire::convert::{callback_shown, dead_letter_shown, retry_to};
+use boomerang_wire::proto::{ClientDetails, ClientLimits, ListClientsRequest, ListClientsResponse};
+
+use super::{names, page, page_limit, shown_grants};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 impl Operation for ListClientsRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -65,14 +66,15 @@ fn shown(service: &Service, client_id: String, row: &ClientRow, roles: Vec<Strin
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{Rig, check};
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::{ClientRegistrationRequest, NamespaceRequest};
+
     use super::*;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::{ClientRegistrationRequest, NamespaceRequest};
+    use crate::test_util::{TestNode, check};
 
     #[tokio::test(start_paused = true)]
     async fn an_administrator_sees_those_of_its_namespace() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.ask(&rig.admin(), NamespaceRequest { name: "shop".into(), ..Default::default() }).await.unwrap();
         for (name, roles) in [("a", &["producer"][..]), ("b", &["viewer@shop", "producer"]), ("c", &["operator@shop"])]
         {

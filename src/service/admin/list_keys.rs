@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use super::administration::{client_within, page, page_limit};
-use super::operation::{Operation, Respond};
-use crate::blocking;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::rows::ApiKeyRow;
-use crate::store::{StoreError, codec};
-use crate::task::ClientId;
-use crate::wire::proto::{ApiKeyDetails, ListApiKeysRequest, ListApiKeysResponse};
+use boomerang_base::blocking;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::ApiKeyRow;
+use boomerang_schema::{StoreError, codec};
+use boomerang_task::ClientId;
+use boomerang_wire::proto::{ApiKeyDetails, ListApiKeysRequest, ListApiKeysResponse};
+
+use super::{client_within, page, page_limit};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 impl Operation for ListApiKeysRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -68,16 +69,17 @@ fn shown(key_id: String, row: ApiKeyRow) -> ApiKeyDetails {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{Rig, check};
+    use boomerang_shard::Seen;
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::{ApiKeyRequest, ClientRegistrationRequest};
+
     use super::*;
-    use crate::server::access::sightings::store;
-    use crate::shard::Seen;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::{ApiKeyRequest, ClientRegistrationRequest};
+    use crate::auth::audit_buffer::store;
+    use crate::test_util::{TestNode, check};
 
     #[tokio::test(start_paused = true)]
     async fn keys_are_shown_with_their_last_use_and_without_their_secret() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         for name in ["a", "b"] {
             let client =
                 ClientRegistrationRequest { client_id: name.into(), password: "x".into(), ..Default::default() };

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use crate::blocking;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::task::{Role, Roles};
-use crate::wire::convert::{callback_shown, retry_to};
-use crate::wire::proto::{ListNamespacesRequest, ListNamespacesResponse, NamespaceDetails, Notices};
+use boomerang_base::blocking;
+use boomerang_task::{Role, Roles};
+use boomerang_wire::convert::{callback_shown, retry_to};
+use boomerang_wire::proto::{ListNamespacesRequest, ListNamespacesResponse, NamespaceDetails, Notices};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 impl Operation for ListNamespacesRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -49,13 +50,14 @@ fn list(service: &Service, session: &Session) -> Result<ListNamespacesResponse, 
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::Rig;
+    use boomerang_wire::proto::NamespaceRequest;
+
     use super::*;
-    use crate::wire::proto::NamespaceRequest;
+    use crate::test_util::TestNode;
 
     #[tokio::test(start_paused = true)]
     async fn everybody_sees_those_it_has_to_do_with() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let shop = NamespaceRequest { name: "shop".into(), note: "what is sold".into(), notices: None };
         rig.ask(&rig.admin(), shop).await.unwrap();
         let listed = async |session: &Arc<Session>| {

@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Service;
-use super::api::cluster::ANSWERS_WITHIN;
-use crate::events::What;
-use crate::task::{GroupId, ShardId};
+use boomerang_base::events::What;
+use boomerang_task::{GroupId, ShardId};
+
+use super::cluster::ANSWERS_WITHIN;
+use crate::Service;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use super::tasks::since;
-use crate::propose::Ask;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::Request;
-use crate::store::format::Format;
-use crate::task::GroupId;
-use crate::wire::proto::{LogOutRequest, LogOutResponse};
+use boomerang_dispatch::propose::Ask;
+use boomerang_schema::format::Format;
+use boomerang_shard::Request;
+use boomerang_task::GroupId;
+use boomerang_wire::proto::{LogOutRequest, LogOutResponse};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::tasks::since;
 
 /// How far another node's clock may be ahead. Without a bound, whoever once had a client's key could end all its future logins.
 const AHEAD_MS_MAX: u64 = 60_000;
@@ -39,13 +40,14 @@ async fn log_out(service: &Service, session: &Session, request: LogOutRequest) -
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{Rig, check};
+    use boomerang_wire::problems::Code;
+
     use super::*;
-    use crate::wire::problems::Code;
+    use crate::test_util::{TestNode, check};
 
     #[tokio::test(start_paused = true)]
     async fn a_flood_of_logouts_is_refused_to_its_client_alone() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let (client, now_ms) = (rig.client().caller.owner.client, rig.service.clock.now_ms());
         let admitted =
             |at_ms| (0..2_000).filter(|_| rig.service.throttle.admit(client, "logouts", at_ms).is_ok()).count();

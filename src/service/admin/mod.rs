@@ -1,18 +1,37 @@
 //! What the operations of administrators share: what they do is stored with an entry in the audit log, or not at all.
 
+pub(crate) mod cluster;
+mod create_key;
+mod list_audit;
+mod list_clients;
+mod list_keys;
+mod list_namespaces;
+pub mod liveness;
+mod log_out;
+mod put_namespace;
+mod put_quota;
+mod register_client;
+mod remove_client;
+mod repair_clock;
+mod revoke_key;
+mod shard_map;
+mod upgrade;
+mod usage;
+
 use std::collections::BTreeMap;
 
-use crate::propose::Ask;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::access::sightings::done_by;
-use crate::server::problem::Problem;
-use crate::shard::{Act, Administer, CalendarAct, PutApiKey, PutClient, Reply, Request};
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::rows::ClientRow;
-use crate::task::{ClientId, Grants, GroupId, NamespaceId, NamespaceName, Place, RoleIn, Roles};
-use crate::wire::problems::Code;
+use boomerang_dispatch::propose::Ask;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::ClientRow;
+use boomerang_shard::{Act, Administer, CalendarAct, PutApiKey, PutClient, Reply, Request};
+use boomerang_task::{ClientId, Grants, GroupId, NamespaceId, NamespaceName, Place, RoleIn, Roles};
+use boomerang_wire::problems::Code;
+
+use crate::Service;
+use crate::auth::audit_buffer::done_by;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
 
 const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1_000;
@@ -22,7 +41,7 @@ const ROWS_PER_READ: usize = 256;
 const LOOKED_AT_MAX: usize = 10_000;
 
 /// Has group 0 do something, and note it: `action` for programs, what it is done to, and what people want to know besides.
-pub(super) async fn administer(
+pub(crate) async fn administer(
     service: &Service,
     session: &Session,
     act: Act,
@@ -57,7 +76,7 @@ pub(super) async fn administer(
 }
 
 /// What is stored of a client that somebody wants to deal with.
-pub(super) fn client_within(service: &Service, session: &Session, client: &ClientId) -> Result<ClientRow, Problem> {
+pub(crate) fn client_within(service: &Service, session: &Session, client: &ClientId) -> Result<ClientRow, Problem> {
     let row = service.auth.client(client)?.ok_or_else(|| unknown_client(client))?;
     match session.caller.administers_within() {
         Some(namespace) if !row.grants.are_within(namespace) => Err(beyond()),
@@ -74,12 +93,12 @@ fn unknown_client(client: &ClientId) -> Problem {
     Problem::new(Code::NotFound, format!("client '{client}' is not known"))
 }
 
-pub(super) fn unknown_key(key_id: &str) -> Problem {
+pub(crate) fn unknown_key(key_id: &str) -> Problem {
     Problem::new(Code::NotFound, format!("API key '{key_id}' is not known"))
 }
 
 /// The grants that are written like this; where it is not said, a role is had in the namespace of the session.
-pub(super) fn grants_from(service: &Service, session: &Session, roles: &[String]) -> Result<Grants, Problem> {
+pub(crate) fn grants_from(service: &Service, session: &Session, roles: &[String]) -> Result<Grants, Problem> {
     let mut grants = Grants::default();
     for text in roles {
         let RoleIn { role, place } = text.parse()?;
@@ -98,7 +117,7 @@ fn unknown_namespace(name: &NamespaceName) -> Problem {
 }
 
 /// Grants as they are written, for who may see them: an administrator of one namespace sees nothing of others.
-pub(super) fn shown_grants(
+pub(crate) fn shown_grants(
     grants: &Grants,
     names: &BTreeMap<NamespaceId, NamespaceName>,
     within: Option<NamespaceId>,
@@ -114,19 +133,19 @@ pub(super) fn shown_grants(
 }
 
 /// What the namespaces are called.
-pub(super) fn names(service: &Service) -> Result<BTreeMap<NamespaceId, NamespaceName>, StoreError> {
+pub(crate) fn names(service: &Service) -> Result<BTreeMap<NamespaceId, NamespaceName>, StoreError> {
     Ok(service.auth.namespaces()?.into_iter().map(|(name, row)| (row.id, name)).collect())
 }
 
 /// How many a page shows, by what was asked for; 0 leaves it to the node.
-pub(super) fn page_limit(limit: u32) -> usize {
+pub(crate) fn page_limit(limit: u32) -> usize {
     let limit = if limit == 0 { PAGE_DEFAULT } else { limit.min(PAGE_MAX) };
     limit as usize
 }
 
 /// The rows between two keys that `take` makes something of, up to `limit`; and the last key that was looked at, if there may
 /// be more behind it.
-pub(super) fn page<T>(
+pub(crate) fn page<T>(
     service: &Service,
     (mut from, until): (Key, Key),
     limit: usize,

@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
-use super::administration::administer;
-use super::operation::{Operation, Respond};
-use super::tasks::since;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::Act;
-use crate::store::format::Format;
-use crate::task::{Invalid, NamespaceName, Policy};
-use crate::wire::convert::url_shown;
-use crate::wire::problems::Code;
-use crate::wire::proto::{self, NamespaceRequest, NamespaceResponse};
+use boomerang_schema::format::Format;
+use boomerang_shard::Act;
+use boomerang_task::{Invalid, NamespaceName, Policy};
+use boomerang_wire::convert::url_shown;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{NamespaceRequest, NamespaceResponse};
+
+use super::administer;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::tasks::since;
 
 const NOTE_BYTES_MAX: usize = 256;
 /// All of them fit into one answer.
@@ -61,12 +63,12 @@ fn told(service: &Service, notices: &proto::Notices) -> Result<Option<Policy>, P
 
 #[cfg(test)]
 mod tests {
+    use boomerang_wire::FRAME_BYTES_MAX;
+    use boomerang_wire::proto::ListNamespacesRequest;
     use prost::Message;
 
-    use super::super::rig::{DISK, Rig, check};
     use super::*;
-    use crate::wire::FRAME_BYTES_MAX;
-    use crate::wire::proto::ListNamespacesRequest;
+    use crate::test_util::{DISK, TestNode, check};
 
     fn named(name: &str, note: &str) -> NamespaceRequest {
         NamespaceRequest { name: name.into(), note: note.into(), notices: None }
@@ -74,7 +76,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn all_namespaces_fit_into_one_answer() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let name = |n: usize| format!("{n:0>64}");
         let note = "x".repeat(NOTE_BYTES_MAX);
         for n in 1..NAMESPACES_MAX {
@@ -94,7 +96,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_namespace_keeps_its_number() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.ask(&rig.admin(), named("shop", "")).await.unwrap();
         rig.ask(&rig.admin(), named("other", "")).await.unwrap();
         let number = |name: &str| rig.service.auth.namespace(&name.parse().unwrap()).unwrap();
@@ -111,7 +113,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_disk_that_takes_nothing() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.let_disk_run_low();
         check("low", &rig.refusal(&rig.admin(), named("shop", "")).await, Code::Overloaded, DISK);
         rig.let_disk_be();

@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
-use super::administration::{administer, client_within};
-use super::operation::{Operation, Respond};
-use super::tasks::since;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::Act;
-use crate::store::format::Format;
-use crate::task::{ClientId, Invalid, NamespaceName, Owner, Quota, Right};
-use crate::wire::problems::Code;
-use crate::wire::proto::{self, QuotaRequest, QuotaResponse};
+use boomerang_schema::format::Format;
+use boomerang_shard::Act;
+use boomerang_task::{ClientId, Invalid, NamespaceName, Owner, Quota, Right};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{QuotaRequest, QuotaResponse};
+
+use super::{administer, client_within};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::tasks::since;
 
 impl Operation for QuotaRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -65,7 +67,7 @@ fn quota_from(quota: proto::Quota) -> Quota {
 }
 
 /// As a message has it.
-pub(super) fn quota_to(quota: Quota) -> proto::Quota {
+pub(crate) fn quota_to(quota: Quota) -> proto::Quota {
     proto::Quota {
         tasks: quota.tasks.unwrap_or_default(),
         payload_bytes: quota.payload_bytes.unwrap_or_default(),
@@ -88,15 +90,16 @@ fn shown(quota: &Quota) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{Rig, anywhere, check, in_an_hour};
-    use super::*;
-    use crate::wire::proto::detail::UsedUp;
-    use crate::wire::proto::{
+    use boomerang_wire::proto::detail::UsedUp;
+    use boomerang_wire::proto::{
         CancellationRequest, ClientRegistrationRequest, NamespaceRequest, Task, TriggerTaskRequest, UpdateTaskRequest,
         UsageRequest,
     };
 
-    async fn client(rig: &Rig, name: &str) -> Arc<Session> {
+    use super::*;
+    use crate::test_util::{TestNode, anywhere, check, in_an_hour};
+
+    async fn client(rig: &TestNode, name: &str) -> Arc<Session> {
         let client = ClientRegistrationRequest { client_id: name.into(), password: "x".into(), ..Default::default() };
         rig.ask(&rig.admin(), client).await.unwrap();
         rig.session_of(name)
@@ -116,7 +119,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_client_has_no_more_tasks_than_it_may_and_room_for_another_when_one_ends() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let shop = client(&rig, "shop").await;
         let other = client(&rig, "other").await;
         rig.ask(&rig.admin(), quota_of("shop", tasks(3))).await.unwrap();
@@ -140,7 +143,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_was_stored_before_is_answered_whatever_there_is_room_for() {
-        let rig = Rig::start().await.with_all_shards().await;
+        let rig = TestNode::start().await.with_all_shards().await;
         let shop = client(&rig, "shop").await;
         rig.ask(&rig.admin(), quota_of("shop", tasks(1))).await.unwrap();
         let keyed = |key: &str| Task { dedup_key: key.into(), ..anywhere() };
@@ -160,8 +163,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bytes_and_registrations_are_limited_and_a_batch_has_what_there_is() {
-        use crate::wire::proto::RegistrationBatch;
-        let rig = Rig::start().await;
+        use boomerang_wire::proto::RegistrationBatch;
+        let rig = TestNode::start().await;
         let shop = client(&rig, "shop").await;
         let quota = proto::Quota { payload_bytes: 2_600, registrations_per_second: 5, ..Default::default() };
         rig.ask(&rig.admin(), quota_of("shop", quota)).await.unwrap();
@@ -180,7 +183,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_there_does_not_grow_beyond_a_quota() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let shop = client(&rig, "shop").await;
         let tick = Task { repeat_interval_ms: 3_600_000, ..with_payload(900) };
         let tick = rig.ask(&shop, tick).await.unwrap().task_id;
@@ -202,7 +205,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn clients_share_what_their_namespace_may_have() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let (one, two) = (client(&rig, "one").await, client(&rig, "two").await);
         rig.ask(&rig.admin(), quota_of("", tasks(2))).await.unwrap();
         rig.ask(&one, in_an_hour()).await.unwrap();
@@ -218,7 +221,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_may_limit_whom() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         client(&rig, "shop").await;
         rig.ask(&rig.admin(), NamespaceRequest { name: "other".into(), ..Default::default() }).await.unwrap();
         let keeper = rig.admin_of("other");
@@ -234,13 +237,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_older_cluster_limits_nobody() {
-        let rig = Rig::start_in(Format::SCHEDULES).await;
+        let rig = TestNode::start_in(Format::SCHEDULES).await;
         check("older", &rig.refusal(&rig.admin(), quota_of("", tasks(1))).await, Code::Conflict, "cluster upgrade");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_backfill_needs_room_for_its_occurrences() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let shop = client(&rig, "shop").await;
         let hourly = Task { repeat_interval_ms: 3_600_000, delay_ms: 1, ..with_payload(100) };
         let task_id = rig.ask(&shop, hourly).await.unwrap().task_id;
@@ -261,7 +264,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn dead_letters_are_replayed_whatever_the_quota() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.register().await;
         let letter = rig.bury().await;
         rig.ask(&rig.admin(), quota_of("", proto::Quota { dead_letters: 1, ..tasks(1) })).await.unwrap();

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use super::administration::{administer, grants_from, names, shown_grants};
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::{Act, PutClient};
-use crate::task::{ClientId, ClientLimits, Grants, Role};
-use crate::wire::proto::{ClientRegistrationRequest, ClientRegistrationResponse};
+use boomerang_shard::{Act, PutClient};
+use boomerang_task::{ClientId, ClientLimits, Grants, Role};
+use boomerang_wire::proto::{ClientRegistrationRequest, ClientRegistrationResponse};
+
+use super::{administer, grants_from, names, shown_grants};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 impl Operation for ClientRegistrationRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -52,11 +53,12 @@ async fn register(
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, Rig, check};
+    use boomerang_task::NamespaceId;
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::NamespaceRequest;
+
     use super::*;
-    use crate::task::NamespaceId;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::NamespaceRequest;
+    use crate::test_util::{DISK, TestNode, check};
 
     fn orders() -> ClientRegistrationRequest {
         ClientRegistrationRequest { client_id: "orders".into(), password: "a password".into(), ..Default::default() }
@@ -64,7 +66,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_administrator_makes_and_changes_clients() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let orders_row = || rig.service.auth.client(&"orders".parse().unwrap()).unwrap();
         check("a client", &rig.refusal(&rig.client(), orders()).await, Code::Unauthorized, "not an administrator");
         assert_eq!(orders_row(), None);
@@ -76,7 +78,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_administrator_of_one_namespace_keeps_to_it() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.ask(&rig.admin(), NamespaceRequest { name: "shop".into(), ..Default::default() }).await.unwrap();
         let shop = rig.admin_of("shop");
         let with = |roles: &[&str]| {
@@ -99,7 +101,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn refusals() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         for (name, request, text) in [
             ("no name", ClientRegistrationRequest { client_id: String::new(), ..orders() }, "client_id"),
             ("no password", ClientRegistrationRequest { password: String::new(), ..orders() }, "password"),
@@ -109,7 +111,7 @@ mod tests {
         }
         rig.let_disk_run_low();
         check("low", &rig.refusal(&rig.admin(), orders()).await, Code::Overloaded, DISK);
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.hang_disk();
         check("hangs", &rig.refusal(&rig.admin(), orders()).await, Code::MaybeDone, "may have been");
     }

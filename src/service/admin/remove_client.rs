@@ -7,23 +7,25 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::administration::{administer, client_within};
-use super::asked;
-use super::operation::{Operation, PartRead, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::{self, InParts, gather, read_all};
-use crate::server::scan::{Lane, Part, Place, Range, Room, Scan};
-use crate::shard::{Act, PutClient};
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::rows::ClientRow;
-use crate::task::{ClientId, ClientLimits, ClientNumber, Grants, GroupId, NamespaceId, Owner, Roles, TaskId};
-use crate::wire::problems::Code;
-use crate::wire::proto::client_deregistration_request::Tasks;
-use crate::wire::proto::{CancellationBatch, ClientDeregistrationRequest, ClientDeregistrationResponse};
-use crate::wire::routing::CANCELLATIONS_MAX;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::ClientRow;
+use boomerang_shard::{Act, PutClient};
+use boomerang_task::{ClientId, ClientLimits, ClientNumber, Grants, GroupId, NamespaceId, Owner, Roles, TaskId};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::client_deregistration_request::Tasks;
+use boomerang_wire::proto::{CancellationBatch, ClientDeregistrationRequest, ClientDeregistrationResponse};
+use boomerang_wire::routing::CANCELLATIONS_MAX;
+
+use super::{administer, client_within};
+use crate::Service;
+use crate::api::asked;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::pages;
+use crate::routing::pages::{InParts, gather, read_all};
+use crate::scan::{Lane, Part, Place, Range, Room, Scan};
 
 impl Operation for ClientDeregistrationRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -158,9 +160,10 @@ fn task_at(place: &[u8]) -> Result<(NamespaceId, TaskId), StoreError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, ELSEWHERE, Rig, check, in_an_hour, nobodys};
+    use boomerang_wire::proto::{ClientRegistrationRequest, GetTaskRequest, ListTasksRequest, NamespaceRequest};
+
     use super::*;
-    use crate::wire::proto::{ClientRegistrationRequest, GetTaskRequest, ListTasksRequest, NamespaceRequest};
+    use crate::test_util::{DISK, ELSEWHERE, TestNode, check, in_an_hour, nobodys};
 
     fn remove(client_id: &str, tasks: Tasks) -> ClientDeregistrationRequest {
         ClientDeregistrationRequest { client_id: client_id.into(), tasks: tasks.into() }
@@ -172,7 +175,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_administrator_removes_clients_but_not_the_first_administrator() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.ask(&rig.admin(), orders()).await.unwrap();
         let ask = |name| remove(name, Tasks::Ask);
         check("a client", &rig.refusal(&rig.client(), ask("orders")).await, Code::Unauthorized, "administrator");
@@ -184,7 +187,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_becomes_of_its_tasks_has_to_be_said() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.ask(&rig.admin(), orders()).await.unwrap();
         let first = rig.session_of("orders");
         let mut ids = Vec::new();
@@ -215,7 +218,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_administrator_of_one_namespace_cancels_nothing_elsewhere() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.ask(&rig.admin(), NamespaceRequest { name: "shop".into(), ..Default::default() }).await.unwrap();
         rig.ask(&rig.admin(), orders()).await.unwrap();
         let elsewhere = rig.ask(&rig.session_of("orders"), in_an_hour()).await.unwrap().task_id;
@@ -231,7 +234,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_client_stays_until_all_its_tasks_are_cancelled() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.ask(&rig.admin(), orders()).await.unwrap();
         let id = rig.ask(&rig.session_of("orders"), in_an_hour()).await.unwrap().task_id;
         let number = rig.session_of("orders").caller.owner.client;
@@ -246,7 +249,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn full_and_hanging_disks_are_told_apart() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.ask(&rig.admin(), orders()).await.unwrap();
         rig.let_disk_run_low();
         check("low", &rig.refusal(&rig.admin(), remove("orders", Tasks::Ask)).await, Code::Overloaded, DISK);

@@ -2,25 +2,26 @@
 
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_dispatch::propose::{ARM_AHEAD_MS, Ask};
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{NEVER, ShardMetaRow, SlotsRow, TimelineRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::{ClockOfShard, Request, SetBack, read_task, timing_of};
+use boomerang_store::Store;
+use boomerang_task::{GroupId, InstantMs, TaskId};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{ClockRepair, RepairClock};
 use futures::future::try_join_all;
 
-use super::Problem;
-use super::tasks::since;
-use crate::blocking;
-use crate::propose::{ARM_AHEAD_MS, Ask};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::access::sightings::{done_by, note};
-use crate::server::work::upkeep::set_jobs_back;
-use crate::shard::{ClockOfShard, Request, SetBack, read_task, timing_of};
-use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::{NEVER, ShardMetaRow, SlotsRow, TimelineRow};
-use crate::store::{Store, StoreError, codec};
-use crate::task::{GroupId, InstantMs, TaskId};
-use crate::wire::problems::Code;
-use crate::wire::proto::{ClockRepair, RepairClock};
+use crate::Service;
+use crate::auth::audit_buffer::{done_by, note};
+use crate::auth::sessions::Session;
+use crate::jobs::maintenance::set_jobs_back;
+use crate::problem::Problem;
+use crate::tasks::since;
 
 /// Clocks of one cluster may differ by less.
 const AHEAD_MS_MIN: u64 = 1_000;
@@ -28,7 +29,7 @@ const AHEAD_MS_MIN: u64 = 1_000;
 const NAMED_MAX: usize = 1_000;
 
 /// This node leads the group, so that others have confirmed its clock.
-pub(super) async fn repair(
+pub(crate) async fn repair(
     service: &Service,
     session: &Session,
     group: GroupId,
@@ -160,16 +161,17 @@ fn named(
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{HOUR_MS, Rig, check, in_an_hour};
+    use boomerang_dispatch::propose::planner::Standing;
+    use boomerang_schema::rows::schedules::Next;
+    use boomerang_shard::{Plan, Review};
+    use boomerang_task::timetable::Timetable;
+    use boomerang_wire::convert::timetable_to;
+    use boomerang_wire::proto::cluster_request::Ask as ClusterAsk;
+    use boomerang_wire::proto::cluster_response::Answer;
+    use boomerang_wire::proto::{ClusterRequest, Task};
+
     use super::*;
-    use crate::propose::planner::Standing;
-    use crate::shard::{Plan, Review};
-    use crate::store::timetable_rows::Next;
-    use crate::task::timetable::Timetable;
-    use crate::wire::convert::timetable_to;
-    use crate::wire::proto::cluster_request::Ask as ClusterAsk;
-    use crate::wire::proto::cluster_response::Answer;
-    use crate::wire::proto::{ClusterRequest, Task};
+    use crate::test_util::{HOUR_MS, TestNode, check, in_an_hour};
 
     /// That of the shard that is led here.
     const GROUP: GroupId = GroupId(1);
@@ -178,7 +180,7 @@ mod tests {
         ClusterRequest { ask: Some(ClusterAsk::RepairClock(RepairClock { group: group.0.into(), dry_run })) }
     }
 
-    async fn repaired(rig: &Rig, dry_run: bool) -> ClockRepair {
+    async fn repaired(rig: &TestNode, dry_run: bool) -> ClockRepair {
         match rig.ask(&rig.admin(), ask(GROUP, dry_run)).await.unwrap().answer {
             Some(Answer::ClockRepair(repair)) => repair,
             other => panic!("{other:?}"),
@@ -187,7 +189,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_time_that_is_ahead_is_set_back_and_tasks_are_on_time() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         // More than one entry names.
         for _ in 0..NAMED_MAX + 7 {
             rig.register().await;
@@ -208,7 +210,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_timetable_comes_back_and_uses_no_number_again_that_may_be_out() {
         for (due_in_hours, occurrence) in [(9, 0), (4, 1)] {
-            let rig = Rig::start().await;
+            let rig = TestNode::start().await;
             let timetable = Some(timetable_to(&Timetable::cron("0 * * * *")).into());
             let first = rig.ask(&rig.client(), Task { timetable, delay_ms: 0, ..in_an_hour() }).await.unwrap();
             let id: TaskId = first.task_id.parse().unwrap();
@@ -229,10 +231,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn refusals() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         check("a client", &rig.refusal(&rig.client(), ask(GROUP, true)).await, Code::Unauthorized, "administrator");
         check("no group", &rig.refusal(&rig.admin(), ask(GroupId(9), true)).await, Code::InvalidRequest, "no group 9");
-        let rig = Rig::start_in(Format::SLOTS_MOVE).await;
+        let rig = TestNode::start_in(Format::SLOTS_MOVE).await;
         rig.carry_ahead(HOUR_MS).await;
         check("old", &rig.refusal(&rig.admin(), ask(GROUP, false)).await, Code::Conflict, "cluster upgrade");
     }

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use super::administration::{administer, unknown_key};
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::Act;
-use crate::wire::proto::{ApiKeyRevocation, ApiKeyRevocationResponse};
+use boomerang_shard::Act;
+use boomerang_wire::proto::{ApiKeyRevocation, ApiKeyRevocationResponse};
+
+use super::{administer, unknown_key};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 impl Operation for ApiKeyRevocation {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -29,14 +30,15 @@ async fn revoke(
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, Rig, check};
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::{ApiKeyRequest, ClientRegistrationRequest};
+
     use super::*;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::{ApiKeyRequest, ClientRegistrationRequest};
+    use crate::test_util::{DISK, TestNode, check};
 
     #[tokio::test(start_paused = true)]
     async fn a_key_is_revoked_once_by_an_administrator() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let orders =
             ClientRegistrationRequest { client_id: "orders".into(), password: "x".into(), ..Default::default() };
         rig.ask(&rig.admin(), orders).await.unwrap();

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::wire::proto::ShardMapRequest;
+use boomerang_wire::proto::ShardMapRequest;
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
 
 impl Operation for ShardMapRequest {
     async fn here(self, service: &Arc<Service>, _: Arc<Session>, respond: Respond<Self>) {
@@ -15,12 +16,12 @@ impl Operation for ShardMapRequest {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::Rig;
     use super::*;
+    use crate::test_util::TestNode;
 
     #[tokio::test(start_paused = true)]
     async fn who_leads_what_is_shown_to_anybody_who_is_in() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let map = rig.ask(&rig.stranger(), ShardMapRequest {}).await.unwrap();
         let leaders: Vec<u64> = map.shards.iter().map(|leader| leader.node_id).collect();
         assert_eq!((leaders, map.cluster.unwrap().node_id), (vec![1, 0], 1));

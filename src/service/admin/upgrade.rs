@@ -1,17 +1,18 @@
-//! Has the cluster write in a newer format, once all its nodes know it; see [`crate::store::format`].
+//! Has the cluster write in a newer format, once all its nodes know it; see [`boomerang_schema::format`].
 
 use std::sync::Arc;
 
-use super::administration::administer;
+use boomerang_cluster::nodes::format_known_by_all;
+use boomerang_shard::Act;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{UpgradeRequest, UpgradeResponse};
+
+use super::administer;
 use super::cluster::ANSWERS_WITHIN;
-use super::operation::{Operation, Respond};
-use crate::placement::nodes::format_known_by_all;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::Act;
-use crate::wire::problems::Code;
-use crate::wire::proto::{UpgradeRequest, UpgradeResponse};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 impl Operation for UpgradeRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -35,15 +36,16 @@ async fn upgrade(service: &Service, session: &Session, request: UpgradeRequest) 
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{Rig, check};
+    use boomerang_cluster::{GroupRow, ReplicaAt};
+    use boomerang_schema::format::Format;
+    use boomerang_task::GroupId;
+
     use super::*;
-    use crate::placement::{GroupRow, ReplicaAt};
-    use crate::store::format::Format;
-    use crate::task::GroupId;
+    use crate::test_util::{TestNode, check};
 
     #[tokio::test(start_paused = true)]
     async fn a_cluster_is_upgraded_once_all_its_nodes_know_the_format() {
-        let rig = Rig::start_in(Format::OLDEST).await;
+        let rig = TestNode::start_in(Format::OLDEST).await;
         let written = || rig.service.store.formats().written();
         let formats = |answer: UpgradeResponse| (answer.from_format, answer.to_format);
         let request = |dry_run| UpgradeRequest { dry_run, ..Default::default() };

@@ -3,21 +3,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::administration::page;
-use super::operation::{Operation, Respond};
+use boomerang_schema::codec;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::ClientRow;
+use boomerang_task::{ClientId, NamespaceId, Owner, Reach, Right};
+use boomerang_wire::proto::{Usage, UsageRequest, UsageResponse};
+
+use super::page;
 use super::put_quota::quota_to;
-use super::tasks::{since, whose};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::quotas::load;
-use crate::server::quotas::messages::Load;
-use crate::store::codec;
-use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::rows::ClientRow;
-use crate::task::{ClientId, NamespaceId, Owner, Reach, Right};
-use crate::wire::proto::{Usage, UsageRequest, UsageResponse};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::quotas::load;
+use crate::quotas::messages::Load;
+use crate::tasks::{since, whose};
 
 const CLIENTS_MAX: usize = 1_000;
 /// All nodes look at so many in each of their shards before anybody else has a turn.
@@ -105,13 +106,14 @@ fn clients_in(service: &Service, namespace: NamespaceId) -> Result<BTreeMap<Stri
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{Rig, check};
+    use boomerang_wire::problems::Code;
+
     use super::*;
-    use crate::wire::problems::Code;
+    use crate::test_util::{TestNode, check};
 
     #[tokio::test(start_paused = true)]
     async fn who_may_see_how_much_there_is_of_whom() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.register().await;
         let of = |client: &str| UsageRequest { client_id: client.into(), each: false };
         let own = rig.ask(&rig.client(), of("")).await.unwrap();
@@ -123,7 +125,7 @@ mod tests {
         check("busy", &rig.refusal(&rig.admin(), each.clone()).await, Code::Overloaded, "wait");
         drop(crowd);
         rig.ask(&rig.admin(), each).await.expect("there is room again");
-        let rig = Rig::start_in(Format::SCHEDULES).await;
+        let rig = TestNode::start_in(Format::SCHEDULES).await;
         check("an older cluster", &rig.refusal(&rig.client(), of("")).await, Code::Conflict, "cluster upgrade");
     }
 }

@@ -10,19 +10,21 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_dispatch::propose::{Ask, Refused};
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{AccessMetaRow, AuditRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::{Request, Seen};
+use boomerang_store::Store;
+use boomerang_task::locks::Mutex;
+use boomerang_task::{ClientId, ClientNumber, GroupId, InstantMs};
+
 use super::caller::Caller;
-use crate::blocking;
-use crate::propose::{Ask, Refused};
-use crate::server::Service;
-use crate::server::guests::whose;
-use crate::server::routing::forward;
-use crate::shard::{Request, Seen};
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::{AccessMetaRow, AuditRow};
-use crate::store::{Store, StoreError, codec};
-use crate::task::locks::Mutex;
-use crate::task::{ClientId, ClientNumber, GroupId, InstantMs};
+use crate::Service;
+use crate::auth::source_network;
+use crate::routing::forward;
 
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 /// Addresses of refused logins that are named, for each time it is told.
@@ -49,7 +51,7 @@ impl Default for AuditLimits {
 
 /// What was seen and is not told yet.
 #[derive(Default)]
-pub struct Sightings {
+pub struct AuditBuffer {
     gathered: Mutex<Gathered>,
 }
 
@@ -126,7 +128,7 @@ pub fn done_by_node(action: &str, subject: impl ToString, note: impl ToString) -
     }
 }
 
-impl Sightings {
+impl AuditBuffer {
     pub fn key_used(&self, key_id: &str, now_ms: InstantMs) {
         let mut gathered = self.gathered.lock();
         if let Some(used_ms) = gathered.keys.get_mut(key_id) {
@@ -139,7 +141,7 @@ impl Sightings {
     /// A login that came with a wrong password, key or token, or after too many of them.
     pub fn login_refused(&self, from: IpAddr, client: &str, now_ms: InstantMs) {
         let mut gathered = self.gathered.lock();
-        let from = whose(from);
+        let from = source_network(from);
         let logins = if gathered.refused.contains_key(&from) || gathered.refused.len() < ADDRESSES_MAX {
             gathered.refused.entry(from).or_default()
         } else {
@@ -181,13 +183,13 @@ pub async fn run(service: Arc<Service>, limits: AuditLimits) {
 
 /// Has an entry stored that no request to group 0 stores by itself. When nobody leads the group it waits here.
 pub async fn note(service: &Service, entry: AuditRow) {
-    service.sightings.put(AuditRow { at_ms: service.clock.now_ms(), ..entry });
+    service.audit_buffer.put(AuditRow { at_ms: service.clock.now_ms(), ..entry });
     tell(service, None).await;
 }
 
 /// Has the cluster remember what was seen by now. With limits, the leader also forgets what is beyond them.
 pub async fn tell(service: &Service, limits: Option<AuditLimits>) {
-    let mut seen = service.sightings.take();
+    let mut seen = service.audit_buffer.take();
     let is_led_here = service.router.is_alone() || service.router.leads(GroupId::CLUSTER).is_some();
     if let Some(limits) = limits.filter(|_| is_led_here) {
         let now_ms = service.clock.now_ms();
@@ -205,7 +207,7 @@ pub async fn tell(service: &Service, limits: Option<AuditLimits>) {
     };
     if !stored {
         tracing::debug!("nobody stores now what was seen; it is told again");
-        service.sightings.take_back(seen);
+        service.audit_buffer.take_back(seen);
     }
 }
 
@@ -259,27 +261,27 @@ mod tests {
 
     #[test]
     fn a_flood_of_logins_is_few_entries() {
-        let sightings = Sightings::default();
+        let audit_buffer = AuditBuffer::default();
         for n in 0..10_000u32 {
             let from = IpAddr::from([10, 0, (n / 200 % 5) as u8, (n % 200) as u8]);
-            sightings.login_refused(from, &format!("client-{n}"), n.into());
+            audit_buffer.login_refused(from, &format!("client-{n}"), n.into());
         }
-        let seen = sightings.take();
+        let seen = audit_buffer.take();
         assert_eq!(seen.entries.len(), ADDRESSES_MAX + 1);
         assert_eq!(seen.entries.iter().map(|entry| entry.count).sum::<u64>(), 10_000, "each is counted");
         assert_eq!(seen.entries.iter().filter(|entry| entry.address.is_none()).count(), 1);
-        assert_eq!(sightings.take(), Seen::default(), "it is told once");
+        assert_eq!(audit_buffer.take(), Seen::default(), "it is told once");
     }
 
     #[test]
     fn what_was_not_stored_is_told_again() {
-        let sightings = Sightings::default();
-        sightings.key_used("k", 5);
-        sightings.key_used("k", 7);
-        sightings.login_refused([10, 0, 0, 1].into(), "orders", 6);
-        let seen = sightings.take();
+        let audit_buffer = AuditBuffer::default();
+        audit_buffer.key_used("k", 5);
+        audit_buffer.key_used("k", 7);
+        audit_buffer.login_refused([10, 0, 0, 1].into(), "orders", 6);
+        let seen = audit_buffer.take();
         assert_eq!(seen.keys, [("k".to_owned(), 7)]);
-        sightings.take_back(seen.clone());
-        assert_eq!(sightings.take(), seen);
+        audit_buffer.take_back(seen.clone());
+        assert_eq!(audit_buffer.take(), seen);
     }
 }

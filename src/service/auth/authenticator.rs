@@ -12,6 +12,19 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::certs::contents::Certified;
+use boomerang_schema::codec::stored;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{AccessMetaRow, ApiKeyRow, ClientRow, NamespaceRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::key_ends;
+use boomerang_store::Store;
+use boomerang_task::locks::Mutex;
+use boomerang_task::{
+    ClientId, ClientLimits, ClientNumber, Grants, InstantMs, Invalid, NamespaceId, NamespaceName, Policy,
+};
+use boomerang_wire::proto::AuthHandshake;
 use data_encoding::HEXLOWER;
 use hmac::{Hmac, KeyInit, Mac};
 use rand::Rng;
@@ -24,19 +37,7 @@ use super::failures::Failures;
 use super::fingerprint::Fingerprint;
 use super::passwords::{Busy, Passwords};
 use super::tickets;
-use crate::certs::contents::Certified;
-use crate::server::guests::whose;
-use crate::shard::key_ends;
-use crate::store::codec::{self, stored};
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::{AccessMetaRow, ApiKeyRow, ClientRow, NamespaceRow};
-use crate::store::{Store, StoreError};
-use crate::task::locks::Mutex;
-use crate::task::{
-    ClientId, ClientLimits, ClientNumber, Grants, InstantMs, Invalid, NamespaceId, NamespaceName, Policy,
-};
-use crate::wire::proto::AuthHandshake;
+use crate::auth::source_network;
 
 const NAMESPACES_PER_READ: usize = 256;
 /// Questions to the leader of group 0 at a time.
@@ -150,7 +151,7 @@ pub struct Stored {
     key: Option<ApiKeyRow>,
 }
 
-stored! { Option<Stored>: "what is stored of a client" }
+stored! { Stored: "what is stored of a client" }
 
 /// What the leader of group 0 has stored about somebody, and how far it had applied the group by then.
 pub type LeaderSays = Result<(Option<Stored>, u64), AuthError>;
@@ -299,13 +300,13 @@ impl Auth {
 
     /// Checks a secret that is no client's own, unless this address has been wrong too often.
     pub fn throttled(&self, from: IpAddr, now_ms: InstantMs, is_right: impl FnOnce() -> bool) -> Result<(), AuthError> {
-        if let Some(wait) = self.failures.lock().wait(whose(from), None, now_ms) {
+        if let Some(wait) = self.failures.lock().wait(source_network(from), None, now_ms) {
             return Err(AuthError::TooManyFailures(wait));
         }
         if is_right() {
             return Ok(());
         }
-        self.failures.lock().note(whose(from), None, now_ms);
+        self.failures.lock().note(source_network(from), None, now_ms);
         Err(AuthError::WrongPassword)
     }
 
@@ -352,11 +353,11 @@ impl Auth {
             return Err(AuthError::PasswordTooLong(handshake.password.len()));
         }
         let client = who.client().cloned();
-        let found = self.by_secret(handshake, who, whose(from), now_ms, ask).await;
+        let found = self.by_secret(handshake, who, source_network(from), now_ms, ask).await;
         if let (Some(client), Err(AuthError::WrongPassword | AuthError::Busy | AuthError::TooManyFailures(_))) =
             (client, &found)
         {
-            self.failures.lock().note_refused(whose(from), &client, now_ms);
+            self.failures.lock().note_refused(source_network(from), &client, now_ms);
         }
         found
     }
@@ -442,10 +443,10 @@ impl Auth {
         let (found, applied_index) = match (here, asked) {
             (None, Some(asked)) => {
                 let who = Who::Client(client.clone());
-                self.count(whose(from), &who, now_ms)?;
-                let answer = self.question(&who, whose(from), asked).await?;
+                self.count(source_network(from), &who, now_ms)?;
+                let answer = self.question(&who, source_network(from), asked).await?;
                 if answer.0.is_some() {
-                    self.failures.lock().take_back(whose(from), Some(&client));
+                    self.failures.lock().take_back(source_network(from), Some(&client));
                 }
                 answer
             }
@@ -681,11 +682,11 @@ pub fn random_bytes(bytes: usize) -> Vec<u8> {
 mod tests {
     use std::future::ready;
 
+    use boomerang_schema::codec::assert_fields_are;
+    use boomerang_store::memory::MemoryDisk;
     use futures::FutureExt;
 
     use super::*;
-    use crate::store::codec::assert_fields_are;
-    use crate::store::memory::MemoryDisk;
 
     /// Some client, with a key.
     const FIELDS: &str = "010473686f700704686173681000000001fb0010000501036b6579010473686f700474696c6c\

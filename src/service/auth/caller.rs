@@ -5,10 +5,9 @@
 
 use std::net::IpAddr;
 
+use boomerang_faults::Fault;
+use boomerang_task::{ClientId, Extent, Grants, NamespaceId, Owner, Reach, Right, Role, Roles};
 use serde::{Deserialize, Serialize};
-
-use crate::sabotage::Fault;
-use crate::task::{ClientId, Extent, Grants, NamespaceId, Owner, Reach, Right, Role, Roles};
 
 /// No role of somebody gives the right; the text says who has it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -71,8 +70,9 @@ impl Caller {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::{ClientNumber, Role};
+
     use super::*;
-    use crate::task::{ClientNumber, Role};
 
     fn caller(grants: &Grants) -> Caller {
         let owner = Owner { client: ClientNumber(1), namespace: NamespaceId(1) };

@@ -11,7 +11,7 @@ use std::hash::Hash;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::task::{ClientId, InstantMs};
+use boomerang_task::{ClientId, InstantMs};
 
 /// How many failures fit, and how long it takes for one of them to be forgotten.
 #[derive(Debug, Clone, Copy)]

@@ -1,9 +1,8 @@
 //! Whether what is stored about a client has changed.
 
+use boomerang_schema::codec;
+use boomerang_schema::rows::ClientRow;
 use sha2::{Digest, Sha256};
-
-use crate::store::codec;
-use crate::store::rows::ClientRow;
 
 /// Of all that a client's sessions and tickets go by: its keys may come and go. The same on every node of
 /// one release; a ticket of another release may be refused, and then its client comes with its password or key again.

@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 
-use super::tokens::TokenSettings;
-use crate::flags::{WrongFlag, duration_ms, within, wrong};
-use crate::task::RoleIn;
+use boomerang_base::flags::{WrongFlag, duration_ms, within, wrong};
+use boomerang_task::RoleIn;
+
+use super::jwt::TokenSettings;
 
 const LEEWAY_DEFAULT_MS: u64 = 30_000;
 const LEEWAY_MAX_MS: u64 = 60_000;

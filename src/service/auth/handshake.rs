@@ -1,35 +1,34 @@
 //! How somebody gets in: whoever comes with a password, a ticket, a key, a token or a certificate gets a session. Besides
 //! logins by cookie, the one place that makes a [`Caller`].
 
-use futures::future::BoxFuture;
-
-use super::Origin;
-use super::auth::{AuthError, Identity, LeaderSays, Who};
-use super::caller::Caller;
-use super::fingerprint::Fingerprint;
-use super::sessions::Opened;
-use super::tokens::TokenIdentity;
-use crate::server::Service;
-use crate::server::problem::Problem;
-use crate::server::routing::forward;
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::Applied;
-use crate::task::{
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::Applied;
+use boomerang_task::{
     Backoff, Callback, ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, NamespaceId, NamespaceName,
     Owner, Place, Policy, Retry, RoleIn,
 };
-use crate::wire::PROTOCOL;
-use crate::wire::problems::Code;
-use crate::wire::proto;
+use boomerang_wire::problems::Code;
+use boomerang_wire::{PROTOCOL, proto};
+use futures::future::BoxFuture;
+
+use super::Origin;
+use super::authenticator::{AuthError, Identity, LeaderSays, Who};
+use super::caller::Caller;
+use super::fingerprint::Fingerprint;
+use super::jwt::TokenIdentity;
+use super::sessions::Opened;
+use crate::Service;
+use crate::problem::Problem;
+use crate::routing::forward;
 
 /// A node that does not hold group 0 is not told that somebody is to go: because it is new, or was drained. It asks anew
 /// after this time.
 const ASKED_AGAIN_AFTER_MS: u64 = 1_000;
 
 /// Opens a session for whoever the handshake names, or the certificate of the connection it came by.
-pub(in crate::server) fn authenticate<'a>(
+pub fn authenticate<'a>(
     service: &'a Service,
     request: proto::AuthHandshake,
     from: &'a Origin,
@@ -38,7 +37,7 @@ pub(in crate::server) fn authenticate<'a>(
         let client = request.client_id.clone();
         let answer = let_in(service, request, from).await;
         if answer.as_ref().is_err_and(|problem| problem.code == Code::Unauthorized) {
-            service.sightings.login_refused(from.address.ip(), &client, service.clock.now_ms());
+            service.audit_buffer.login_refused(from.address.ip(), &client, service.clock.now_ms());
         }
         answer
     })
@@ -65,7 +64,7 @@ pub(super) fn identify<'a>(
                 let ask = |who| is_behind.then(|| Box::pin(ask_leader(service, who)));
                 let identified = service.auth.identify(request, certified, address, now_ms, ask).await;
                 if let Err(AuthError::TooManyFailures(_)) = identified {
-                    service.sightings.login_refused(address, &request.client_id, now_ms);
+                    service.audit_buffer.login_refused(address, &request.client_id, now_ms);
                 }
                 identified?
             }
@@ -127,7 +126,7 @@ async fn let_in(
         }
     }
     if let Some(key_id) = &identity.key_id {
-        service.sightings.key_used(key_id, now_ms);
+        service.audit_buffer.key_used(key_id, now_ms);
     }
     let mut answer = proto::AuthResponse { session_id, expires_at_ms, ..Default::default() };
     if extended {
@@ -204,7 +203,7 @@ fn comes_by_certificate(request: &proto::AuthHandshake, certified: &ClientId) ->
 }
 
 /// How far this node has applied group 0.
-pub(in crate::server) fn applied_index(service: &Service) -> Result<u64, StoreError> {
+pub fn applied_index(service: &Service) -> Result<u64, StoreError> {
     let applied: Option<Applied> = get_row(&service.store, &Key::applied(GroupId::CLUSTER))?;
     Ok(applied.map_or(0, |applied| applied.index))
 }

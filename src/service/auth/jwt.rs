@@ -18,6 +18,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
+use boomerang_base::flags::{WrongFlag, wrong};
+use boomerang_callback::trust::Trust;
+use boomerang_task::{ClientId, InstantMs, RoleIn};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -25,9 +28,6 @@ use sha2::{Digest, Sha256};
 
 use super::key_set::{Algorithm, Wanted};
 use super::key_source::{KeySource, Keys};
-use crate::callback::trust::Trust;
-use crate::flags::{WrongFlag, wrong};
-use crate::task::{ClientId, InstantMs, RoleIn};
 
 const TOKEN_BYTES_MAX: usize = 8 * 1024;
 /// The year 10000. Times beyond are in milliseconds by mistake: such a token would never expire.
@@ -253,8 +253,8 @@ mod tests {
     use hyper::StatusCode;
     use serde_json::json;
 
-    use super::super::issuer::{Issuer, PEM, Signer, encoded, key_set, mac};
     use super::*;
+    use crate::auth::test_issuer::{Issuer, PEM, Signer, encoded, key_set, mac};
 
     const NOW_S: u64 = 1_800_000_000;
     const NOW: InstantMs = NOW_S * 1000;

@@ -195,8 +195,8 @@ fn rsa(modulus: &[u8], exponent: &[u8]) -> Vec<u8> {
 mod tests {
     use serde_json::json;
 
-    use super::super::issuer::{PEM, Signer, encoded};
     use super::*;
+    use crate::auth::test_issuer::{PEM, Signer, encoded};
 
     /// Signed in the appendices of RFC 7515 and RFC 8037, with the keys there.
     const SIGNED: [(Algorithm, &str); 4] = [

@@ -14,6 +14,10 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::critical;
+use boomerang_callback::USER_AGENT_TEXT;
+use boomerang_callback::trust::Trust;
+use boomerang_task::InstantMs;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{ACCEPT, USER_AGENT};
@@ -28,10 +32,6 @@ use tokio_util::task::AbortOnDropHandle;
 use url::{Host, Url};
 
 use super::key_set::{Key, KeySet, Wanted};
-use crate::callback::USER_AGENT_TEXT;
-use crate::callback::trust::Trust;
-use crate::task::InstantMs;
-use crate::vital;
 
 const FILE_EVERY: Duration = Duration::from_secs(5);
 /// As long as a key is believed after its issuer has taken it back.
@@ -146,7 +146,7 @@ impl Keys {
             reader.take(set, text);
         }
         let (asks, asked) = mpsc::channel(ASKS_MAX);
-        let reading = vital::spawn("who reads the keys of tokens", reader.run(asked));
+        let reading = critical::spawn("who reads the keys of tokens", reader.run(asked));
         Ok(Self { known, asks, _reader: AbortOnDropHandle::new(reading) })
     }
 
@@ -253,13 +253,13 @@ fn bottom(mut error: &(dyn Error + 'static)) -> String {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_callback::test_util::secure;
     use rustls::RootCertStore;
     use tokio::net::TcpListener;
 
-    use super::super::issuer::{Issuer, Signer, key_set};
-    use super::super::key_set::Algorithm;
     use super::*;
-    use crate::callback::tests::http::secure;
+    use crate::auth::key_set::Algorithm;
+    use crate::auth::test_issuer::{Issuer, Signer, key_set};
 
     /// Longer than anything takes that works.
     const PATIENCE: Duration = Duration::from_secs(20);

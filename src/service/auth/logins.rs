@@ -6,33 +6,33 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::logouts::LogoutsRow;
+use boomerang_shard::key_ends;
+use boomerang_task::{ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, Owner};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::AuthHandshake;
 use hmac::{Hmac, KeyInit, Mac};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 
 use super::Origin;
-use super::auth::Identity;
+use super::authenticator::Identity;
 use super::caller::Caller;
 use super::fingerprint::Fingerprint;
 use super::handshake::{identify, namespace};
+use super::jwt::Tokens;
 use super::sessions::Session;
-use super::tokens::Tokens;
-use crate::server::Service;
-use crate::server::problem::Problem;
-use crate::shard::key_ends;
-use crate::store::keys::Key;
-use crate::store::logouts::LogoutsRow;
-use crate::store::overlay::get_row;
-use crate::task::{ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, Owner};
-use crate::wire::problems::Code;
-use crate::wire::proto::AuthHandshake;
+use crate::Service;
+use crate::problem::Problem;
 
 /// The longest that a login lasts, however often it is refreshed.
 const LOGIN_MS_MAX: u64 = 12 * 3_600_000;
 
 /// What a browser keeps for us: it can read it, and cannot change it.
-pub(in crate::server) trait Signed: Serialize + DeserializeOwned {
+pub trait Signed: Serialize + DeserializeOwned {
     /// Part of what is signed, so that one kind cannot pass for another.
     const KIND: &'static str;
 
@@ -70,7 +70,7 @@ fn mac(service: &Service, kind: &str, text: &str) -> Result<Hmac<Sha256>, Proble
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(in crate::server) struct Login {
+pub struct Login {
     pub id: u64,
     pub began_ms: InstantMs,
     /// Its end unless it is refreshed.
@@ -107,11 +107,11 @@ impl Login {
         let now_ms = service.clock.now_ms();
         let (identity, _) = identify(service, handshake, &from, now_ms).await.inspect_err(|problem| {
             if problem.code == Code::Unauthorized {
-                service.sightings.login_refused(from.address.ip(), &handshake.client_id, now_ms);
+                service.audit_buffer.login_refused(from.address.ip(), &handshake.client_id, now_ms);
             }
         })?;
         if let Some(key_id) = &identity.key_id {
-            service.sightings.key_used(key_id, now_ms);
+            service.audit_buffer.key_used(key_id, now_ms);
         }
         Self::of(service, identity)
     }

@@ -9,6 +9,9 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD as BASE64URL};
+use boomerang_callback::trust::Trust;
+use boomerang_task::InstantMs;
+use boomerang_wire::problems::Code;
 use hyper::Request;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use hyper::http::request::Builder;
@@ -18,15 +21,12 @@ use sha2::{Digest, Sha256};
 use tokio::sync::{OnceCell, Semaphore};
 use url::{Url, form_urlencoded};
 
-use super::auth::{Identity, random_hex};
+use super::authenticator::{Identity, random_hex};
 use super::handshake::by_token;
 use super::key_source::{KeySource, fetch};
 use super::logins::{Login, Signed};
-use crate::callback::trust::Trust;
-use crate::server::Service;
-use crate::server::problem::Problem;
-use crate::task::InstantMs;
-use crate::wire::problems::Code;
+use crate::Service;
+use crate::problem::Problem;
 
 /// Time for a person to log in at the provider.
 const FLOW_MS: u64 = 10 * 60_000;
@@ -53,7 +53,7 @@ impl fmt::Debug for OidcSettings {
 
 /// A login that is under way.
 #[derive(Serialize, Deserialize)]
-pub(in crate::server) struct Flow {
+pub struct Flow {
     /// Ties the way back to the browser that set out.
     pub state: String,
     /// The panel's route to end at.
@@ -71,7 +71,7 @@ impl Signed for Flow {
     }
 }
 
-pub(in crate::server) struct Provider {
+pub struct Provider {
     settings: OidcSettings,
     trust: Trust,
     /// Discovered at the first login: a provider that is away must not keep a node from starting.
@@ -85,7 +85,7 @@ struct Endpoints {
 }
 
 /// A URL with `https`, or with `http` on loopback.
-pub(in crate::server) fn safe_url(text: &str) -> Option<Url> {
+pub fn safe_url(text: &str) -> Option<Url> {
     match text.parse::<KeySource>() {
         Ok(KeySource::Issuer(url)) => Some(url),
         _ => None,
@@ -156,7 +156,7 @@ impl Provider {
         self.redeem(service, flow, code).await.inspect_err(|problem| {
             tracing::warn!(why = %problem.text, "a login by OpenID Connect has failed");
             let _ = service.auth.throttled(from, now_ms, || false);
-            service.sightings.login_refused(from, "", now_ms);
+            service.audit_buffer.login_refused(from, "", now_ms);
         })
     }
 

@@ -10,10 +10,9 @@ use std::time::{Duration, Instant};
 use argon2::password_hash::PasswordHasher;
 use argon2::password_hash::phc::{Output, PasswordHash};
 use argon2::{Algorithm, Argon2, Block, Params, Version};
+use boomerang_task::locks::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-
-use crate::task::locks::Mutex;
 
 /// Hashed at a time at most. Each takes about 20 MiB and some 20 ms of a core.
 const AT_A_TIME_MAX: usize = 4;

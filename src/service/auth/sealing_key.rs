@@ -5,17 +5,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::auth::random_bytes;
-use super::sightings::done_by_node;
-use crate::propose::Ask;
-use crate::sealing::{KeyName, SealingError};
-use crate::server::Service;
-use crate::shard::{Act, Administer, Request};
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::AccessMetaRow;
-use crate::task::GroupId;
+use boomerang_dispatch::propose::Ask;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::AccessMetaRow;
+use boomerang_schema::sealing::{KeyName, SealingError};
+use boomerang_shard::{Act, Administer, Request};
+use boomerang_task::GroupId;
+
+use super::audit_buffer::done_by_node;
+use super::authenticator::random_bytes;
+use crate::Service;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 

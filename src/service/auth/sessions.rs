@@ -11,19 +11,20 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use super::auth::random_hex;
+use boomerang_raft::Observer;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{AccessMetaRow, ApiKeyRow, ClientRow, ShardMetaRow};
+use boomerang_schema::sealing::Keyring;
+use boomerang_shard::{Effect, key_ends};
+use boomerang_store::Store;
+use boomerang_task::locks::RwLock;
+use boomerang_task::{ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, Owner, Policy, Roles};
+
+use super::authenticator::random_hex;
 use super::caller::Caller;
 use super::fingerprint::Fingerprint;
-use crate::raft::Observer;
-use crate::sealing::Keyring;
-use crate::server::guests::whose;
-use crate::shard::{Effect, key_ends};
-use crate::store::Store;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::{AccessMetaRow, ApiKeyRow, ClientRow, ShardMetaRow};
-use crate::task::locks::RwLock;
-use crate::task::{ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, Owner, Policy, Roles};
+use crate::auth::source_network;
 
 const SWEEP_AGAIN_AFTER_MS: u64 = 1_000;
 /// 128 bits: not to be guessed.
@@ -148,7 +149,7 @@ struct Open {
 impl Open {
     fn insert(&mut self, id: String, session: Arc<Session>) {
         self.by_client.enter(session.caller.owner.client);
-        self.by_address.enter(whose(session.caller.address));
+        self.by_address.enter(source_network(session.caller.address));
         self.sessions.insert(id, session);
     }
 
@@ -158,7 +159,7 @@ impl Open {
             let stays = stays(session);
             if !stays {
                 by_client.leave(session.caller.owner.client);
-                by_address.leave(whose(session.caller.address));
+                by_address.leave(source_network(session.caller.address));
             }
             stays
         });
@@ -167,13 +168,13 @@ impl Open {
     fn remove(&mut self, id: &str) {
         if let Some(session) = self.sessions.remove(id) {
             self.by_client.leave(session.caller.owner.client);
-            self.by_address.leave(whose(session.caller.address));
+            self.by_address.leave(source_network(session.caller.address));
         }
     }
 }
 
 /// How many there are of each, without those that have none.
-pub(in crate::server) struct Counts<K>(HashMap<K, usize>);
+pub struct Counts<K>(HashMap<K, usize>);
 
 impl<K> Default for Counts<K> {
     fn default() -> Self {
@@ -239,7 +240,7 @@ impl Sessions {
                 Err(SessionError::TooMany(self.sessions_max))
             } else if open.by_client.of(&session.caller.owner.client) >= half {
                 Err(SessionError::TooManyOfClient(half))
-            } else if open.by_address.of(&whose(session.caller.address)) >= half {
+            } else if open.by_address.of(&source_network(session.caller.address)) >= half {
                 Err(SessionError::TooManyOfAddress(half))
             } else {
                 Ok(())
@@ -376,8 +377,9 @@ impl Observer for Ending {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::{NamespaceId, Role};
+
     use super::*;
-    use crate::task::{NamespaceId, Role};
 
     fn client(name: &str) -> ClientId {
         name.parse().unwrap()

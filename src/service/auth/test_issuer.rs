@@ -8,6 +8,7 @@ use axum::Router;
 use axum::routing::get;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD as BASE64, URL_SAFE_NO_PAD as BASE64URL};
+use boomerang_task::locks::Mutex;
 use hyper::StatusCode;
 use ring::rand::SystemRandom;
 use ring::rsa::PublicKeyComponents;
@@ -17,8 +18,6 @@ use ring::signature::{
 use ring::{hmac, rand};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
-
-use boomerang_task::locks::Mutex;
 
 /// The key of RFC 7515, appendix A.2, in PKCS #8: ring makes none itself.
 const RSA: &str = "\

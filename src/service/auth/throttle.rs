@@ -1,9 +1,10 @@
 //! A limit on the writes to group 0 that need no administrator and that no quota counts. That group's leader keeps it in memory.
 
+use boomerang_task::locks::Mutex;
+use boomerang_task::{ClientNumber, InstantMs};
+
 use super::failures::{Measure, Measured};
-use crate::server::problem::Problem;
-use crate::task::locks::Mutex;
-use crate::task::{ClientNumber, InstantMs};
+use crate::problem::Problem;
 
 /// Enough at once to store all workflows that a namespace may have.
 const WRITES: Measure = Measure { most: 1_000, each_ms: 1_000 };
@@ -14,12 +15,7 @@ pub struct Throttle(Mutex<Measured<(ClientNumber, &'static str)>>);
 
 impl Throttle {
     /// Counts one write, or says how long to wait. `kind` is a plural noun.
-    pub(in crate::server) fn admit(
-        &self,
-        client: ClientNumber,
-        kind: &'static str,
-        now_ms: InstantMs,
-    ) -> Result<(), Problem> {
+    pub(crate) fn admit(&self, client: ClientNumber, kind: &'static str, now_ms: InstantMs) -> Result<(), Problem> {
         let mut recent = self.0.lock();
         if let Some(wait) = recent.wait(&(client, kind), WRITES, now_ms) {
             return Err(Problem::overloaded(format!("too many {kind} by this client; nothing was stored"), wait));

@@ -8,11 +8,11 @@
 //! The fingerprint is that of what is stored about the client: with another password, other roles or another client of its
 //! name, the ticket is worth nothing.
 
+use boomerang_task::{ClientId, InstantMs};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
 use super::fingerprint::Fingerprint;
-use crate::task::{ClientId, InstantMs};
 
 const GOOD_FOR_MS: u64 = 24 * 3_600_000;
 const SIGNED_BYTES: usize = 16;

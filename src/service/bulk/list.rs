@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use boomerang_task::{Reach, Right};
+use boomerang_wire::proto::{ListBulkRequest, ListBulkResponse};
 use data_encoding::HEXLOWER;
 
-use super::bulk_changes::{named, of_owner, owners_page, shown};
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::task::{Reach, Right};
-use crate::wire::proto::{ListBulkRequest, ListBulkResponse};
+use super::{named, of_owner, owners_page, shown};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 impl Operation for ListBulkRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

@@ -1,32 +1,38 @@
 //! What the operations on bulk changes share: how one is named, found, stored and shown.
 
-use super::administration::page;
-use super::trigger_task::TRIGGER_KEY_TTL_MS;
-use crate::blocking;
-use crate::propose::Ask;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::{BulkStep, Reply, Request};
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::{BulkAction, BulkChange, BulkProgress, BulkRow, BulkState};
-use crate::store::{StoreError, codec};
-use crate::task::{ClientNumber, GroupId, Owner, Right};
-use crate::wire::problems::Code;
-use crate::wire::proto;
-use crate::wire::proto::bulk_change::{Action, State};
+mod list;
+pub mod runner;
+mod start;
+mod stop;
+
+use boomerang_base::blocking;
+use boomerang_dispatch::propose::Ask;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{BulkAction, BulkChange, BulkProgress, BulkRow, BulkState};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::{BulkStep, Reply, Request};
+use boomerang_task::{ClientNumber, GroupId, Owner, Right};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::bulk_change::{Action, State};
+
+use crate::Service;
+use crate::admin::page;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::tasks::trigger::TRIGGER_KEY_TTL_MS;
 
 /// Age at which a change that still runs fails: well before the keys expire that keep it from triggering a task twice.
-pub(in crate::server) const RUNNING_MS_MAX: u64 = TRIGGER_KEY_TTL_MS / 2;
+pub(crate) const RUNNING_MS_MAX: u64 = TRIGGER_KEY_TTL_MS / 2;
 /// Owners whose changes are on one page.
 const OWNERS_PER_PAGE: usize = 32;
 
 /// A page of changes by owner, and the key behind which the next page begins.
-pub(in crate::server) type OwnersPage = (Vec<(Owner, BulkRow)>, Option<Vec<u8>>);
+pub(crate) type OwnersPage = (Vec<(Owner, BulkRow)>, Option<Vec<u8>>);
 
 /// The changes of the owners that are wanted, from behind a key on.
-pub(in crate::server) fn owners_page(
+pub(crate) fn owners_page(
     service: &Service,
     behind: Option<Vec<u8>>,
     is_wanted: impl Fn(Owner) -> bool,
@@ -40,23 +46,18 @@ pub(in crate::server) fn owners_page(
     blocking::in_place(|| page(service, (from, until), OWNERS_PER_PAGE, take))
 }
 
-pub(in crate::server) async fn store(
-    service: &Service,
-    owner: Owner,
-    number: u64,
-    step: BulkStep,
-) -> Result<Reply, Problem> {
+pub(crate) async fn store(service: &Service, owner: Owner, number: u64, step: BulkStep) -> Result<Reply, Problem> {
     let reply =
         service.proposer.ask(GroupId::CLUSTER, Ask::Plain(Request::Bulk(owner, number, Box::new(step)))).await?;
     service.bulk_news.send_replace(());
     Ok(reply)
 }
 
-pub(super) fn of_owner(service: &Service, owner: Owner) -> Result<BulkRow, StoreError> {
+pub(crate) fn of_owner(service: &Service, owner: Owner) -> Result<BulkRow, StoreError> {
     Ok(blocking::in_place(|| get_row(&service.store, &Key::bulk(owner)))?.unwrap_or_default())
 }
 
-pub(in crate::server) fn read(service: &Service, owner: Owner, number: u64) -> Result<BulkChange, Problem> {
+pub(crate) fn read(service: &Service, owner: Owner, number: u64) -> Result<BulkChange, Problem> {
     let found = of_owner(service, owner)?.0.into_iter().find(|change| change.number == number);
     found.ok_or_else(|| not_found(owner, number))
 }
@@ -71,7 +72,7 @@ fn not_found(owner: Owner, number: u64) -> Problem {
 }
 
 /// The change with this id and its owner, if the right of the caller reaches that far.
-pub(super) fn named(
+pub(crate) fn named(
     service: &Service,
     session: &Session,
     id: &str,
@@ -87,7 +88,7 @@ pub(super) fn named(
     Ok((owner, read(service, owner, number)?))
 }
 
-pub(super) fn shown(owner: Owner, change: BulkChange) -> proto::BulkChange {
+pub(crate) fn shown(owner: Owner, change: BulkChange) -> proto::BulkChange {
     let BulkChange { number, order, client, started_ms, updated_ms, progress, .. } = change;
     let BulkProgress { state, found, done, not_found, too_late, refused, problem, .. } = progress;
     let action = match order.action {

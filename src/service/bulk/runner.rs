@@ -9,26 +9,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_schema::rows::{BulkAction, BulkChange, BulkProgress, BulkRow, BulkState};
+use boomerang_shard::BulkStep;
+use boomerang_task::{ClientLimits, GroupId, InstantMs, Owner, Right};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{
+    CancellationBatch, ListTasksRequest, PauseTaskRequest, TaskDetails, TaskState, TriggerTaskRequest,
+};
+use boomerang_wire::routing::Access;
 use futures::{StreamExt, stream};
 use prost::Message;
 
-use super::Service;
-use super::access::sessions::Session;
-use super::api::operation::Operation;
-use super::api::{
-    self,
-    bulk_changes::{RUNNING_MS_MAX, owners_page, read, store},
-};
-use super::problem::Problem;
-use crate::blocking;
-use crate::shard::BulkStep;
-use crate::store::rows::{BulkAction, BulkChange, BulkProgress, BulkRow, BulkState};
-use crate::task::{ClientLimits, GroupId, InstantMs, Owner, Right};
-use crate::wire::problems::Code;
-use crate::wire::proto::{
-    CancellationBatch, ListTasksRequest, PauseTaskRequest, TaskDetails, TaskState, TriggerTaskRequest,
-};
-use crate::wire::routing::Access;
+use super::{RUNNING_MS_MAX, owners_page, read, store};
+use crate::auth::sessions::Session;
+use crate::operation::Operation;
+use crate::problem::Problem;
+use crate::{Service, api};
 
 const TASKS_PER_STEP: u32 = 1_000;
 /// Requests under way at a time, of the actions that have no batch.
@@ -217,15 +214,17 @@ impl Step<'_> {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_faults::Fault;
+    use boomerang_wire::proto;
+    use boomerang_wire::proto::bulk_change::{Action, State};
+    use boomerang_wire::proto::{ListBulkRequest, StartBulkRequest, StopBulkRequest};
+
     use super::*;
-    use crate::sabotage::{self, Fault};
-    use crate::server::api::rig::{DISK, HOUR_MS, Receivers, Rig, anywhere, check};
-    use crate::wire::proto::bulk_change::{Action, State};
-    use crate::wire::proto::{self, ListBulkRequest, StartBulkRequest, StopBulkRequest};
+    use crate::test_util::{DISK, HOUR_MS, Receivers, TestNode, anywhere, check};
 
     /// A node on which nothing runs until a test calls [`round`], and a registered client with so many hourly tasks.
-    async fn with_tasks(count: usize) -> (Rig, Arc<Session>) {
-        let rig = Rig::start().await.with_all_shards().await;
+    async fn with_tasks(count: usize) -> (TestNode, Arc<Session>) {
+        let rig = TestNode::start().await.with_all_shards().await;
         rig.set_receivers(Receivers::Hang);
         set_role(&rig, "producer").await;
         let shop = rig.session_of("shop");
@@ -235,7 +234,7 @@ mod tests {
         (rig, shop)
     }
 
-    async fn set_role(rig: &Rig, role: &str) {
+    async fn set_role(rig: &TestNode, role: &str) {
         let (client_id, password, roles) = ("shop".into(), "a password".into(), vec![role.into()]);
         let request = proto::ClientRegistrationRequest { client_id, password, roles, ..Default::default() };
         rig.ask(&rig.admin(), request).await.unwrap();
@@ -246,7 +245,7 @@ mod tests {
     }
 
     /// Takes a round after the pause between two, and returns all changes.
-    async fn after_a_round(rig: &Rig) -> Vec<proto::BulkChange> {
+    async fn after_a_round(rig: &TestNode) -> Vec<proto::BulkChange> {
         tokio::time::sleep(Duration::from_millis(LOOK_EVERY_MS)).await;
         Box::pin(round(&rig.service)).await.unwrap();
         rig.ask(&rig.admin(), ListBulkRequest::default()).await.unwrap().changes
@@ -308,9 +307,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_page_that_is_done_again_triggers_nothing_twice() {
         assert_eq!(copies_after_a_lost_step().await, 10);
-        sabotage::on_this_thread(&[Fault::ForgetDedup]);
+        boomerang_faults::on_this_thread(&[Fault::ForgetDedup]);
         assert_eq!(copies_after_a_lost_step().await, 20, "this test finds it when keys are not looked up");
-        sabotage::on_this_thread(&[]);
+        boomerang_faults::on_this_thread(&[]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,24 +1,24 @@
-//! Stores a bulk change, which [`bulk`](crate::server::bulk) then carries out.
+//! Stores a bulk change, which [`bulk`](crate::bulk::runner) then carries out.
 
 use std::sync::Arc;
 
+use boomerang_schema::format::Format;
+use boomerang_schema::rows::{BulkAction, BulkOrder};
+use boomerang_shard::{BULK_KEPT_MAX, BulkStep, Reply};
+use boomerang_task::{DedupHash, Reach, Right};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::bulk_change::Action;
+use boomerang_wire::proto::{ListTasksRequest, StartBulkRequest, StartBulkResponse, TaskState};
 use prost::Message;
 
-use super::bulk_changes::{read, shown, store};
-use super::list_tasks::check_filter;
-use super::operation::{Operation, Respond};
-use super::tasks::{since, whose};
-use crate::server::Service;
-use crate::server::access::auth::random_hex;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::{BULK_KEPT_MAX, BulkStep, Reply};
-use crate::store::format::Format;
-use crate::store::rows::{BulkAction, BulkOrder};
-use crate::task::{DedupHash, Reach, Right};
-use crate::wire::problems::Code;
-use crate::wire::proto::bulk_change::Action;
-use crate::wire::proto::{ListTasksRequest, StartBulkRequest, StartBulkResponse, TaskState};
+use super::{read, shown, store};
+use crate::Service;
+use crate::auth::authenticator::random_hex;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::tasks::list::check_filter;
+use crate::tasks::{since, whose};
 
 /// Size of an encoded filter; it is written again with each page of tasks.
 const FILTER_BYTES_MAX: usize = 4_096;

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use super::bulk_changes::{named, read, shown, store};
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::BulkStep;
-use crate::task::Right;
-use crate::wire::proto::{StopBulkRequest, StopBulkResponse};
+use boomerang_shard::BulkStep;
+use boomerang_task::Right;
+use boomerang_wire::proto::{StopBulkRequest, StopBulkResponse};
+
+use super::{named, read, shown, store};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 impl Operation for StopBulkRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

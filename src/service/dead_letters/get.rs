@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use super::dead_letters::{group_of, not_found, shown};
-use super::operation::{Operation, Respond};
-use crate::blocking;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::DeadLetterRow;
-use crate::task::Right;
-use crate::wire::proto::{GetDeadLetterRequest, GetDeadLetterResponse};
+use boomerang_base::blocking;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::DeadLetterRow;
+use boomerang_task::Right;
+use boomerang_wire::proto::{GetDeadLetterRequest, GetDeadLetterResponse};
+
+use super::{group_of, not_found, shown};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 impl Operation for GetDeadLetterRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -38,9 +39,10 @@ fn get(service: &Service, session: &Session, request: &GetDeadLetterRequest) -> 
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{ELSEWHERE, HERE, Rig, check, nobodys};
+    use boomerang_wire::problems::Code;
+
     use super::*;
-    use crate::wire::problems::Code;
+    use crate::test_util::{ELSEWHERE, HERE, TestNode, check, nobodys};
 
     fn get(id: impl Into<String>) -> GetDeadLetterRequest {
         GetDeadLetterRequest { dead_letter_id: id.into() }
@@ -48,7 +50,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn it_is_shown_to_its_owner_and_administrators() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.bury().await;
         for session in [rig.client(), rig.admin()] {
             let letter = rig.ask(&session, get(&id)).await.unwrap().dead_letter.unwrap();

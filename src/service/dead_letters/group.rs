@@ -4,20 +4,21 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_schema::format::Format;
+use boomerang_task::{GroupId, Right};
+use boomerang_wire::convert::{failure_to, url_shown};
+use boomerang_wire::proto::{DeadLetterGroup, GroupDeadLettersRequest, GroupDeadLettersResponse};
 use prost::Message;
 
-use super::dead_letters::{Filter, scan};
-use super::operation::{Operation, PartRead, Respond};
-use super::tasks::since;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::{self, ITEM_BYTES, InParts, page_bytes, sum_of};
-use crate::server::scan::{Part, Room};
-use crate::store::format::Format;
-use crate::task::{GroupId, Right};
-use crate::wire::convert::{failure_to, url_shown};
-use crate::wire::proto::{DeadLetterGroup, GroupDeadLettersRequest, GroupDeadLettersResponse};
+use super::{Filter, scan};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::pages;
+use crate::routing::pages::{ITEM_BYTES, InParts, page_bytes, sum_of};
+use crate::scan::{Part, Room};
+use crate::tasks::since;
 
 const SHOWN_MAX: usize = 100;
 /// Groups that a node holds while it counts.

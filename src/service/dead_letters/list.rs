@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
+use boomerang_schema::format::Format;
+use boomerang_task::{GroupId, Right};
+use boomerang_wire::proto::{DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse};
 use prost::Message;
 
-use super::dead_letters::{Filter, limit, next_token, scan, shown};
-use super::operation::{Operation, PartRead, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::in_the_background;
-use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_bytes, read_all};
-use crate::server::scan::{Part, Room};
-use crate::store::format::Format;
-use crate::task::{GroupId, Right};
-use crate::wire::proto::{DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse};
+use super::{Filter, limit, next_token, scan, shown};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::in_the_background;
+use crate::routing::pages;
+use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
+use crate::scan::{Part, Room};
 
 impl Operation for ListDeadLettersRequest {
     fn least_format(&self) -> Option<Format> {
@@ -75,16 +76,17 @@ fn answer(part: Part<DeadLetter>) -> ListDeadLettersResponse {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{Rig, check};
+    use boomerang_dispatch::DispatchSettings;
+    use boomerang_dispatch::dead_letters::DeadLettersKept;
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::DeadLetterFilter;
+
     use super::*;
-    use crate::firing::FiringSettings;
-    use crate::firing::dead_letters::DeadLettersKept;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::DeadLetterFilter;
+    use crate::test_util::{TestNode, check};
 
     #[tokio::test(start_paused = true)]
     async fn the_oldest_come_first_a_page_at_a_time() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let buried = [rig.bury().await, rig.bury().await, rig.bury().await];
         let first = ListDeadLettersRequest { limit: 2, ..Default::default() };
         let page = rig.ask(&rig.client(), first.clone()).await.unwrap();
@@ -102,8 +104,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn of_a_client_that_has_too_many_the_oldest_go_and_the_audit_log_says_so() {
         let letters = DeadLettersKept { each: 2, ..DeadLettersKept::default() };
-        let firing = FiringSettings { letters, ..FiringSettings::default() };
-        let mut rig = Rig::start_with(Format::NEWEST, firing).await;
+        let firing = DispatchSettings { letters, ..DispatchSettings::default() };
+        let mut rig = TestNode::start_with(Format::NEWEST, firing).await;
         let mut buried = Vec::new();
         for _ in 0..4 {
             buried.push(rig.bury().await);
@@ -119,7 +121,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn dead_letters_that_are_nearly_too_old_are_told_of_before_they_go() {
         let letters = DeadLettersKept { age_ms: 1_000, ..DeadLettersKept::default() };
-        let mut rig = Rig::start_with(Format::NEWEST, FiringSettings { letters, ..FiringSettings::default() }).await;
+        let mut rig =
+            TestNode::start_with(Format::NEWEST, DispatchSettings { letters, ..DispatchSettings::default() }).await;
         rig.bury().await;
         assert_eq!(rig.removals.recv().await.unwrap().action, "dead_letters.nearly_too_old");
         let page = rig.ask(&rig.client(), ListDeadLettersRequest::default()).await.unwrap();
@@ -129,7 +132,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_makes_no_sense_or_is_others_is_refused() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let by = |filter| ListDeadLettersRequest { filter: Some(filter), ..Default::default() };
         let foreign = ListDeadLettersRequest { next_token: "t00".into(), ..Default::default() };
         let others = by(DeadLetterFilter { client_id: "stranger".into(), ..Default::default() });

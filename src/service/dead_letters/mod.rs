@@ -4,31 +4,37 @@
 //! a filter goes page by page as well: each request deals with some, and answers with a cursor to go on from, so that a
 //! client can show how far it is and stop in between.
 
+mod get;
+mod group;
+mod list;
+mod purge;
+mod replay;
+
 use std::sync::Arc;
 
+use boomerang_dispatch::propose::Ask;
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{CopyState, DeadLetterRow};
+use boomerang_shard::{Reply, with_payload};
+use boomerang_task::{DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Reach, Right, TaskId};
+use boomerang_wire::convert::{callback_shown, failure_class_from, failure_to, headers_to, retry_to, url_shown};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{DeadLetter, DeadLetterFilter};
+use boomerang_wire::routing::Access;
 use futures::StreamExt;
 use futures::future::join_all;
 use tokio::sync::Semaphore;
 
-use super::tasks::{since, whose};
-use crate::propose::Ask;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::seek;
-use crate::server::routing::pages::{InParts, gather, read_all};
-use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
-use crate::shard::{Reply, with_payload};
-use crate::store::StoreError;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::{CopyState, DeadLetterRow};
-use crate::task::{DeadLetterId, FailureClass, GroupId, InstantMs, Invalid, Reach, Right, TaskId};
-use crate::wire::convert::{callback_shown, failure_class_from, failure_to, headers_to, retry_to, url_shown};
-use crate::wire::problems::Code;
-use crate::wire::proto::{DeadLetter, DeadLetterFilter};
-use crate::wire::routing::Access;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::routing::leader::seek;
+use crate::routing::pages::{InParts, gather, read_all};
+use crate::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
+use crate::tasks::{since, whose};
 
 /// Of the index of dead letters, in cursors.
 const INDEX: char = 'd';
@@ -44,18 +50,18 @@ const PAYLOADS_AT_ONCE_BYTES: usize = 8 * 1024 * 1024;
 const ASKED_AT_A_TIME: usize = 32;
 
 /// How many a page shows, by what was asked for; 0 leaves it to the node.
-pub(super) fn limit(limit: u32) -> usize {
+pub(crate) fn limit(limit: u32) -> usize {
     let limit = if limit == 0 { LETTERS_DEFAULT } else { limit.min(LETTERS_MAX) };
     limit as usize
 }
 
 /// The cursor behind `place`; empty at the end.
-pub(super) fn next_token(more_behind: Option<Place>) -> String {
+pub(crate) fn next_token(more_behind: Option<Place>) -> String {
     more_behind.map_or_else(String::new, |place| token(INDEX, &place))
 }
 
 /// A request that does something to each dead letter it names or chooses.
-pub(super) trait Changes: InParts<Item = ()> {
+pub(crate) trait Changes: InParts<Item = ()> {
     fn choice(&self) -> Choice<'_>;
 
     /// The same, with a cursor.
@@ -70,7 +76,7 @@ pub(super) trait Changes: InParts<Item = ()> {
 
 /// What a request to replay or to purge names.
 #[derive(Clone, Copy)]
-pub(super) struct Choice<'a> {
+pub(crate) struct Choice<'a> {
     pub ids: &'a [String],
     pub filter: Option<&'a DeadLetterFilter>,
     pub limit: u32,
@@ -130,7 +136,7 @@ impl<'a> Choice<'a> {
 }
 
 /// What one request deals with.
-pub(super) struct Chosen {
+pub(crate) struct Chosen {
     pub letters: Vec<DeadLetterId>,
     pub next_token: String,
 }
@@ -145,7 +151,7 @@ impl Chosen {
 }
 
 /// The dead letters that `request` names, or those on this node that its filter chooses next.
-pub(super) async fn choose_here<C: Changes>(
+pub(crate) async fn choose_here<C: Changes>(
     service: &Arc<Service>,
     session: &Arc<Session>,
     request: &C,
@@ -160,7 +166,7 @@ pub(super) async fn choose_here<C: Changes>(
 
 /// Does to each what `request` asks for, all at once, on this node. What was done before one of them was refused is done.
 /// Returns the replies, and the cursor to go on from.
-pub(super) async fn change_here<C: Changes>(
+pub(crate) async fn change_here<C: Changes>(
     service: &Arc<Service>,
     session: &Arc<Session>,
     request: C,
@@ -179,7 +185,7 @@ pub(super) async fn change_here<C: Changes>(
 }
 
 /// The same in a cluster, each by its leader. The bound is the same for all nodes, by this one's clock.
-pub(super) async fn change_among_nodes<C: Changes>(
+pub(crate) async fn change_among_nodes<C: Changes>(
     service: &Arc<Service>,
     session: &Arc<Session>,
     request: C,
@@ -206,7 +212,7 @@ pub(super) async fn change_among_nodes<C: Changes>(
 
 /// Shows what the filter takes, up to `limit`, with the group that holds it, until one is not taken any more. Returns behind
 /// which place to go on; nothing at the end.
-pub(super) fn scan(
+pub(crate) fn scan(
     service: &Service,
     filter: &Filter,
     next_token: &str,
@@ -260,7 +266,7 @@ fn id_at(place: &[u8]) -> Result<DeadLetterId, StoreError> {
     Ok(DeadLetterId { died_ms: InstantMs::from_be_bytes(died), task: TaskId::from_stored(task) })
 }
 
-pub(super) struct Filter {
+pub(crate) struct Filter {
     reach: Reach,
     from_ms: InstantMs,
     until_ms: InstantMs,
@@ -306,7 +312,7 @@ impl Filter {
 }
 
 /// A dead letter that was just read; `None` when it is gone by now.
-pub(super) fn shown(
+pub(crate) fn shown(
     service: &Service,
     group: GroupId,
     id: DeadLetterId,
@@ -356,11 +362,11 @@ pub(super) fn shown(
     }))
 }
 
-pub(super) fn group_of(service: &Service, id: &str) -> Result<(DeadLetterId, GroupId), Problem> {
+pub(crate) fn group_of(service: &Service, id: &str) -> Result<(DeadLetterId, GroupId), Problem> {
     let id: DeadLetterId = id.parse()?;
     Ok((id, service.slots().group_of(id.task.slot())))
 }
 
-pub(super) fn not_found(id: DeadLetterId) -> Problem {
+pub(crate) fn not_found(id: DeadLetterId) -> Problem {
     Problem::new(Code::NotFound, format!("dead letter {id} is not known: it never was, or was replayed or purged"))
 }

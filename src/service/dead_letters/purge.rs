@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
-use super::dead_letters::{Changes, Choice, change_among_nodes, change_here};
-use super::operation::{Operation, PartRead, Respond};
-use crate::propose::Ask;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::in_the_background;
-use crate::server::routing::pages::{self, InParts};
-use crate::server::scan::{Part, Room};
-use crate::shard::{Purge, Reply, Request};
-use crate::task::{DeadLetterId, GroupId, Reach};
-use crate::wire::proto::{PurgeDeadLettersRequest, PurgeDeadLettersResponse};
+use boomerang_dispatch::propose::Ask;
+use boomerang_shard::{Purge, Reply, Request};
+use boomerang_task::{DeadLetterId, GroupId, Reach};
+use boomerang_wire::proto::{PurgeDeadLettersRequest, PurgeDeadLettersResponse};
+
+use super::{Changes, Choice, change_among_nodes, change_here};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::in_the_background;
+use crate::routing::pages;
+use crate::routing::pages::InParts;
+use crate::scan::{Part, Room};
 
 impl Operation for PurgeDeadLettersRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -72,9 +74,10 @@ impl Changes for PurgeDeadLettersRequest {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, ELSEWHERE, Rig, check, nobodys};
+    use boomerang_wire::problems::Code;
+
     use super::*;
-    use crate::wire::problems::Code;
+    use crate::test_util::{DISK, ELSEWHERE, TestNode, check, nobodys};
 
     fn purge(ids: &[&str]) -> PurgeDeadLettersRequest {
         PurgeDeadLettersRequest {
@@ -85,7 +88,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn they_are_gone_and_counted() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let letters = [rig.bury().await, rig.bury().await, rig.bury().await];
         assert_eq!(rig.ask(&rig.stranger(), purge(&[&letters[0]])).await.unwrap().purged, 0);
         assert_eq!(rig.ask(&rig.client(), purge(&[&letters[0]])).await.unwrap().purged, 1);
@@ -98,7 +101,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn refusals() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let letter = rig.bury().await;
         check("no id", &rig.refusal(&rig.client(), purge(&["seven"])).await, Code::InvalidRequest, "dead_letter_id");
         let many = vec![letter.as_str(); 1_001];
@@ -108,7 +111,7 @@ mod tests {
         let rig = rig.with_another_node();
         let elsewhere = format!("{}@7", nobodys(ELSEWHERE));
         check("elsewhere", &rig.refusal(&rig.client(), purge(&[&elsewhere])).await, Code::NotLeader, "shard 1");
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let letter = rig.bury().await;
         rig.hang_disk();
         check("hangs", &rig.refusal(&rig.client(), purge(&[&letter])).await, Code::MaybeDone, "may have been");

@@ -5,25 +5,26 @@
 
 use std::sync::Arc;
 
-use super::dead_letters::{Changes, Choice, change_among_nodes, change_here, choose_here, group_of};
-use super::operation::{Attended, Operation, PartRead, Respond};
-use super::tasks::since;
-use crate::blocking;
-use crate::propose::Ask;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::quotas;
-use crate::server::routing::leader::in_the_background;
-use crate::server::routing::pages::{self, InParts};
-use crate::server::scan::{Part, Room};
-use crate::shard::Reply;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::DeadLetterRow;
-use crate::task::{DeadLetterId, GroupId, Reach, Right};
-use crate::wire::proto::{ReplayDeadLettersRequest, ReplayDeadLettersResponse, Replayed};
+use boomerang_base::blocking;
+use boomerang_dispatch::propose::Ask;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::DeadLetterRow;
+use boomerang_shard::Reply;
+use boomerang_task::{DeadLetterId, GroupId, Reach, Right};
+use boomerang_wire::proto::{ReplayDeadLettersRequest, ReplayDeadLettersResponse, Replayed};
+
+use super::{Changes, Choice, change_among_nodes, change_here, choose_here, group_of};
+use crate::auth::sessions::Session;
+use crate::operation::{Attended, Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::in_the_background;
+use crate::routing::pages;
+use crate::routing::pages::InParts;
+use crate::scan::{Part, Room};
+use crate::tasks::since;
+use crate::{Service, quotas};
 
 impl Operation for ReplayDeadLettersRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -162,10 +163,11 @@ impl Changes for ReplayDeadLettersRequest {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, ELSEWHERE, Receivers, Rig, check, in_an_hour, nobodys};
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::{CallbackConfig, DeadLetterFilter, Task, callback_config};
+
     use super::*;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::{CallbackConfig, DeadLetterFilter, Task, callback_config};
+    use crate::test_util::{DISK, ELSEWHERE, Receivers, TestNode, check, in_an_hour, nobodys};
 
     fn replay(ids: &[&str]) -> ReplayDeadLettersRequest {
         ReplayDeadLettersRequest {
@@ -176,7 +178,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_edited_payload_must_fit_its_callback() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.set_receivers(Receivers::Refuse);
         let protocol = callback_config::Protocol::Udp.into();
         let callback = Some(CallbackConfig { protocol, endpoint: "10.0.0.2:9".into(), ..Default::default() });
@@ -188,7 +190,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_is_registered_again_once() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let (first, second) = (rig.bury().await, rig.bury().await);
         rig.set_receivers(Receivers::Accept);
         let answer = rig.ask(&rig.client(), replay(&[&first])).await.unwrap();
@@ -203,7 +205,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_filter_is_worked_off_page_by_page_and_ends() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         for _ in 0..3 {
             rig.bury().await;
         }
@@ -226,7 +228,7 @@ mod tests {
     /// Or a few hundred large ones would be in the memory of every replica at once.
     #[tokio::test(start_paused = true)]
     async fn whoever_replicates_it_knows_how_much_it_brings() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let letter = rig.bury().await.parse().unwrap();
         let reach = rig.admin().caller.reach(Right::Change);
         let ask = replay(&[]).ask(&rig.service, letter, reach).unwrap();
@@ -235,7 +237,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn refusals() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let letter = rig.bury().await;
         let strangers = rig.ask(&rig.stranger(), replay(&[&letter])).await.unwrap();
         assert_eq!(strangers.replayed[0].task_id, "", "another's is as if it were not there");
@@ -255,7 +257,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn on_a_disk_that_hangs_nobody_knows() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let letter = rig.bury().await;
         rig.hang_disk();
         check("hangs", &rig.refusal(&rig.client(), replay(&[&letter])).await, Code::MaybeDone, "may have been");

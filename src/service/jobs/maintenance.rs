@@ -7,22 +7,22 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_base::events::What;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::rows::jobs::{JobRow, PartitionRow, WorkerRow};
+use boomerang_shard::jobs::{Retention, WorkReply, WorkRequest, WorkerStep};
+use boomerang_task::{GroupId, InstantMs, Owner, Partition, WorkerId};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::state::{behind, change, read, scan};
-use super::{jobs, pointers, queues};
-use crate::blocking;
-use crate::events::What;
-use crate::server::Service;
-use crate::server::problem::Problem;
-use crate::shard::work::{Retention, WorkReply, WorkRequest, WorkerStep};
-use crate::store::keys::Key;
-use crate::store::work_keys::{WorkKey, WorkPrefix};
-use crate::store::work_rows::{JobRow, PartitionRow, WorkerRow};
-use crate::task::{GroupId, InstantMs, Owner, Partition, WorkerId};
+use super::{pointers, queues, read};
+use crate::Service;
+use crate::problem::Problem;
 
 /// A lease is ended at most so much too late.
 const DEADLINES_EVERY: Duration = Duration::from_millis(50);
@@ -113,7 +113,7 @@ async fn meet_between(
             match reply? {
                 WorkReply::Job { job, .. } => {
                     service.metrics.job_leases_expired.inc();
-                    jobs::tell(service, id, &job);
+                    read::tell(service, id, &job);
                 }
                 // It may still be there, if the lease is from another leader.
                 _ => next_ms = next_ms.min(at_ms),
@@ -126,7 +126,7 @@ async fn meet_between(
 }
 
 /// After the time of a shard was set back: brings its leases and pauses back from the future.
-pub(in crate::server) async fn set_jobs_back(service: &Service, group: GroupId) -> Result<(), Problem> {
+pub(crate) async fn set_jobs_back(service: &Service, group: GroupId) -> Result<(), Problem> {
     let mut range = Key::work_range(group, WorkPrefix::Jobs);
     loop {
         let rows = blocking::in_place(|| scan::<JobRow>(&service.store, &range, ROWS_AT_ONCE))?;

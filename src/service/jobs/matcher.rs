@@ -10,6 +10,16 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::{Hash, Place, WorkKey, WorkPrefix};
+use boomerang_schema::rows::jobs::{LaneRow, OutputRow, Report};
+use boomerang_shard::jobs::{ClaimJobs, Finish, Lease, PartitionNews, WorkReply, WorkRequest};
+use boomerang_task::{GroupId, Owner, Partition, Resources, TaskId};
+use boomerang_wire::proto;
+use boomerang_wire::proto::{PartitionResponse, partition_request, worker};
+use boomerang_wire::routing::Access;
 use futures::future::join_all;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -18,20 +28,11 @@ use super::queues::Queue;
 use super::ready::{Ready, Source, Taker};
 use super::state::{change, read, scan};
 use super::workers::{self, resources_from};
-use super::{WAIT_SLICE, jobs, millis};
-use crate::blocking;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::page_bytes;
-use crate::shard::work::{ClaimJobs, Finish, Lease, PartitionNews, WorkReply, WorkRequest};
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::work_keys::{Hash, Place, WorkKey, WorkPrefix};
-use crate::store::work_rows::{LaneRow, OutputRow, Report};
-use crate::task::{GroupId, Owner, Partition, Resources, TaskId};
-use crate::wire::proto::{self, PartitionResponse, partition_request, worker};
-use crate::wire::routing::Access;
+use super::{WAIT_SLICE, millis, read};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::routing::pages::page_bytes;
 
 /// A matcher that nobody has polled for so long ends.
 const IDLE: Duration = Duration::from_secs(60);
@@ -83,7 +84,7 @@ struct Matcher {
 }
 
 /// Claims jobs of a partition that this node leads, or peeks.
-pub(in crate::server) async fn claim(
+pub(crate) async fn claim(
     service: &Arc<Service>,
     session: &Session,
     queue: Queue,
@@ -194,7 +195,7 @@ impl Matcher {
         }
         // The work of a job stays the same until the job has ended.
         let ids = chosen.iter().flat_map(|(_, jobs)| jobs).copied();
-        let mut works = jobs::work_of(&self.home.service, self.home.group, ids)?.into_iter();
+        let mut works = read::work_of(&self.home.service, self.home.group, ids)?.into_iter();
         let claims = chosen.into_iter().map(|(poll, jobs)| {
             let jobs = jobs.into_iter().zip(&mut works).filter_map(|(id, work)| Some((id, work?))).collect();
             let reserved = self.ready.is_reserved(&poll.taker.worker);
@@ -328,8 +329,8 @@ impl Home {
         let (mut leases, mut works) = (Vec::with_capacity(claimed.len()), works.into_iter());
         for (id, job) in claimed {
             let (_, work) = works.find(|(asked, _)| *asked == id).expect("jobs are claimed in the order asked for");
-            jobs::tell(service, id, &job);
-            let job = proto::Job { work: Some(work), ..jobs::shown(id, job, &queue.name, *number) };
+            read::tell(service, id, &job);
+            let job = proto::Job { work: Some(work), ..read::shown(id, job, &queue.name, *number) };
             leases.push(proto::Lease {
                 token: job.runs[0].token.clone(),
                 valid_for_ms: waited_ms + job.lease_ms - 1,
@@ -342,7 +343,7 @@ impl Home {
     /// Hands back a job whose worker has gone meanwhile. If that fails, its lease runs out.
     async fn release(&self, holder: Owner, lease: proto::Lease) -> Result<WorkReply, Problem> {
         let lease =
-            Lease { id: jobs::job_id(&lease.job.unwrap_or_default().job_id)?, token: lease.token.parse()?, holder };
+            Lease { id: read::job_id(&lease.job.unwrap_or_default().job_id)?, token: lease.token.parse()?, holder };
         let error = UNHEARD.to_owned();
         let finish =
             Finish { report: Report::Release, delay_ms: None, exit_code: None, error, output: OutputRow::default() };

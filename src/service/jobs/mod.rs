@@ -8,45 +8,47 @@
 //!                                        +--> propose claims --> apply decides --> leases
 //! ```
 //!
-//! All that is kept here is a cache of the replicated state (see [`crate::shard::work`]), and ends with the leader's term.
+//! All that is kept here is a cache of the replicated state (see [`boomerang_shard::jobs`]), and ends with the leader's term.
 //!
 //! - [`queues`]: settings, and the way to a partition; [`workers`]: registered workers; [`jobs`]: reading and showing jobs
 //! - [`submit`], [`poll`]: the two requests that span partitions; [`pointers`]: what partitions ask each other about keys
 //! - [`matcher`]: brings the polls and the jobs of one partition together; [`ready`]: whose turn it is, without I/O
 //! - [`upkeep`]: ends of leases, silent workers, jobs that have been kept long enough; [`state`]: reading and proposing
 
-pub(super) mod jobs;
-pub(super) mod matcher;
-pub(super) mod pointers;
-pub(super) mod poll;
-pub(super) mod queues;
+pub mod logs;
+pub mod maintenance;
+pub(crate) mod matcher;
+mod operations;
+pub(crate) mod pointers;
+pub(crate) mod poll;
+pub mod queues;
+pub mod read;
 mod ready;
-pub(super) mod state;
-pub(super) mod submit;
+pub(crate) mod state;
+pub(crate) mod submit;
 #[cfg(test)]
 mod tests;
-pub mod upkeep;
-pub(super) mod workers;
+pub(crate) mod workers;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use boomerang_raft::Observer;
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_shard::Effect;
+use boomerang_shard::jobs::WorkEffect;
+use boomerang_task::locks::Mutex;
+use boomerang_task::{GroupId, InstantMs, Invalid, NamespaceId, Partition, TaskId};
+use boomerang_wire::operations::WAIT_MS_MAX;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-use super::workflows::cache::Blueprints;
-use crate::raft::Observer;
-use crate::shard::Effect;
-use crate::shard::work::WorkEffect;
-use crate::store::rows::ShardMetaRow;
-use crate::task::locks::Mutex;
-use crate::task::{GroupId, InstantMs, Invalid, NamespaceId, Partition, TaskId};
-use crate::wire::operations::WAIT_MS_MAX;
+use crate::workflows::cache::Blueprints;
 
 /// Longest wait of one request between nodes; a longer one is made of several.
-pub(super) const WAIT_SLICE: Duration = Duration::from_secs(5);
+pub(crate) const WAIT_SLICE: Duration = Duration::from_secs(5);
 /// Requests of each of three kinds that this node has under way at other nodes: together fewer than a connection carries.
 const ASKED_MAX: usize = 4_000;
 
@@ -66,10 +68,10 @@ pub struct Work {
     /// Counts requests that may go to any partition.
     turn: AtomicUsize,
     /// Places among [`ASKED_MAX`]: for what is answered at once, for polls that wait, and for waits for the end of a job.
-    pub(super) asked: Arc<Semaphore>,
+    pub(crate) asked: Arc<Semaphore>,
     peeks: Arc<Semaphore>,
-    pub(super) waits: Arc<Semaphore>,
-    pub(super) blueprints: Blueprints,
+    pub(crate) waits: Arc<Semaphore>,
+    pub(crate) blueprints: Blueprints,
 }
 
 impl Work {
@@ -92,7 +94,7 @@ impl Work {
     }
 
     /// Closed when the job ends, or the run changes.
-    pub(super) fn await_news(&self, id: TaskId) -> watch::Receiver<()> {
+    pub(crate) fn await_news(&self, id: TaskId) -> watch::Receiver<()> {
         self.awaited.lock().entry(id).or_default().subscribe()
     }
 
@@ -142,7 +144,7 @@ impl Observer for Work {
 }
 
 /// How long a client wants to wait.
-pub(super) fn wait(wait_ms: u64) -> Result<Duration, Invalid> {
+pub(crate) fn wait(wait_ms: u64) -> Result<Duration, Invalid> {
     if wait_ms > WAIT_MS_MAX {
         return Err(Invalid::new(format!("wait_ms: {wait_ms} ms, the limit is {WAIT_MS_MAX} ms")));
     }
@@ -150,12 +152,12 @@ pub(super) fn wait(wait_ms: u64) -> Result<Duration, Invalid> {
 }
 
 /// Rounded down.
-pub(super) fn millis(span: Duration) -> u64 {
+pub(crate) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Refuses a field that is too long.
-pub(super) fn at_most(field: &str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
+pub(crate) fn at_most(field: &str, bytes: usize, bytes_max: usize) -> Result<(), Invalid> {
     if bytes > bytes_max {
         return Err(Invalid::new(format!("{field}: {bytes} bytes, the limit is {bytes_max}")));
     }
@@ -163,12 +165,12 @@ pub(super) fn at_most(field: &str, bytes: usize, bytes_max: usize) -> Result<(),
 }
 
 /// Most items in a page of jobs or workers, by what a request says.
-pub(super) fn page_limit(limit: u32) -> usize {
+pub(crate) fn page_limit(limit: u32) -> usize {
     if limit == 0 { 100 } else { limit.min(1_000) as usize }
 }
 
 /// As much of a text as fits into so many bytes.
-pub(super) fn cut(mut text: String, bytes_max: usize) -> String {
+pub fn cut(mut text: String, bytes_max: usize) -> String {
     let end = (0..=bytes_max.min(text.len())).rfind(|end| text.is_char_boundary(*end));
     text.truncate(end.unwrap_or(0));
     text

@@ -1,26 +1,27 @@
-//! The requests between the home of a deduplication key and the partition of its job. [`crate::shard::work`] says why they suffice.
+//! The requests between the home of a deduplication key and the partition of its job. [`boomerang_shard::jobs`] says why they suffice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_base::blocking;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::{Hash, WorkKey, WorkPrefix};
+use boomerang_schema::rows::jobs::PointerCheckRow;
+use boomerang_shard::jobs::{KeyAt, KeyFound, WorkReply, WorkRequest};
+use boomerang_task::{ClientId, ClientLimits, ClientNumber, GroupId, NamespaceId, Owner, QueueName, Roles};
+use boomerang_wire::proto::JobKey;
+use boomerang_wire::proto::partition_request::keys::Step;
+use boomerang_wire::proto::partition_request::{Ask, Keys};
+use boomerang_wire::routing::BATCH_TASKS_MAX;
 use futures::StreamExt;
 
 use super::queues::{BEHIND_RETRY, Queue};
 use super::state::{behind, change, scan};
-use crate::blocking;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::api::tasks::since;
-use crate::server::problem::Problem;
-use crate::shard::work::{KeyAt, KeyFound, WorkReply, WorkRequest};
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::work_keys::{Hash, WorkKey, WorkPrefix};
-use crate::store::work_rows::PointerCheckRow;
-use crate::task::{ClientId, ClientLimits, ClientNumber, GroupId, NamespaceId, Owner, QueueName, Roles};
-use crate::wire::proto::JobKey;
-use crate::wire::proto::partition_request::{Ask, Keys, keys::Step};
-use crate::wire::routing::BATCH_TASKS_MAX;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::tasks::since;
 
 const CHECKED_AT_ONCE: usize = 512;
 /// Requests of one shard's checks that are under way. They share their places with those of clients.
@@ -80,7 +81,7 @@ pub(super) async fn recheck(
 }
 
 /// One of these requests, at a partition that this node leads.
-pub(in crate::server) async fn answer(
+pub(crate) async fn answer(
     service: &Service,
     queue: Queue,
     (group, here): (GroupId, u8),

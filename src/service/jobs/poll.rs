@@ -8,6 +8,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_schema::format::Format;
+use boomerang_task::locks::Mutex;
+use boomerang_task::{GroupId, Owner, Partition, QueueName, Resources, WorkerId};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::finish_job_request::Outcome;
+use boomerang_wire::proto::partition_request::{Ask, Claim};
+use boomerang_wire::proto::{
+    FinishJobRequest, Lease, PartitionResponse, PollRequest, PollResponse, WorkerBeatRequest, worker,
+};
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -20,20 +29,11 @@ use super::queues::Queue;
 use super::state::from_leader;
 use super::workers::{self, QUEUES_MAX, resources_from, resources_to};
 use super::{WAIT_SLICE, millis, wait};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::api::tasks::since;
-use crate::server::problem::Problem;
-use crate::server::routing::Route;
-use crate::store::format::Format;
-use crate::task::locks::Mutex;
-use crate::task::{GroupId, Owner, Partition, QueueName, Resources, WorkerId};
-use crate::wire::problems::Code;
-use crate::wire::proto::finish_job_request::Outcome;
-use crate::wire::proto::partition_request::{Ask, Claim};
-use crate::wire::proto::{
-    FinishJobRequest, Lease, PartitionResponse, PollRequest, PollResponse, WorkerBeatRequest, worker,
-};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::routing::Route;
+use crate::tasks::since;
 
 const SLOTS_MAX: u32 = 256;
 /// Of all queues of one poll together.
@@ -88,7 +88,7 @@ struct Polling {
     until: Instant,
 }
 
-pub(in crate::server) async fn poll(
+pub(crate) async fn poll(
     service: Arc<Service>,
     session: Arc<Session>,
     request: PollRequest,

@@ -6,45 +6,42 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::rows::jobs::{CensusRow, QueueRow};
+use boomerang_shard::jobs::{WorkReply, WorkRequest};
+use boomerang_task::{GroupId, NamespaceId, Partition, QueueName, QueueSettings};
+use boomerang_wire::convert::{retry_from, retry_to};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::partition_request::Ask;
+use boomerang_wire::proto::{PartitionRequest, PartitionResponse};
 use futures::future::try_join_all;
 
 use super::state::{change, from_leader, read};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::api::tasks::since;
-use crate::server::problem::Problem;
-use crate::shard::work::{WorkReply, WorkRequest};
-use crate::store::format::Format;
-use crate::store::work_keys::WorkKey;
-use crate::store::work_rows::{CensusRow, QueueRow};
-use crate::task::{GroupId, NamespaceId, Partition, QueueName, QueueSettings};
-use crate::wire::convert::{retry_from, retry_to};
-use crate::wire::problems::Code;
-use crate::wire::proto::partition_request::Ask;
-use crate::wire::proto::{self, PartitionRequest, PartitionResponse};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::tasks::since;
 
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(3);
 pub(super) const BEHIND_RETRY: Duration = Duration::from_millis(250);
 
 /// A queue as this node knows it.
 #[derive(Debug, Clone)]
-pub(in crate::server) struct Queue {
+pub(crate) struct Queue {
     pub namespace: NamespaceId,
     pub name: QueueName,
     pub settings: QueueSettings,
     pub version: u64,
 }
 
-pub(in crate::server) fn settings(
-    service: &Service,
-    namespace: NamespaceId,
-    name: &QueueName,
-) -> Result<Option<QueueSettings>, Problem> {
+pub fn settings(service: &Service, namespace: NamespaceId, name: &QueueName) -> Result<Option<QueueSettings>, Problem> {
     Ok(Queue::known(service, namespace, name)?.map(|queue| queue.settings))
 }
 
 /// The number of the last change to a namespace's queues that this node knows.
-pub(in crate::server) fn version(service: &Service, namespace: NamespaceId) -> Result<u64, Problem> {
+pub(crate) fn version(service: &Service, namespace: NamespaceId) -> Result<u64, Problem> {
     let census: Option<CensusRow> = read(&service.store, GroupId::CLUSTER, &WorkKey::Census(namespace))?;
     Ok(census.map_or(0, |census| census.version))
 }
@@ -60,12 +57,12 @@ pub(super) fn check_room(service: &Service, namespace: NamespaceId) -> Result<()
     Ok(())
 }
 
-pub(in crate::server) async fn catch_up(service: &Service, namespace: NamespaceId, wanted: u64) -> Result<(), Problem> {
+pub(crate) async fn catch_up(service: &Service, namespace: NamespaceId, wanted: u64) -> Result<(), Problem> {
     caught_up(service, namespace, || Ok(version(service, namespace)? >= wanted)).await
 }
 
 /// Waits until this node's copy of a namespace's queues or workflows is recent enough.
-pub(in crate::server) async fn caught_up(
+pub(crate) async fn caught_up(
     service: &Service,
     namespace: NamespaceId,
     is_recent: impl Fn() -> Result<bool, Problem>,
@@ -90,12 +87,12 @@ async fn ask_registry(service: &Arc<Service>, session: &Arc<Session>, queue: Str
 }
 
 /// Returns when this node knows every change to the namespace's queues that was acknowledged before.
-pub(in crate::server) async fn refresh(service: &Arc<Service>, session: &Arc<Session>) -> Result<(), Problem> {
+pub(crate) async fn refresh(service: &Arc<Service>, session: &Arc<Session>) -> Result<(), Problem> {
     ask_registry(service, session, String::new(), Ask::LookUp(true)).await
 }
 
 /// Makes or changes a queue, on the leader of group 0.
-pub(in crate::server) async fn store(
+pub(crate) async fn store(
     service: &Service,
     namespace: NamespaceId,
     name: &QueueName,

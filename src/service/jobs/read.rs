@@ -2,44 +2,45 @@
 
 use std::sync::Arc;
 
+use boomerang_base::events::{Details, Subject, What};
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::rows::jobs::{JobRow, OutputRow, PartitionRow, RunRow, RunState, WorkRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::jobs::{Lease, WorkRefusal, WorkReply, WorkRequest};
+use boomerang_task::{GroupId, Headers, Invalid, JobState, QueueName, Right, TaskId};
+use boomerang_wire::convert::headers_to;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{GetJobRequest, job, run};
 use prost::Message;
 use tokio::time::Instant;
 
 use super::state::{from_leader, problem, propose, read};
 use super::workers::resources_to;
 use super::{WAIT_SLICE, millis, wait};
-use crate::events::{Details, Subject, What};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::api::tasks::since;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::page_bytes;
-use crate::shard::work::{Lease, WorkRefusal, WorkReply, WorkRequest};
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::work_keys::WorkKey;
-use crate::store::work_rows::{JobRow, OutputRow, PartitionRow, RunRow, RunState, WorkRow};
-use crate::store::{StoreError, codec};
-use crate::task::{GroupId, Headers, Invalid, JobState, QueueName, Right, TaskId};
-use crate::wire::convert::headers_to;
-use crate::wire::proto::{self, GetJobRequest, job, run};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::routing::pages::page_bytes;
+use crate::tasks::since;
 
-pub(in crate::server) fn job_id(text: &str) -> Result<TaskId, Problem> {
+pub(crate) fn job_id(text: &str) -> Result<TaskId, Problem> {
     text.parse().map_err(|Invalid(why)| Problem::invalid(why.replacen("task_id", "job_id", 1)))
 }
 
-pub(in crate::server) fn lease(session: &Session, id: &str, token: &str) -> Result<Lease, Problem> {
+pub(crate) fn lease(session: &Session, id: &str, token: &str) -> Result<Lease, Problem> {
     Ok(Lease { id: job_id(id)?, token: token.parse()?, holder: session.caller.owner })
 }
 
 /// Whether the caller may see a job: by its roles, or because it has a lease on it.
-pub(in crate::server) fn is_visible(session: &Session, job: &JobRow) -> bool {
+pub(crate) fn is_visible(session: &Session, job: &JobRow) -> bool {
     let me = session.caller.owner;
     let is_leased = job.owner.namespace == me.namespace && job.running().is_some_and(|run| run.holder == me.client);
     is_leased || session.caller.check(Right::See).is_ok() && session.caller.reach(Right::See).holds(job.owner)
 }
 
-pub(in crate::server) fn correlation_id(id: TaskId, job: &JobRow) -> String {
+pub(crate) fn correlation_id(id: TaskId, job: &JobRow) -> String {
     job.spec
         .headers
         .as_deref()
@@ -47,7 +48,7 @@ pub(in crate::server) fn correlation_id(id: TaskId, job: &JobRow) -> String {
         .map_or_else(|| job.spec.task.unwrap_or(id).to_string(), str::to_owned)
 }
 
-pub(in crate::server) fn shown_state(state: JobState) -> job::State {
+pub(crate) fn shown_state(state: JobState) -> job::State {
     match state {
         JobState::Waiting => job::State::Waiting,
         JobState::Running => job::State::Running,
@@ -83,7 +84,7 @@ fn shown_run(run: RunRow) -> proto::Run {
 }
 
 /// With its last run, and without its work and output.
-pub(in crate::server) fn shown(id: TaskId, job: JobRow, queue: &QueueName, partition: u8) -> proto::Job {
+pub(crate) fn shown(id: TaskId, job: JobRow, queue: &QueueName, partition: u8) -> proto::Job {
     let (correlation_id, spec) = (correlation_id(id, &job), job.spec);
     proto::Job {
         job_id: id.to_string(),
@@ -115,7 +116,7 @@ pub(in crate::server) fn shown(id: TaskId, job: JobRow, queue: &QueueName, parti
 }
 
 /// What these jobs do, read together; `None` for one that is gone by now.
-pub(in crate::server) fn work_of(
+pub(crate) fn work_of(
     service: &Service,
     group: GroupId,
     ids: impl IntoIterator<Item = TaskId>,
@@ -158,7 +159,7 @@ fn read_whole(
 }
 
 /// Reads a job on the leader of its shard, after at most one slice of the wait for its end.
-pub(in crate::server) async fn get_here(
+pub(crate) async fn get_here(
     service: &Service,
     session: &Session,
     request: &GetJobRequest,
@@ -183,7 +184,7 @@ pub(in crate::server) async fn get_here(
 }
 
 /// Reads a job from any node, after the whole wait for its end.
-pub(in crate::server) async fn get(
+pub async fn get(
     service: &Arc<Service>,
     session: &Arc<Session>,
     mut request: GetJobRequest,
@@ -202,7 +203,7 @@ pub(in crate::server) async fn get(
 }
 
 /// Proposes a change of one job, and answers with what `answer` makes of the job afterwards and of whether it has changed.
-pub(in crate::server) async fn change_job<A: 'static>(
+pub(crate) async fn change_job<A: 'static>(
     service: &Arc<Service>,
     request: Result<WorkRequest, Problem>,
     respond: Box<dyn FnOnce(Result<A, Problem>) + Send>,

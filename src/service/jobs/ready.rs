@@ -9,12 +9,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::sabotage::Fault;
-use crate::shard::work::PartitionNews;
-use crate::store::StoreError;
-use crate::store::work_keys::{Hash, Place};
-use crate::store::work_rows::{Flow, LaneRow};
-use crate::task::{ClientNumber, InstantMs, Resources, TaskId, WorkerId};
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::jobs::{Hash, Place};
+use boomerang_schema::rows::jobs::{Flow, LaneRow};
+use boomerang_shard::jobs::PartitionNews;
+use boomerang_task::{ClientNumber, InstantMs, Resources, TaskId, WorkerId};
 
 /// Jobs of one lane that are in memory at most, and of all lanes together, about.
 const LANE_JOBS_MAX: usize = 256;

@@ -3,43 +3,40 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_dispatch::propose::{Ask, Refused};
+use boomerang_schema::codec::Stored;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::jobs::{WorkRefusal, WorkReply, WorkRequest};
+use boomerang_shard::{Reply, Request};
+use boomerang_store::Store;
+use boomerang_task::{GroupId, JobState};
+use boomerang_wire::problems::Code;
+use boomerang_wire::routing::Access;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::propose::{Ask, Refused};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::api::operation::Operation;
-use crate::server::api::tasks::since;
-use crate::server::problem::Problem;
-use crate::server::routing::erased::{AnyAnswer, AnyRequest, done_here, erase, typed};
-use crate::server::routing::leader::seek_any;
-use crate::shard::work::{WorkRefusal, WorkReply, WorkRequest};
-use crate::shard::{Reply, Request};
-use crate::store::codec::{self, Stored};
-use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::work_keys::WorkKey;
-use crate::store::{Store, StoreError};
-use crate::task::{GroupId, JobState};
-use crate::wire::problems::Code;
-use crate::wire::routing::Access;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::Operation;
+use crate::problem::Problem;
+use crate::routing::erased::{AnyAnswer, AnyRequest, done_here, erase, typed};
+use crate::routing::leader::seek_any;
+use crate::tasks::since;
 
 const BUSY_RETRY: Duration = Duration::from_millis(250);
 const MISPLACED_RETRY: Duration = Duration::from_secs(1);
 
-pub(in crate::server) fn read<T: Stored>(
-    store: &Store,
-    group: GroupId,
-    key: &WorkKey,
-) -> Result<Option<T>, StoreError> {
+pub(crate) fn read<T: Stored>(store: &Store, group: GroupId, key: &WorkKey) -> Result<Option<T>, StoreError> {
     get_row(store, &Key::work(group, key))
 }
 
 /// At most `limit` rows of one kind.
-pub(in crate::server) fn scan<T: Stored>(
+pub(crate) fn scan<T: Stored>(
     store: &Store,
     (from, until): &(Key, Key),
     limit: usize,
@@ -52,7 +49,7 @@ pub(in crate::server) fn scan<T: Stored>(
 }
 
 /// The first key after this one, from which a scan goes on.
-pub(in crate::server) fn behind(group: GroupId, key: &WorkKey) -> Key {
+pub(crate) fn behind(group: GroupId, key: &WorkKey) -> Key {
     Key::work(group, key).join(&[0])
 }
 
@@ -97,7 +94,7 @@ pub(super) fn problem(refusal: WorkRefusal, group: GroupId) -> Problem {
 }
 
 /// Proposes a request to a group that this node leads, and returns once its place in the log is certain. `then` must not block.
-pub(in crate::server) async fn propose(
+pub(crate) async fn propose(
     service: &Service,
     group: GroupId,
     request: WorkRequest,
@@ -118,11 +115,7 @@ pub(in crate::server) async fn propose(
 }
 
 /// [`propose`], for those who wait for the reply.
-pub(in crate::server) async fn change(
-    service: &Service,
-    group: GroupId,
-    request: WorkRequest,
-) -> Result<WorkReply, Problem> {
+pub(crate) async fn change(service: &Service, group: GroupId, request: WorkRequest) -> Result<WorkReply, Problem> {
     let (out, reply) = oneshot::channel();
     propose(service, group, request, move |reply| drop(out.send(reply))).await;
     reply.await.unwrap_or_else(|_| Err(Refused::Stopping.into()))
@@ -130,7 +123,7 @@ pub(in crate::server) async fn change(
 
 /// The answer of the group's leader. If that is another node, the request takes one of `places`, and runs to its end even if the
 /// caller gives up: a node closes the connection of a peer that takes back many requests.
-pub(in crate::server) async fn from_leader<O: Operation>(
+pub(crate) async fn from_leader<O: Operation>(
     service: &Arc<Service>,
     session: &Arc<Session>,
     group: GroupId,

@@ -4,30 +4,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::jobs::Hash;
+use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
+use boomerang_shard::jobs::{KeyAt, NewJob, Submit, Submitted, WorkRefusal, WorkReply, WorkRequest};
+use boomerang_task::{GroupId, InstantMs, Invalid, QueueName, QueueSettings, Tags, TaskId};
+use boomerang_wire::answers::Answer;
+use boomerang_wire::convert::{headers_from, retry_from};
+use boomerang_wire::proto;
+use boomerang_wire::proto::partition_request::Ask;
+use boomerang_wire::proto::{PartitionResponse, SubmittedJob, partition_request};
+use boomerang_wire::routing::BATCH_TASKS_MAX;
 use futures::FutureExt;
 use futures::future::join_all;
 use prost::Message;
 
-use super::jobs::tell;
 use super::queues::{self, Queue};
+use super::read::tell;
 use super::state::{change, problem};
 use super::workers::resources_from;
 use super::{at_most, pointers};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::api::tasks::{due, since};
-use crate::server::problem::Problem;
-use crate::server::quotas::Room;
-use crate::shard::work::{KeyAt, NewJob, Submit, Submitted, WorkRefusal, WorkReply, WorkRequest};
-use crate::store::format::Format;
-use crate::store::work_keys::Hash;
-use crate::store::work_rows::{JobSpec, KeyKind};
-use crate::task::{GroupId, InstantMs, Invalid, QueueName, QueueSettings, Tags, TaskId};
-use crate::wire::answers::Answer;
-use crate::wire::convert::{headers_from, retry_from};
-use crate::wire::proto::partition_request::{self, Ask};
-use crate::wire::proto::{self, PartitionResponse, SubmittedJob};
-use crate::wire::routing::BATCH_TASKS_MAX;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::quotas::Room;
+use crate::tasks::{due, since};
 
 /// One to meet a pointer, one to follow it, and one for a race with another submission.
 const ROUNDS: usize = 3;
@@ -53,7 +54,7 @@ fn check_work(work: &proto::Work) -> Result<(), Invalid> {
 }
 
 /// A job as it is proposed, with the queue's defaults.
-pub(in crate::server) fn check(
+pub(crate) fn check(
     service: &Service,
     session: &Session,
     queue: &QueueSettings,
@@ -236,7 +237,7 @@ impl Submission<'_> {
 }
 
 /// Submits jobs from any node, and makes the queue if it is new. `task`: the one that hands them over.
-pub(in crate::server) async fn submit(
+pub(crate) async fn submit(
     service: &Arc<Service>,
     session: &Arc<Session>,
     name: &QueueName,
@@ -297,7 +298,7 @@ fn checked_by(settings: QueueSettings, task: Option<TaskId>) -> QueueSettings {
 }
 
 /// Stores jobs in a partition that this node leads.
-pub(in crate::server) async fn store(
+pub(crate) async fn store(
     service: &Service,
     session: &Session,
     queue: Queue,

@@ -3,26 +3,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_task::{GroupId, Role};
 use boomerang_testkit::seed::rounds;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::finish_job_request::Outcome;
+use boomerang_wire::proto::*;
 use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::upkeep;
-use crate::server::access::sessions::Session;
-use crate::server::api::rig::Rig;
-use crate::server::problem::Problem;
-use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::work_keys::WorkKey;
-use crate::task::{GroupId, Role};
-use crate::wire::problems::Code;
-use crate::wire::proto::finish_job_request::Outcome;
-use crate::wire::proto::*;
+use super::maintenance;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::test_util::TestNode;
 
 const SECOND: Duration = Duration::from_secs(1);
 
 struct Shop {
-    rig: Rig,
+    rig: TestNode,
     worker: Arc<Session>,
 }
 
@@ -48,8 +48,8 @@ fn names(leases: &[Lease]) -> String {
 
 impl Shop {
     async fn open(settings: QueueSettings) -> Self {
-        let rig = Rig::start().await.with_all_shards().await;
-        tokio::spawn(upkeep::run(rig.service.clone()));
+        let rig = TestNode::start().await.with_all_shards().await;
+        tokio::spawn(maintenance::run(rig.service.clone()));
         let shop = Self { worker: rig.with_role(Role::Worker), rig };
         shop.put(settings).await.unwrap();
         shop
@@ -367,7 +367,7 @@ async fn a_dead_or_draining_worker_gets_nothing_new_and_keeps_what_it_has() {
     assert_eq!((answer.worker_state(), answer.leases.len()), (worker::State::Dead, 0));
     shop.finish(&lease, Outcome::Complete).await.unwrap();
     let events = shop.rig.service.metrics.events.since(0, (0, 0), shop.rig.service.clock.now_ms());
-    assert_eq!(events.iter().filter(|event| event.what == crate::events::What::WorkerDead).count(), 1);
+    assert_eq!(events.iter().filter(|event| event.what == boomerang_base::events::What::WorkerDead).count(), 1);
     shop.register(1_000).await;
     for (resume, gets) in [(false, ""), (true, "b")] {
         shop.rig
@@ -408,7 +408,7 @@ async fn a_job_is_cancelled_retried_timed_out_and_removed() {
 
 #[tokio::test(start_paused = true)]
 async fn wrong_jobs_are_refused_by_the_name_of_the_field() {
-    let rig = Rig::start().await;
+    let rig = TestNode::start().await;
     for (field, job) in [
         ("priority", NewJob { priority: 10, ..named("") }),
         ("lease_ms", NewJob { lease_ms: 1, ..named("") }),
@@ -427,7 +427,7 @@ async fn wrong_jobs_are_refused_by_the_name_of_the_field() {
             "{field}: {problem:?}"
         );
     }
-    let old = Rig::start_in(Format::QUOTAS).await;
+    let old = TestNode::start_in(Format::QUOTAS).await;
     let problem =
         old.refusal(&old.client(), SubmitJobsRequest { queue: old.queue_here(), jobs: vec![named("")] }).await;
     assert!(problem.text.contains("cluster upgrade"), "{problem:?}");

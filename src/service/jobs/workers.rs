@@ -1,16 +1,19 @@
 //! Registered workers as this node knows them, and resources as messages carry them.
 
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::rows::jobs::WorkerRow;
+use boomerang_store::Store;
+use boomerang_task::{GroupId, Invalid, NamespaceId, Resources, Tags, WorkerId};
+use boomerang_wire::proto;
+use boomerang_wire::proto::worker::State;
+
 use super::state::read;
-use crate::store::work_keys::WorkKey;
-use crate::store::work_rows::WorkerRow;
-use crate::store::{Store, StoreError};
-use crate::task::{GroupId, Invalid, NamespaceId, Resources, Tags, WorkerId};
-use crate::wire::proto::{self, worker::State};
 
 /// Queues that one worker takes jobs from.
-pub(in crate::server) const QUEUES_MAX: usize = 32;
+pub(crate) const QUEUES_MAX: usize = 32;
 
-pub(in crate::server) fn registered(
+pub(crate) fn registered(
     store: &Store,
     namespace: NamespaceId,
     id: &WorkerId,
@@ -19,7 +22,7 @@ pub(in crate::server) fn registered(
 }
 
 /// One that is not registered is active.
-pub(in crate::server) fn state(worker: Option<&WorkerRow>) -> State {
+pub(crate) fn state(worker: Option<&WorkerRow>) -> State {
     match worker {
         Some(worker) if worker.is_dead => State::Dead,
         Some(worker) if worker.drain.is_some() => State::Draining,
@@ -28,12 +31,12 @@ pub(in crate::server) fn state(worker: Option<&WorkerRow>) -> State {
 }
 
 /// Their labels have the same limits as those of a task.
-pub(in crate::server) fn resources_from(message: Option<proto::Resources>) -> Result<Resources, Invalid> {
+pub(crate) fn resources_from(message: Option<proto::Resources>) -> Result<Resources, Invalid> {
     let proto::Resources { cpu_millis, memory_bytes, labels } = message.unwrap_or_default();
     Ok(Resources { cpu_millis, memory_bytes, labels: Tags::new("", labels)?.labels().iter().cloned().collect() })
 }
 
-pub(in crate::server) fn resources_to(resources: Resources) -> proto::Resources {
+pub(crate) fn resources_to(resources: Resources) -> proto::Resources {
     let Resources { cpu_millis, memory_bytes, labels } = resources;
     proto::Resources { cpu_millis, memory_bytes, labels: labels.into_iter().collect() }
 }

@@ -8,13 +8,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
 
+use boomerang_task::{GroupId, Limited, Owner, Quota};
 use tokio::time::{Duration, Instant};
 
 use super::messages::{Amount, Given, Lack, Want};
 use super::window::Window;
 use super::{Quotas, both, load};
-use crate::server::Service;
-use crate::task::{GroupId, Limited, Owner, Quota};
+use crate::Service;
 
 /// The others may wait as long for somebody who asks again and again and has no room.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
@@ -26,7 +26,7 @@ const HEARD_WITHIN: Duration = Duration::from_secs(1);
 const MOVING_RETRY: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
-pub(super) struct Keeper(tokio::sync::Mutex<Accounts>);
+pub(super) struct Coordinator(tokio::sync::Mutex<Accounts>);
 
 #[derive(Default)]
 struct Accounts {
@@ -93,7 +93,7 @@ impl Account {
     }
 }
 
-impl Keeper {
+impl Coordinator {
     /// One answer for each; `None` when this node does not lead group 0.
     pub async fn give(&self, service: &Service, node_id: u64, number: u64, wants: &[Want]) -> Option<Vec<Given>> {
         let mut accounts = self.0.lock().await;

@@ -3,19 +3,18 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_faults::Fault;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::{Rows, get_row};
+use boomerang_schema::rows::{SlotsRow, UsageRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_task::{GroupId, Owner};
 use futures::future::join_all;
 
 use super::messages::{Amount, Load, LoadHere, LoadOfShard};
-use crate::blocking;
-use crate::sabotage::Fault;
-use crate::server::Service;
-use crate::server::routing::forward;
-use crate::store::StoreError;
-use crate::store::codec;
-use crate::store::keys::Key;
-use crate::store::overlay::{Rows, get_row};
-use crate::store::rows::{SlotsRow, UsageRow};
-use crate::task::{GroupId, Owner};
+use crate::Service;
+use crate::routing::forward;
 
 /// Who has not been heard for so long is not asked: others lead by then what it has led.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
@@ -29,7 +28,7 @@ impl From<UsageRow> for Load {
 
 /// What all nodes together say.
 #[derive(Debug, Default)]
-pub(in crate::server) struct LoadOfCluster {
+pub(crate) struct LoadOfCluster {
     pub heard: HashMap<u64, u64>,
     pub on_their_way: Vec<Amount>,
     pub stored: Vec<Load>,
@@ -38,7 +37,7 @@ pub(in crate::server) struct LoadOfCluster {
 }
 
 /// What this node knows.
-pub(in crate::server) fn here(service: &Service, of: &[Owner]) -> Result<LoadHere, StoreError> {
+pub fn here(service: &Service, of: &[Owner]) -> Result<LoadHere, StoreError> {
     // First what is on its way: what is stored meanwhile counts twice for a moment, and never not at all.
     let (heard, on_their_way) = {
         let known = service.quotas.on_their_way.lock();
@@ -65,7 +64,7 @@ pub(super) fn are_slots_moving(service: &Service) -> bool {
 }
 
 /// Asks all nodes that are there. Of a shard that none of them leads now, one of its replicas says what it has.
-pub(in crate::server) async fn of_cluster(service: &Service, of: &[Owner]) -> LoadOfCluster {
+pub(crate) async fn of_cluster(service: &Service, of: &[Owner]) -> LoadOfCluster {
     let here_id = service.cluster.node_id();
     let others = service.cluster.nodes().into_iter().map(|node| node.node_id);
     let others = others.filter(|id| *id != here_id && service.cluster.answers(*id, ANSWERS_WITHIN));

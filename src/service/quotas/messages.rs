@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::task::{ClientNumber, GroupId, Limited, NamespaceId, Owner};
-use crate::wire::peer;
+use boomerang_task::{ClientNumber, GroupId, Limited, NamespaceId, Owner};
+use boomerang_wire::peer;
 
 /// Tasks, and the bytes of their payloads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::server) struct Amount {
+pub struct Amount {
     pub tasks: u64,
     pub bytes: u64,
 }
@@ -26,7 +26,7 @@ impl Amount {
 
 /// What somebody wants to register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) struct Want {
+pub struct Want {
     /// Always a client.
     pub of: Owner,
     pub amount: Amount,
@@ -34,7 +34,7 @@ pub(in crate::server) struct Want {
 
 /// Of what there is no more.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::server) struct Lack {
+pub struct Lack {
     pub limited: Limited,
     pub most: u64,
     /// All of its clients together have it.
@@ -45,14 +45,14 @@ pub(in crate::server) struct Lack {
 
 /// What there is room for, of what was wanted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::server) struct Given {
+pub struct Given {
     pub amount: Amount,
     pub lack: Option<Lack>,
 }
 
 /// What there is of somebody.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::server) struct Load {
+pub struct Load {
     pub amount: Amount,
     pub dead_letters: u64,
     pub dead_letter_bytes: u64,
@@ -68,7 +68,7 @@ impl Load {
 
 /// What one node says of those that it is asked about; each list is in their order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::server) struct LoadHere {
+pub struct LoadHere {
     /// The number of the last answer of the keeper.
     pub heard: u64,
     pub on_their_way: Vec<Amount>,
@@ -76,17 +76,17 @@ pub(in crate::server) struct LoadHere {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::server) struct LoadOfShard {
+pub struct LoadOfShard {
     pub group: GroupId,
     pub leads: bool,
     pub of: Vec<Load>,
 }
 
-pub(in crate::server) fn holder_to(of: Owner) -> peer::Holder {
+pub(crate) fn holder_to(of: Owner) -> peer::Holder {
     peer::Holder { client: of.client.0, namespace: of.namespace.0 }
 }
 
-pub(in crate::server) fn holder_from(of: peer::Holder) -> Owner {
+pub fn holder_from(of: peer::Holder) -> Owner {
     Owner { client: ClientNumber(of.client), namespace: NamespaceId(of.namespace) }
 }
 

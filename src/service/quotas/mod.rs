@@ -21,9 +21,9 @@
 //! When no keeper can be asked, everybody has room: a limit is there for the others, and nobody is helped by tasks that are
 //! refused while group 0 has no leader.
 
-mod keeper;
-pub(in crate::server) mod load;
-pub(in crate::server) mod messages;
+mod coordinator;
+pub mod load;
+pub mod messages;
 #[cfg(test)]
 mod tests;
 mod window;
@@ -33,26 +33,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use boomerang_raft::Observer;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::{NamespaceRow, QuotaRow, ShardMetaRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::Effect;
+use boomerang_store::Store;
+use boomerang_task::locks::{Mutex, RwLock};
+use boomerang_task::{GroupId, Limited, NamespaceName, Owner, Quota};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::Detail;
+use boomerang_wire::proto::detail::UsedUp;
+use coordinator::Coordinator;
 use futures::future::BoxFuture;
+use messages::{Amount, Given, Lack, Want};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
-use super::Service;
-use super::problem::Problem;
-use super::routing::Route;
-use super::routing::forward::{self, Forwarded};
-use crate::raft::Observer;
-use crate::shard::Effect;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::rows::{NamespaceRow, QuotaRow, ShardMetaRow};
-use crate::store::{Store, StoreError, codec};
-use crate::task::locks::{Mutex, RwLock};
-use crate::task::{GroupId, Limited, NamespaceName, Owner, Quota};
-use crate::wire::problems::Code;
-use crate::wire::proto::Detail;
-use crate::wire::proto::detail::UsedUp;
-use keeper::Keeper;
-use messages::{Amount, Given, Lack, Want};
+use crate::Service;
+use crate::problem::Problem;
+use crate::routing::forward::Forwarded;
+use crate::routing::{Route, forward};
 
 /// So long a keeper is looked for; an election takes less.
 const KEEPER_WITHIN: Duration = Duration::from_secs(1);
@@ -106,7 +107,7 @@ pub struct Quotas {
     /// The number of the last request to the keeper. There is one at a time.
     asking: tokio::sync::Mutex<u64>,
     registering: Arc<Semaphore>,
-    keeper: Keeper,
+    keeper: Coordinator,
     /// What [`of_namespaces`] has found, and when.
     shown: Mutex<Option<(Instant, Vec<InNamespace>)>>,
 }
@@ -146,7 +147,7 @@ fn both(of: Owner) -> [Owner; 2] {
 }
 
 /// Room for some registrations of one client. What is not used of it is given back when it is dropped.
-pub(in crate::server) struct Room {
+pub(crate) struct Room {
     /// `None`: nobody limits it.
     of: Option<(Arc<Quotas>, Owner)>,
     left: Amount,
@@ -154,7 +155,7 @@ pub(in crate::server) struct Room {
 }
 
 /// Room for one task, until that is stored or certainly is not.
-pub(in crate::server) struct Place(#[expect(dead_code, reason = "it is there to be dropped")] Option<Room>);
+pub(crate) struct Place(#[expect(dead_code, reason = "it is there to be dropped")] Option<Room>);
 
 impl Room {
     /// For whom nobody limits.
@@ -207,7 +208,7 @@ impl Quotas {
             wanted: Mutex::default(),
             asking: tokio::sync::Mutex::default(),
             registering: Arc::new(Semaphore::new(REGISTERING_MAX)),
-            keeper: Keeper::default(),
+            keeper: Coordinator::default(),
             shown: Mutex::default(),
         };
         quotas.read()?;
@@ -232,12 +233,12 @@ impl Quotas {
     }
 
     /// The most that somebody may have.
-    pub(in crate::server) fn of(&self, of: Owner) -> Quota {
+    pub(crate) fn of(&self, of: Owner) -> Quota {
         self.set.read().get(&of).copied().unwrap_or_default()
     }
 
     /// All that limit clients in this namespace, or all of them together.
-    pub(in crate::server) fn all_in(&self, namespace: crate::task::NamespaceId) -> Vec<Owner> {
+    pub(crate) fn all_in(&self, namespace: boomerang_task::NamespaceId) -> Vec<Owner> {
         let set = self.set.read();
         let mut found: Vec<Owner> = set.keys().filter(|of| of.namespace == namespace).copied().collect();
         found.sort();
@@ -245,12 +246,12 @@ impl Quotas {
     }
 
     /// Nobody is limited.
-    pub(in crate::server) fn are_none(&self) -> bool {
+    pub(crate) fn are_none(&self) -> bool {
         self.is_empty.load(Ordering::Acquire)
     }
 
     /// Whether room must be asked for what a client registers.
-    pub(in crate::server) fn limits(&self, of: Owner) -> bool {
+    pub(crate) fn limits(&self, of: Owner) -> bool {
         if self.are_none() || of.is_notices() {
             return false;
         }
@@ -259,18 +260,12 @@ impl Quotas {
     }
 
     /// One of [`REGISTERING_MAX`]. These are separate from the router's permits, one of which the caller may hold.
-    pub(in crate::server) async fn permit(&self) -> OwnedSemaphorePermit {
+    pub(crate) async fn permit(&self) -> OwnedSemaphorePermit {
         self.registering.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// Room for what a client is about to register, as much as there is: so many tasks, with so many bytes of payload together.
-    pub(in crate::server) async fn room(
-        self: &Arc<Self>,
-        service: &Service,
-        of: Owner,
-        tasks: usize,
-        bytes: usize,
-    ) -> Room {
+    pub(crate) async fn room(self: &Arc<Self>, service: &Service, of: Owner, tasks: usize, bytes: usize) -> Room {
         if !self.limits(of) {
             return Room::unlimited();
         }
@@ -353,13 +348,7 @@ impl Quotas {
     }
 
     /// For another node. `None` when this one does not lead group 0.
-    pub(in crate::server) async fn give(
-        &self,
-        service: &Service,
-        node_id: u64,
-        number: u64,
-        wants: &[Want],
-    ) -> Option<Vec<Given>> {
+    pub async fn give(&self, service: &Service, node_id: u64, number: u64, wants: &[Want]) -> Option<Vec<Given>> {
         self.keeper.give(service, node_id, number, wants).await
     }
 }

@@ -2,23 +2,23 @@
 
 use std::time::Duration;
 
+use boomerang_dispatch::propose::Ask;
+use boomerang_shard::{Map, MapStep, Request};
+use boomerang_task::{GroupId, SlotMove};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{Quota, QuotaRequest, RegistrationBatch, Task};
 use futures::{FutureExt, poll};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::messages::Amount;
-use crate::propose::Ask;
-use crate::server::api::rig::{ELSEWHERE, HERE, Rig, anywhere, check, in_an_hour};
-use crate::shard::{Map, MapStep, Request};
-use crate::task::{GroupId, SlotMove};
-use crate::wire::problems::Code;
-use crate::wire::proto::{Quota, QuotaRequest, RegistrationBatch, Task};
+use crate::test_util::{ELSEWHERE, HERE, TestNode, anywhere, check, in_an_hour};
 
 /// Longer than anything takes that ends, in the time of the runtime.
 const LONG: Duration = Duration::from_secs(60);
 
 /// Sets the quota of the default namespace.
-async fn limit(rig: &Rig, quota: Quota) {
+async fn limit(rig: &TestNode, quota: Quota) {
     rig.ask(&rig.admin(), QuotaRequest { quota: Some(quota), ..Default::default() }).await.unwrap();
 }
 
@@ -33,7 +33,7 @@ fn batch(tasks: usize) -> RegistrationBatch {
 
 #[tokio::test(start_paused = true)]
 async fn registering_under_a_quota_takes_no_permit_from_the_router() {
-    let rig = Rig::start().await;
+    let rig = TestNode::start().await;
     limit(&rig, tasks(9)).await;
     // As when all of them are held by requests that looked for a leader, and found it here.
     let _held: Vec<_> = std::iter::from_fn(|| unconstrained(rig.service.router.room()).now_or_never()).collect();
@@ -43,7 +43,7 @@ async fn registering_under_a_quota_takes_no_permit_from_the_router() {
 
 #[tokio::test(start_paused = true)]
 async fn a_caller_that_has_its_answer_does_not_wait_for_the_next_request() {
-    let rig = Rig::start().await;
+    let rig = TestNode::start().await;
     limit(&rig, tasks(9)).await;
     let (quotas, owner) = (&rig.service.quotas, rig.client().caller.owner);
     let earlier_request = quotas.asking.lock().await;
@@ -62,7 +62,7 @@ async fn a_caller_that_has_its_answer_does_not_wait_for_the_next_request() {
 
 #[tokio::test(start_paused = true)]
 async fn what_was_registered_while_a_quota_was_lifted_counts_when_it_is_back() {
-    let rig = Rig::start().await;
+    let rig = TestNode::start().await;
     limit(&rig, tasks(2)).await;
     rig.register().await;
     limit(&rig, Quota::default()).await;
@@ -73,7 +73,7 @@ async fn what_was_registered_while_a_quota_was_lifted_counts_when_it_is_back() {
 
 #[tokio::test(start_paused = true)]
 async fn room_that_was_taken_without_the_keeper_counts_a_second_later() {
-    let rig = Rig::start().await;
+    let rig = TestNode::start().await;
     limit(&rig, tasks(2)).await;
     rig.register().await;
     rig.service.quotas.on_their_way.lock().add(rig.client().caller.owner, Amount { tasks: 1, bytes: 0 });
@@ -83,7 +83,7 @@ async fn room_that_was_taken_without_the_keeper_counts_a_second_later() {
 
 #[tokio::test(start_paused = true)]
 async fn a_numbered_batch_that_is_sent_again_is_answered_as_before() {
-    let rig = Rig::start().await;
+    let rig = TestNode::start().await;
     limit(&rig, tasks(2)).await;
     let batch = batch(3);
     let first = rig.ask(&rig.client(), batch.clone()).await.unwrap().responses;
@@ -96,7 +96,7 @@ async fn a_numbered_batch_that_is_sent_again_is_answered_as_before() {
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_while_slots_move_says_when_to_try_again() {
-    let rig = Rig::start().await.with_all_shards().await;
+    let rig = TestNode::start().await.with_all_shards().await;
     limit(&rig, tasks(1)).await;
     let stored = Task { dedup_key: "a".into(), ..anywhere() };
     rig.ask(&rig.client(), stored.clone()).await.unwrap();
@@ -115,7 +115,7 @@ async fn a_refusal_while_slots_move_says_when_to_try_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_count_without_some_node_and_room_without_a_keeper_are_guesses() {
-    let rig = Rig::start().await.with_all_shards().await;
+    let rig = TestNode::start().await.with_all_shards().await;
     limit(&rig, tasks(1)).await;
     rig.register().await;
     let (service, owner) = (rig.service.clone(), rig.client().caller.owner);
@@ -130,7 +130,7 @@ async fn a_count_without_some_node_and_room_without_a_keeper_are_guesses() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_keeps_asking_gets_its_rate() {
-    let rig = Rig::start().await;
+    let rig = TestNode::start().await;
     limit(&rig, Quota { registrations_per_second: 20, ..Default::default() }).await;
     let (client, until) = (rig.client(), Instant::now() + Duration::from_secs(5));
     let mut stored = 0;

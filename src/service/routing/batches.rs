@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_task::GroupId;
+use boomerang_wire::answers::{Answer, Proof};
+use boomerang_wire::routing::{Effect, what_to_tell};
 use futures::future::join_all;
 
 use super::erased::{done_here, erase, typed};
 use super::forward::{self, Forwarded};
 use super::leader::lost;
 use super::router::{Patience, Route};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::api::operation::Operation;
-use crate::server::problem::Problem;
-use crate::task::GroupId;
-use crate::wire::answers::{Answer, Proof};
-use crate::wire::routing::{Effect, what_to_tell};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::Operation;
+use crate::problem::Problem;
 
 /// A request that is several of one kind, each with an answer of its own.
-pub(in crate::server) trait Batch: Operation {
+pub(crate) trait Batch: Operation {
     type Item: Clone + Send + Sync + 'static;
     type ItemAnswer: Answer + Default + Send + 'static;
 
@@ -47,7 +47,7 @@ struct Open<B: Batch> {
 
 /// Brings each item to its leader, by place. What was certainly not done is tried again, until somebody leads or patience
 /// ends. Every item has an answer.
-pub(in crate::server) async fn ask_each<B: Batch>(
+pub(crate) async fn ask_each<B: Batch>(
     service: &Arc<Service>,
     session: &Arc<Session>,
     items: BTreeMap<usize, B::Item>,
@@ -172,13 +172,13 @@ impl<B: Batch> Open<B> {
 /// Places of items, by the node they go to; `None` is this one.
 type ByNode = BTreeMap<Option<u64>, Vec<usize>>;
 
-pub(in crate::server) fn is_not_leader(answer: &impl Answer) -> bool {
+pub(crate) fn is_not_leader(answer: &impl Answer) -> bool {
     answer.verdict().is_not_leader()
 }
 
 /// For a client that follows redirects: says in each answer who leads what this node does not, as far as that is known by
 /// now.
-pub(in crate::server) fn name_leaders<A: Answer + Default>(service: &Service, answers: &mut [A]) {
+pub(crate) fn name_leaders<A: Answer + Default>(service: &Service, answers: &mut [A]) {
     let mut found = false;
     for answer in answers.iter_mut().filter(|answer| is_not_leader(*answer)) {
         let shard = answer.verdict().detail.map_or(0, |detail| detail.shard);
@@ -194,12 +194,15 @@ pub(in crate::server) fn name_leaders<A: Answer + Default>(service: &Service, an
 
 #[cfg(test)]
 mod tests {
-    use crate::server::api::rig::{ELSEWHERE, Rig, Says, elsewhere, in_an_hour, nobodys};
-    use crate::server::problem::Problem;
-    use crate::wire::answers::Answer;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::boomerang_envelope::Payload;
-    use crate::wire::proto::{CancellationBatch, RegistrationBatch, RegistrationBatchResponse, RegistrationResponse};
+    use boomerang_wire::answers::Answer;
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::boomerang_envelope::Payload;
+    use boomerang_wire::proto::{
+        CancellationBatch, RegistrationBatch, RegistrationBatchResponse, RegistrationResponse,
+    };
+
+    use crate::problem::Problem;
+    use crate::test_util::{ELSEWHERE, Says, TestNode, elsewhere, in_an_hour, nobodys};
 
     fn codes<A: Answer>(answers: &[A]) -> Vec<Option<Code>> {
         answers.iter().map(|answer| Code::of(&answer.verdict())).collect()
@@ -250,7 +253,7 @@ mod tests {
                 [unknown; 2],
             ),
         ] {
-            let (rig, other) = Rig::start().await.with_leader_elsewhere(says);
+            let (rig, other) = TestNode::start().await.with_leader_elsewhere(says);
             let tasks = vec![elsewhere(), in_an_hour(), elsewhere()];
             let answer = rig.ask(&rig.follows_nobody(), RegistrationBatch { tasks, origin: None }).await.unwrap();
             let found = codes(&answer.responses);
@@ -266,7 +269,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_cancellation_that_was_lost_is_not_sent_again() {
-        let (rig, other) = Rig::start().await.with_leader_elsewhere([Says::Nothing]);
+        let (rig, other) = TestNode::start().await.with_leader_elsewhere([Says::Nothing]);
         let task_ids = vec![rig.register().await, nobodys(ELSEWHERE)];
         let answer = rig.ask(&rig.follows_nobody(), CancellationBatch { task_ids }).await.unwrap();
         assert_eq!(codes(&answer.responses), [None, Some(Code::MaybeDone)]);

@@ -4,29 +4,29 @@
 
 use std::sync::Arc;
 
+use boomerang_schema::format::Format;
+use boomerang_task::{GroupId, Right};
+use boomerang_wire::answers::Answer;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::routing::{Asker, Effect, Target};
 use futures::future::BoxFuture;
 
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::api::operation::{Operation, PartRead, Respond, answered};
-use crate::server::problem::Problem;
-use crate::store::format::Format;
-use crate::task::{GroupId, Right};
-use crate::wire::answers::Answer;
-use crate::wire::proto::boomerang_envelope::Payload;
-use crate::wire::routing::{Asker, Effect, Target};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, Respond, answered};
+use crate::problem::Problem;
 
 /// A request of any kind; made by [`erase`].
-pub(in crate::server) type AnyRequest = Box<dyn AnyOperation>;
+pub(crate) type AnyRequest = Box<dyn AnyOperation>;
 
 /// The answer to an [`AnyRequest`], always of the kind that belongs to it.
-pub(in crate::server) type AnyAnswer = Result<Box<Payload>, Problem>;
+pub(crate) type AnyAnswer = Result<Box<Payload>, Problem>;
 
 /// Takes that answer; called once, on any thread.
-pub(in crate::server) type AnyRespond = Box<dyn FnOnce(AnyAnswer) + Send>;
+pub(crate) type AnyRespond = Box<dyn FnOnce(AnyAnswer) + Send>;
 
 /// [`Operation`] and its supertrait as a trait object; methods of the same name have the same contract.
-pub(in crate::server) trait AnyOperation: Send + Sync {
+pub(crate) trait AnyOperation: Send + Sync {
     fn right(&self) -> Right;
     fn effect(&self) -> Effect;
     fn target(&self, asker: &Asker<'_>) -> Target;
@@ -56,12 +56,12 @@ pub(in crate::server) trait AnyOperation: Send + Sync {
 
 struct Erased<O>(O);
 
-pub(in crate::server) fn erase<O: Operation>(request: O) -> AnyRequest {
+pub(crate) fn erase<O: Operation>(request: O) -> AnyRequest {
     Box::new(Erased(request))
 }
 
 /// The answer to a request that was an `O` before it was erased.
-pub(in crate::server) fn typed<O: Operation>(answer: AnyAnswer) -> Result<O::Answer, Problem> {
+pub(crate) fn typed<O: Operation>(answer: AnyAnswer) -> Result<O::Answer, Problem> {
     Ok(O::answer_in(*answer?).expect("an answer is of the kind of its request"))
 }
 
@@ -139,11 +139,7 @@ impl<O: Operation> AnyOperation for Erased<O> {
 }
 
 /// Does a request on this node, and waits for the answer.
-pub(in crate::server) async fn done_here(
-    service: &Arc<Service>,
-    session: Arc<Session>,
-    request: AnyRequest,
-) -> AnyAnswer {
+pub(crate) async fn done_here(service: &Arc<Service>, session: Arc<Session>, request: AnyRequest) -> AnyAnswer {
     let (respond, answer) = answered();
     request.here(service, session, respond).await;
     answer.await

@@ -1,11 +1,24 @@
 //! To another node, on behalf of a client: requests, parts of lists, and who somebody is. What that node does with it is in
-//! [`crate::server::peer`].
+//! [`boomerang_server::peer`].
 //!
 //! What counts is what is known when no answer comes. [`Forwarded::NotSent`] and [`Forwarded::Elsewhere`] mean that
 //! nothing was done; after [`Forwarded::Unknown`] anything may have been, and only what may be done twice is sent again.
 
 use std::time::Duration;
 
+use boomerang_cluster::LeaderAt;
+use boomerang_schema::codec;
+use boomerang_schema::codec::stored;
+use boomerang_shard::Seen;
+use boomerang_task::{ClientLimits, GroupId, Owner, Policy, SlotSet};
+use boomerang_wire::peer::requests_client::RequestsClient;
+use boomerang_wire::peer::{
+    forward_response, identify_request, identify_response, log_response, part_response, room_response,
+};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::BoomerangEnvelope;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::{peer, proto};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
@@ -16,23 +29,13 @@ use tonic::transport::Channel;
 
 use super::erased::{AnyAnswer, AnyRequest};
 use super::router::Route;
-use crate::placement::LeaderAt;
-use crate::server::Service;
-use crate::server::access::auth::{Stored, Who};
-use crate::server::access::caller::Caller;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::quotas::messages::{Given, LoadHere, Want, holder_to};
-use crate::server::scan::Part;
-use crate::shard::Seen;
-use crate::store::codec::{self, stored};
-use crate::task::{ClientLimits, GroupId, Owner, Policy, SlotSet};
-use crate::wire::peer::requests_client::RequestsClient;
-use crate::wire::peer::{
-    self, forward_response, identify_request, identify_response, log_response, part_response, room_response,
-};
-use crate::wire::problems::Code;
-use crate::wire::proto::{self, BoomerangEnvelope, boomerang_envelope::Payload};
+use crate::Service;
+use crate::auth::authenticator::{Stored, Who};
+use crate::auth::caller::Caller;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::quotas::messages::{Given, LoadHere, Want, holder_to};
+use crate::scan::Part;
 
 /// A leader stores an entry within ten seconds, or says that it does not know.
 const ANSWER_WITHIN: Duration = Duration::from_secs(12);
@@ -45,11 +48,11 @@ const ROOM_WITHIN: Duration = Duration::from_secs(1);
 /// Whoever asks is asked for room meanwhile, and has [`ROOM_WITHIN`].
 const LOAD_WITHIN: Duration = Duration::from_millis(500);
 /// Above the largest frame, with what is around it.
-pub(in crate::server) const MESSAGE_BYTES_MAX: usize = 72 * 1024 * 1024;
+pub const MESSAGE_BYTES_MAX: usize = 72 * 1024 * 1024;
 
 /// On whose behalf: the part of a session that matters elsewhere.
 #[derive(Serialize, Deserialize)]
-pub(in crate::server) struct CallerRow {
+pub struct CallerRow {
     caller: Caller,
     policy: Option<Policy>,
     limits: ClientLimits,
@@ -70,13 +73,13 @@ fn caller(service: &Service, session: &Session) -> Bytes {
     codec::encode(service.store.formats().written(), &row).into()
 }
 
-pub(in crate::server) fn envelope(payload: Payload) -> Bytes {
+pub fn envelope(payload: Payload) -> Bytes {
     BoomerangEnvelope { session_id: String::new(), payload: Some(payload), request_id: 0 }.encode_to_vec().into()
 }
 
 /// What came of asking another node.
 #[derive(Debug)]
-pub(in crate::server) enum Forwarded<T> {
+pub(crate) enum Forwarded<T> {
     Answer(T),
     /// It does not lead the group; nothing was done.
     Elsewhere,
@@ -198,7 +201,7 @@ pub(super) fn part<'a>(
 }
 
 /// A refusal, as one node writes it for another.
-pub(in crate::server) fn written(problem: Problem) -> Bytes {
+pub fn written(problem: Problem) -> Bytes {
     let answer = proto::ErrorResponse { status: problem.code.status() as i32, error_message: problem.text };
     answer.encode_to_vec().into()
 }
@@ -215,7 +218,7 @@ fn read_problem(bytes: Bytes) -> Problem {
 
 /// Asks the leader of group 0 what it knows of somebody, and how far it had applied the group by then. `None` when it
 /// cannot be asked now.
-pub(in crate::server) async fn stored(service: &Service, who: &Who) -> Option<(Option<Stored>, u64)> {
+pub(crate) async fn stored(service: &Service, who: &Who) -> Option<(Option<Stored>, u64)> {
     let Route::At(node_id) = service.router.route(GroupId::CLUSTER, None) else { return None };
     let mut client = client(service, node_id).ok()?;
     let cluster = service.router.cluster().network().cluster().to_owned();
@@ -232,12 +235,7 @@ pub(in crate::server) async fn stored(service: &Service, who: &Who) -> Option<(O
 }
 
 /// Asks the keeper of quotas, at the leader of group 0, for room.
-pub(in crate::server) async fn room(
-    service: &Service,
-    node_id: u64,
-    number: u64,
-    wants: &[Want],
-) -> Forwarded<Vec<Given>> {
+pub(crate) async fn room(service: &Service, node_id: u64, number: u64, wants: &[Want]) -> Forwarded<Vec<Given>> {
     let Ok(mut client) = client(service, node_id) else { return Forwarded::NotSent };
     let cluster = service.router.cluster();
     let request = peer::RoomRequest {
@@ -264,7 +262,7 @@ pub(in crate::server) async fn room(
 }
 
 /// What another node says that there is of some; `None` when it does not answer soon.
-pub(in crate::server) async fn load(service: &Service, node_id: u64, of: &[Owner]) -> Option<LoadHere> {
+pub(crate) async fn load(service: &Service, node_id: u64, of: &[Owner]) -> Option<LoadHere> {
     let mut client = client(service, node_id).ok()?;
     let cluster = service.router.cluster().network().cluster().to_owned();
     let request = peer::LoadRequest { cluster, of: of.iter().copied().map(holder_to).collect() };
@@ -272,7 +270,7 @@ pub(in crate::server) async fn load(service: &Service, node_id: u64, of: &[Owner
 }
 
 /// Appends to a job's log on another node, or reads from it; `None` when the call fails. The caller limits the time.
-pub(in crate::server) async fn log(
+pub(crate) async fn log(
     service: &Service,
     node_id: u64,
     request: peer::LogRequest,
@@ -286,7 +284,7 @@ pub(in crate::server) async fn log(
 }
 
 /// Has the leader of group 0 store what this node has seen. Returns whether it has for sure.
-pub(in crate::server) async fn report(service: &Service, seen: &Seen) -> bool {
+pub(crate) async fn report(service: &Service, seen: &Seen) -> bool {
     let Route::At(node_id) = service.router.route(GroupId::CLUSTER, None) else { return false };
     let Ok(mut client) = client(service, node_id) else { return false };
     let cluster = service.router.cluster().network().cluster().to_owned();
@@ -297,9 +295,10 @@ pub(in crate::server) async fn report(service: &Service, seen: &Seen) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::codec::assert_fields_are;
+    use boomerang_task::{Callback, ClientNumber, NamespaceId, Owner, Protocol, Retry, Roles};
+
     use super::*;
-    use crate::store::codec::assert_fields_are;
-    use crate::task::{Callback, ClientNumber, NamespaceId, Owner, Protocol, Retry, Roles};
 
     /// Some client, with a policy.
     const FIELDS: &str = "0473686f7007021000000a00000101000d31302e302e302e323a393030300000000000\

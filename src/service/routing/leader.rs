@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use boomerang_task::GroupId;
+use boomerang_wire::routing::{Access, what_to_tell};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
@@ -9,12 +11,10 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::erased::{AnyAnswer, AnyRequest, AnyRespond, done_here, erase, typed};
 use super::forward::{self, Forwarded};
 use super::router::{Patience, Route};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::api::operation::Operation;
-use crate::server::problem::Problem;
-use crate::task::GroupId;
-use crate::wire::routing::{Access, what_to_tell};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::Operation;
+use crate::problem::Problem;
 
 /// Whether a client that follows redirects is sent to the leader. What administrators ask is rare, and goes there by
 /// itself.
@@ -24,7 +24,7 @@ fn is_redirected(session: &Session, group: GroupId) -> bool {
 
 /// Gets the answer from others, as soon as there is room for one more. Not for [`Operation::here`], whose caller may hold
 /// such room already: once all of it is held that way, everybody waits for ever.
-pub(in crate::server) fn in_the_background<A: 'static>(
+pub(crate) fn in_the_background<A: 'static>(
     service: &Arc<Service>,
     respond: Box<dyn FnOnce(A) + Send>,
     work: impl Future<Output = A> + Send + 'static,
@@ -37,7 +37,7 @@ fn spawn_with_room<'a>(service: &'a Service, work: BoxFuture<'static, ()>) -> Bo
 }
 
 /// Answers from a task of its own, which holds `permit` until it has.
-pub(in crate::server) fn spawn_holding<A: 'static>(
+pub(crate) fn spawn_holding<A: 'static>(
     permit: OwnedSemaphorePermit,
     respond: Box<dyn FnOnce(A) + Send>,
     work: impl Future<Output = A> + Send + 'static,
@@ -63,7 +63,7 @@ fn spawn(permit: OwnedSemaphorePermit, work: BoxFuture<'static, ()>) {
 }
 
 /// Answers a request for a group. The next one may be read when the future, if there is one, has ended.
-pub(in crate::server) fn ask(
+pub(crate) fn ask(
     service: &Arc<Service>,
     session: Arc<Session>,
     request: AnyRequest,
@@ -121,7 +121,7 @@ fn unless_led_elsewhere(
 }
 
 /// Brings a request to the leader of its group, wherever that is by then.
-pub(in crate::server) async fn seek<O: Operation>(
+pub(crate) async fn seek<O: Operation>(
     service: &Arc<Service>,
     session: &Arc<Session>,
     request: O,
@@ -132,7 +132,7 @@ pub(in crate::server) async fn seek<O: Operation>(
 }
 
 /// The same for a request of any kind.
-pub(in crate::server) fn seek_any<'a>(
+pub(crate) fn seek_any<'a>(
     service: &'a Arc<Service>,
     session: &'a Arc<Session>,
     request: AnyRequest,
@@ -181,14 +181,15 @@ pub(super) fn lost(node_id: u64, why: &str) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use crate::server::api::rig::{ELSEWHERE, Rig, Says, check, elsewhere, nobodys};
-    use crate::server::problem::Problem;
-    use crate::wire::answers::Answer;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::boomerang_envelope::Payload;
-    use crate::wire::proto::{
+    use boomerang_wire::answers::Answer;
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::boomerang_envelope::Payload;
+    use boomerang_wire::proto::{
         CancellationRequest, CancellationResponse, GetTaskRequest, GetTaskResponse, RegistrationResponse,
     };
+
+    use crate::problem::Problem;
+    use crate::test_util::{ELSEWHERE, Says, TestNode, check, elsewhere, nobodys};
 
     fn refusing<A: Answer + Default>(code: Code) -> A {
         A::refusing(Problem::new(code, "the other node's words"))
@@ -208,7 +209,7 @@ mod tests {
             ("lost, then refused", vec![Says::Nothing, refused()], 2, Err(Code::MaybeDone)),
             ("lost, not the leader, refused", vec![Says::Nothing, Says::Elsewhere, refused()], 3, Err(Code::MaybeDone)),
         ] {
-            let (rig, other) = Rig::start().await.with_leader_elsewhere(says);
+            let (rig, other) = TestNode::start().await.with_leader_elsewhere(says);
             let answer = rig.ask(&rig.follows_nobody(), elsewhere()).await;
             assert_eq!(answer.map(|_| ()).map_err(|problem| problem.code), expected, "{name}");
             assert_eq!(other.asked().len(), asked, "{name}");
@@ -217,13 +218,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_differs_when_it_is_done_twice_is_asked_once() {
-        let (rig, other) = Rig::start().await.with_leader_elsewhere([Says::Nothing]);
+        let (rig, other) = TestNode::start().await.with_leader_elsewhere([Says::Nothing]);
         let request = CancellationRequest { task_id: nobodys(ELSEWHERE) };
         let refusal = rig.refusal(&rig.follows_nobody(), request).await;
         check("lost", &refusal, Code::MaybeDone, "node 2 was asked and has not answered (it died)");
         assert_eq!(other.asked().len(), 1);
         let done = Says::answer(Payload::CancellationResponse(CancellationResponse::default()));
-        let (rig, other) = Rig::start().await.with_leader_elsewhere([Says::Elsewhere, done]);
+        let (rig, other) = TestNode::start().await.with_leader_elsewhere([Says::Elsewhere, done]);
         rig.ask(&rig.follows_nobody(), CancellationRequest { task_id: nobodys(ELSEWHERE) }).await.unwrap();
         assert_eq!(other.asked().len(), 2, "the first time it was certainly not done");
     }
@@ -231,7 +232,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_question_has_the_answer_it_gets_last() {
         let unknown = Says::answer(Payload::GetTaskResponse(refusing::<GetTaskResponse>(Code::NotFound)));
-        let (rig, other) = Rig::start().await.with_leader_elsewhere([Says::Nothing, unknown]);
+        let (rig, other) = TestNode::start().await.with_leader_elsewhere([Says::Nothing, unknown]);
         let request = GetTaskRequest { task_id: nobodys(ELSEWHERE), history: false, ..Default::default() };
         check("gone", &rig.refusal(&rig.follows_nobody(), request).await, Code::NotFound, "the other node's words");
         assert_eq!(other.asked().len(), 2);

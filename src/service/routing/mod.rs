@@ -18,12 +18,12 @@
 //! - [`router`]: who leads, as seen from here; [`forward`]: asks another node; [`erased`]: a request of any kind, as it travels
 //! - [`leader`]: a request for one leader; [`batches`]: for those of each item; [`pages`]: for all of them
 
-pub(super) mod batches;
-pub(super) mod erased;
-pub(super) mod forward;
-pub(super) mod leader;
-pub(super) mod pages;
+pub(crate) mod batches;
+pub(crate) mod erased;
+pub mod forward;
+pub(crate) mod leader;
+pub(crate) mod pages;
 mod router;
 
-pub(super) use router::Route;
+pub(crate) use router::Route;
 pub use router::{Router, ShownLeader, ShownMap, ShownNode};

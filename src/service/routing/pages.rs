@@ -5,6 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_schema::format::Format;
+use boomerang_task::{GroupId, SlotSet};
+use boomerang_wire::FRAME_BYTES_MAX;
+use boomerang_wire::problems::Code;
+use boomerang_wire::routing::Access;
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
@@ -15,19 +20,14 @@ use super::erased::{AnyRequest, erase};
 use super::forward::{self, Forwarded};
 use super::leader::in_the_background;
 use super::router::{Patience, Route, shown};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::api::operation::{Operation, PartRead, Respond};
-use crate::server::problem::Problem;
-use crate::server::scan::{Part, Room, merge};
-use crate::store::format::Format;
-use crate::task::{GroupId, SlotSet};
-use crate::wire::FRAME_BYTES_MAX;
-use crate::wire::problems::Code;
-use crate::wire::routing::Access;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::scan::{Part, Room, merge};
 
 /// What an item takes in a page besides itself: a tag and a length.
-pub(in crate::server) const ITEM_BYTES: usize = 8;
+pub(crate) const ITEM_BYTES: usize = 8;
 
 /// Told to who asked for a list that was never whole for seconds.
 const MOVED_RETRY: Duration = Duration::from_millis(250);
@@ -41,12 +41,12 @@ const BEHIND_US_MAX: i64 = 1_000_000;
 const PAGE_BYTES: usize = 512;
 
 /// As much of a frame as items may take.
-pub(in crate::server) fn page_bytes(service: &Service) -> usize {
+pub(crate) fn page_bytes(service: &Service) -> usize {
     service.frame_bytes_max.min(FRAME_BYTES_MAX) - PAGE_BYTES
 }
 
 /// A request whose answer is put together from what lies in each shard.
-pub(in crate::server) trait InParts: Operation {
+pub(crate) trait InParts: Operation {
     /// `()` where only the places count.
     type Item: Message + Default + Send + 'static;
 
@@ -91,7 +91,7 @@ fn not_whole() -> Problem {
 }
 
 /// Of a node that leads all shards.
-pub(in crate::server) async fn read_all<R: InParts>(
+pub(crate) async fn read_all<R: InParts>(
     service: &Arc<Service>,
     session: Arc<Session>,
     request: R,
@@ -111,7 +111,7 @@ pub(in crate::server) async fn read_all<R: InParts>(
 }
 
 /// This node's part, with the items as they go to the node that puts the parts together.
-pub(in crate::server) fn encoded<R: InParts>(
+pub(crate) fn encoded<R: InParts>(
     service: &Arc<Service>,
     session: Arc<Session>,
     request: R,
@@ -129,7 +129,7 @@ pub(in crate::server) fn encoded<R: InParts>(
 }
 
 /// The parts of all shards, each from its leader, as one. All of them, or a refusal that names one that is missing.
-pub(in crate::server) async fn gather<R: InParts>(
+pub(crate) async fn gather<R: InParts>(
     service: &Arc<Service>,
     session: &Arc<Session>,
     request: &R,
@@ -253,13 +253,13 @@ fn parts<'a>(
 }
 
 /// The part that is one item for all of `groups`, such as a sum. Its place keeps it apart from those of other nodes.
-pub(in crate::server) fn sum_of<T>(groups: &[GroupId], item: T) -> Part<T> {
+pub(crate) fn sum_of<T>(groups: &[GroupId], item: T) -> Part<T> {
     let place = groups.iter().flat_map(|group| group.0.to_be_bytes()).collect();
     Part { items: vec![(place, item)], ..Part::default() }
 }
 
 /// Answers with what `sum` makes of the items of all shards, on a node that is alone as in a cluster.
-pub(in crate::server) async fn summed<R: InParts>(
+pub(crate) async fn summed<R: InParts>(
     service: &Arc<Service>,
     session: Arc<Session>,
     request: R,

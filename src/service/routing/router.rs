@@ -13,6 +13,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use boomerang_base::random;
+use boomerang_cluster::{Cluster, LeaderAt};
+use boomerang_dispatch::propose::Turns;
+use boomerang_dispatch::propose::slots::{SlotOwners, all_shards};
+use boomerang_faults::Fault;
+use boomerang_task::locks::RwLock;
+use boomerang_task::{GroupId, Pauses, SHARDS_MAX, SlotRange};
+use boomerang_wire::proto;
+use boomerang_wire::routing::Access;
 use openraft::ReadPolicy;
 use openraft::rt::WatchReceiver as _;
 use rand::RngExt;
@@ -20,16 +29,7 @@ use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::placement::{Cluster, LeaderAt};
-use crate::propose::Turns;
-use crate::propose::slots::{SlotOwners, all_shards};
-use crate::random;
-use crate::sabotage::Fault;
-use crate::server::problem::Problem;
-use crate::task::locks::RwLock;
-use crate::task::{GroupId, Pauses, SHARDS_MAX, SlotRange};
-use crate::wire::proto;
-use crate::wire::routing::Access;
+use crate::problem::Problem;
 
 /// A failover takes about a second. Whoever does not follow redirects waits as long as this, and then is refused.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -46,7 +46,7 @@ const RETRY_AFTER_MS: u64 = 500;
 
 /// Where a request for a group goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::server) enum Route {
+pub(crate) enum Route {
     Here,
     At(u64),
     Nobody,
@@ -93,22 +93,22 @@ impl Router {
     }
 
     /// Those in which something may lie.
-    pub(in crate::server) fn owners(&self) -> Vec<GroupId> {
+    pub(crate) fn owners(&self) -> Vec<GroupId> {
         self.slots.spread().owners.clone()
     }
 
     /// Room among the requests this node asks others for.
-    pub(in crate::server) async fn room(&self) -> OwnedSemaphorePermit {
+    pub(crate) async fn room(&self) -> OwnedSemaphorePermit {
         self.forwarded.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// Whether this node has a replica of the group, and so hears of what is applied there.
-    pub(in crate::server) fn holds(&self, group: GroupId) -> bool {
+    pub(crate) fn holds(&self, group: GroupId) -> bool {
         self.cluster.groups().get(group).is_some()
     }
 
     /// The term in which this node leads the group now.
-    pub(in crate::server) fn leads(&self, group: GroupId) -> Option<u64> {
+    pub(crate) fn leads(&self, group: GroupId) -> Option<u64> {
         self.cluster.groups().get(group)?.leads(Duration::ZERO)
     }
 
@@ -139,7 +139,7 @@ impl Router {
     }
 
     /// Where to go with a request for `group`; `past` could not be reached just now.
-    pub(in crate::server) fn route(&self, group: GroupId, past: Option<u64>) -> Route {
+    pub(crate) fn route(&self, group: GroupId, past: Option<u64>) -> Route {
         let here = self.cluster.node_id();
         let known = self.cluster.leader(group).map(|leader| leader.node_id);
         let held = self.cluster.groups().get(group).is_some();
@@ -162,7 +162,7 @@ impl Router {
     }
 
     /// Another node has said who leads `group`.
-    pub(in crate::server) fn told(&self, group: GroupId, leader: LeaderAt) {
+    pub(crate) fn told(&self, group: GroupId, leader: LeaderAt) {
         if leader.node_id != 0 && self.cluster.groups().get(group).is_none() {
             self.cluster.told(group, leader);
         }
@@ -182,16 +182,16 @@ impl Router {
     }
 
     /// What was believed to be led here is not.
-    pub(in crate::server) fn look_again(&self) {
+    pub(crate) fn look_again(&self) {
         self.led.write().until = Instant::now();
     }
 
-    pub(in crate::server) fn leads_any(&self) -> bool {
+    pub(crate) fn leads_any(&self) -> bool {
         !self.led().is_empty()
     }
 
     /// A shard for `tasks` new tasks, of those led here: each in turn.
-    pub(in crate::server) fn shard_here(&self, tasks: usize) -> Option<GroupId> {
+    pub(crate) fn shard_here(&self, tasks: usize) -> Option<GroupId> {
         let led = self.led();
         let turn = self.turns.take(tasks);
         (!led.is_empty()).then(|| led[usize::try_from(turn % led.len() as u64).expect("an index")])
@@ -210,7 +210,7 @@ impl Router {
     }
 
     /// `NOT_LEADER`, with what is known.
-    pub(in crate::server) fn not_leader(&self, group: GroupId) -> Problem {
+    pub(crate) fn not_leader(&self, group: GroupId) -> Problem {
         let leader = self.cluster.leader(group).filter(|leader| leader.node_id != self.cluster.node_id());
         let address = leader.and_then(|leader| self.cluster.node(leader.node_id)).map(|node| node.tcp);
         // Empty until that node has said it.
@@ -232,7 +232,7 @@ impl Router {
     }
 
     /// The answer to a request for the map.
-    pub(in crate::server) fn map(&self) -> proto::ShardMapResponse {
+    pub(crate) fn map(&self) -> proto::ShardMapResponse {
         let spread = self.slots.spread();
         let leader = |group| {
             let leader = self.cluster.leader(group).unwrap_or(LeaderAt { node_id: 0, term: 0 });

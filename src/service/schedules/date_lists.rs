@@ -2,27 +2,28 @@
 
 use std::sync::Arc;
 
-use super::administration::{administer, page};
-use super::operation::{Operation, Respond};
-use super::tasks::since;
-use crate::blocking;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::{ITEM_BYTES, page_bytes};
-use crate::shard::{Act, CalendarAct};
-use crate::store::calendar_keys::{CalendarKey, CalendarPrefix};
-use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::timetable_rows::DatesRow;
-use crate::store::{StoreError, codec};
-use crate::task::timetable::Dates;
-use crate::task::{GroupId, NamespaceId};
-use crate::wire::problems::Code;
-use crate::wire::proto::{
+use boomerang_base::blocking;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::calendar::{CalendarKey, CalendarPrefix};
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::schedules::DatesRow;
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::{Act, CalendarAct};
+use boomerang_task::timetable::Dates;
+use boomerang_task::{GroupId, NamespaceId};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{
     DateList, DeleteDateListRequest, DeleteDateListResponse, ListDateListsRequest, ListDateListsResponse,
     PutDateListRequest, PutDateListResponse,
 };
+
+use crate::Service;
+use crate::admin::{administer, page};
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::routing::pages::{ITEM_BYTES, page_bytes};
+use crate::tasks::since;
 
 /// Lists of one namespace.
 const LISTS_MAX: usize = 256;

@@ -2,22 +2,24 @@
 
 use std::sync::Arc;
 
-use super::administration::page_limit;
-use super::operation::{Operation, PartRead, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::in_the_background;
-use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_bytes, read_all};
-use crate::server::scan::{Lane, Part, Range, Room, Scan, merge, place_behind, token};
-use crate::store::calendar_keys::CalendarPrefix;
-use crate::store::codec;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::TaskRow;
-use crate::store::timetable_rows::MovedRow;
-use crate::task::{GroupId, Right, TaskId};
-use crate::wire::proto::{ListZoneChangesRequest, ListZoneChangesResponse, ZoneChange};
+use boomerang_schema::codec;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::calendar::CalendarPrefix;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::TaskRow;
+use boomerang_schema::rows::schedules::MovedRow;
+use boomerang_task::{GroupId, Right, TaskId};
+use boomerang_wire::proto::{ListZoneChangesRequest, ListZoneChangesResponse, ZoneChange};
+
+use crate::Service;
+use crate::admin::page_limit;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::in_the_background;
+use crate::routing::pages;
+use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
+use crate::scan::{Lane, Part, Range, Room, Scan, merge, place_behind, token};
 
 const INDEX: char = 'z';
 /// Rows looked at for one page, those of other clients included.

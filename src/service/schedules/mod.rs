@@ -1,33 +1,40 @@
 //! What the operations on timetables share: finding what a timetable refers to, and the first plan of a task, resume or backfill.
 
+mod date_lists;
+mod list_zone_changes;
+mod preview;
+#[cfg(test)]
+mod tests;
+mod zones;
+
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::random;
+use boomerang_dispatch::propose::planner::{Standing, planned};
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::calendar::CalendarKey;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::schedules::{Anchored, Timed, Timing};
+use boomerang_schema::rows::{ScheduleRow, TaskRow};
+use boomerang_shard::Rider;
+use boomerang_task::timetable::{Every, Overlap, Timetable};
+use boomerang_task::{ClientLimits, DedupHash, GroupId, InstantMs, NamespaceId, NamespaceName, Owner, timetable};
+use boomerang_wire::convert::{timetable_from, timetable_of};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{GetTaskRequest, ListDateListsRequest, Task, TaskDetails, UpdateZonesRequest};
+use boomerang_wire::routing::Access;
 use futures::FutureExt;
 use rand::Rng;
 
-use super::register_task::retry_limit_ms;
-use super::tasks::{Wanted, since};
-use crate::propose::planner::{Standing, planned};
-use crate::random;
-use crate::server::Service;
-use crate::server::access::caller::Caller;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::seek;
-use crate::shard::{self, Rider};
-use crate::store::calendar_keys::CalendarKey;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::{ScheduleRow, TaskRow};
-use crate::store::timetable_rows::{Anchored, Timed, Timing};
-use crate::task::timetable::{self, Every, Overlap, Timetable};
-use crate::task::{ClientLimits, DedupHash, GroupId, InstantMs, NamespaceId, NamespaceName, Owner};
-use crate::wire::convert::{timetable_from, timetable_of};
-use crate::wire::problems::Code;
-use crate::wire::proto::{GetTaskRequest, ListDateListsRequest, Task, TaskDetails, UpdateZonesRequest};
-use crate::wire::routing::Access;
+use crate::Service;
+use crate::auth::caller::Caller;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::routing::leader::seek;
+use crate::tasks::register::retry_limit_ms;
+use crate::tasks::{Wanted, since};
 
 /// Looks, and the pause between them, for a row of group 0 that its leader has and this node has not applied yet.
 const LOOKS_MAX: usize = 200;
@@ -38,7 +45,7 @@ const COUNTS_MAX: usize = 64;
 
 /// The timetable of a new task, its first plan, and its [`retry_limit_ms`] (`None` if it has only
 /// one occurrence).
-pub(super) async fn first_plan(
+pub(crate) async fn first_plan(
     service: &Arc<Service>,
     session: &Session,
     task: &Task,
@@ -82,7 +89,7 @@ fn stored_schedule(service: &Service, owner: Owner, name: &str) -> Result<Option
 }
 
 /// The timetable of a task of this name, with the schedules that it excludes. Refuses names that stand for nothing.
-pub(super) async fn resolve(
+pub(crate) async fn resolve(
     service: &Arc<Service>,
     session: &Session,
     timetable: Timetable,
@@ -118,7 +125,7 @@ pub(super) async fn resolve(
 }
 
 /// The due instants of any task as a timetable.
-pub(super) fn timetable_shown(task: &TaskDetails) -> Result<Timetable, Problem> {
+pub(crate) fn timetable_shown(task: &TaskDetails) -> Result<Timetable, Problem> {
     Ok(match (&task.timetable, task.repeat_interval_ms) {
         (Some(timetable), _) => timetable_from(timetable)?,
         (None, 0) => Timetable { at_ms: vec![task.first_due_ms], ..Timetable::default() },
@@ -191,13 +198,13 @@ async fn seed_zones(service: &Arc<Service>, session: &Session) -> Result<(), Pro
 
 /// Where a task within reach stands in its timetable, if it has one, and whether it is paused.
 fn standing(service: &Service, wanted: &Wanted) -> Result<Option<(Box<Standing>, bool)>, Problem> {
-    let found =
-        shard::read_task(&service.store, wanted.group, wanted.id)?.filter(|(task, _)| wanted.reach.holds(task.owner));
+    let found = boomerang_shard::read_task(&service.store, wanted.group, wanted.id)?
+        .filter(|(task, _)| wanted.reach.holds(task.owner));
     Ok(found.and_then(|(task, at)| Standing::of(&task, &at).zip(Some(at.is_paused()))))
 }
 
 /// The plan that rides with a resume, so that its answer names the next instant.
-pub(super) async fn resume_plan(service: &Service, wanted: &Wanted) -> Result<Option<Rider>, Problem> {
+pub(crate) async fn resume_plan(service: &Service, wanted: &Wanted) -> Result<Option<Rider>, Problem> {
     let Some((mut standing, true)) = standing(service, wanted)? else { return Ok(None) };
     let now_ms = service.clock.now_ms();
     standing.timing = standing.timing.resumed(now_ms);
@@ -208,7 +215,7 @@ pub(super) async fn resume_plan(service: &Service, wanted: &Wanted) -> Result<Op
 }
 
 /// The timetable of the stand-in that goes through a range, and the number of its instants. `None`: the task has no timetable.
-pub(super) async fn backfill_plan(
+pub(crate) async fn backfill_plan(
     service: &Service,
     wanted: &Wanted,
     from_ms: InstantMs,

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use super::tasks::{details, named, not_found};
-use super::timetables::{resolve, timetable_shown};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard;
-use crate::store::timetable_rows::{Anchored, Timed, Timing};
-use crate::task::Right;
-use crate::task::timetable::bundled_version;
-use crate::wire::convert::{preview_count, preview_to, timetable_from};
-use crate::wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
+use boomerang_schema::rows::schedules::{Anchored, Timed, Timing};
+use boomerang_task::Right;
+use boomerang_task::timetable::bundled_version;
+use boomerang_wire::convert::{preview_count, preview_to, timetable_from};
+use boomerang_wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
+
+use super::{resolve, timetable_shown};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::tasks::{details, named, not_found};
 
 impl Operation for PreviewScheduleRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -66,14 +66,14 @@ async fn preview(
 /// A task's timetable, the occurrence that it stands at, and its timing.
 async fn of_task(service: &Service, session: &Session, task: &str) -> Result<(Timed, Option<(u64, Timing)>), Problem> {
     let (id, group) = named(service, session, task).await?;
-    let found = shard::read_task(&service.store, group, id)?;
+    let found = boomerang_shard::read_task(&service.store, group, id)?;
     service.still_owns(group, id.slot())?;
     let (task, at) =
         found.filter(|(task, _)| session.caller.reach(Right::See).holds(task.owner)).ok_or_else(|| not_found(id))?;
     if let (Some(timed), Some(timing)) = (task.timed(), &at.timing) {
         return Ok((timed.clone(), Some((at.occurrence, Timing::clone(timing)))));
     }
-    let stands = (at.occurrence, Timing::after(shard::shown_due(&task, &at).saturating_sub(1)));
+    let stands = (at.occurrence, Timing::after(boomerang_shard::shown_due(&task, &at).saturating_sub(1)));
     let timetable = timetable_shown(&details(service, group, id, (task, at, bytes::Bytes::new()))?)?;
     Ok((
         Timed { own: Anchored { timetable, seed: 0, anchor_ms: 0 }, excluded: Vec::new(), backfills: None },

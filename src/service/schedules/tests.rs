@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use boomerang_dispatch::DispatchSettings;
+use boomerang_schema::format::Format;
+use boomerang_shard::STAND_INS_MAX;
+use boomerang_task::timetable::{BACKFILLED, Context, Overlap, Timetable, Zone, bundled_zones, seed};
+use boomerang_wire::convert::{task_of_job, timetable_to};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::occurrence::{Outcome, Reason};
+use boomerang_wire::proto::{GetTaskRequest, Occurrence, Task, TaskDetails};
 use tokio::time::sleep;
 
-use super::rig::{HOUR_MS, Rig, check};
-use crate::firing::FiringSettings;
-use crate::shard::STAND_INS_MAX;
-use crate::store::format::Format;
-use crate::task::timetable::{BACKFILLED, Context, Overlap, Timetable, Zone, bundled_zones, seed};
-use crate::wire::convert::{task_of_job, timetable_to};
-use crate::wire::problems::Code;
-use crate::wire::proto::occurrence::{Outcome, Reason};
-use crate::wire::proto::{self, GetTaskRequest, Occurrence, Task, TaskDetails};
+use crate::test_util::{HOUR_MS, TestNode, check};
 
 fn each_second() -> Timetable {
     Timetable::cron("* * * * * *")
@@ -22,15 +23,15 @@ fn schedule(timetable: &Timetable) -> Task {
     Task { name: "s".into(), schedule: true, timetable: Some(timetable_to(timetable).into()), ..Task::default() }
 }
 
-async fn details(rig: &Rig) -> TaskDetails {
+async fn details(rig: &TestNode) -> TaskDetails {
     rig.ask(&rig.client(), GetTaskRequest { task_id: "@s".into(), ..Default::default() }).await.unwrap().task.unwrap()
 }
 
-async fn reached(rig: &Rig, occurrence: u64) {
+async fn reached(rig: &TestNode, occurrence: u64) {
     rig.until("it goes on", async || (details(rig).await.occurrence >= occurrence).then_some(())).await;
 }
 
-async fn move_berlin_to_london(rig: &Rig) {
+async fn move_berlin_to_london(rig: &TestNode) {
     let (_, london) = bundled_zones().find(|(name, _)| *name == "Europe/London").unwrap();
     let zones = vec![proto::ZoneData { name: "Europe/Berlin".into(), tzif: london.into() }];
     let update = proto::UpdateZonesRequest { zones, version: "test".into(), dry_run: false };
@@ -38,7 +39,7 @@ async fn move_berlin_to_london(rig: &Rig) {
 }
 
 /// All pages, the oldest entry first.
-async fn ledger(rig: &Rig) -> Vec<Occurrence> {
+async fn ledger(rig: &TestNode) -> Vec<Occurrence> {
     let (mut all, mut history_token) = (Vec::new(), String::new());
     loop {
         let request = GetTaskRequest { task_id: "@s".into(), history: true, history_limit: 2, history_token };
@@ -54,7 +55,7 @@ async fn ledger(rig: &Rig) -> Vec<Occurrence> {
 
 #[tokio::test(start_paused = true)]
 async fn every_instant_is_in_the_ledger_once_across_a_pause() {
-    let rig = Rig::start().await.with_all_shards().await;
+    let rig = TestNode::start().await.with_all_shards().await;
     rig.ask(&rig.client(), schedule(&Timetable { spread_ms: 300, ..each_second() })).await.unwrap();
     reached(&rig, 2).await;
     let pause = |paused, note: &str| proto::PauseTaskRequest { task_id: "@s".into(), paused, note: note.into() };
@@ -77,7 +78,7 @@ async fn every_instant_is_in_the_ledger_once_across_a_pause() {
 
 #[tokio::test(start_paused = true)]
 async fn what_the_history_had_no_room_for_shows_as_a_gap() {
-    let rig = Rig::start_with(Format::NEWEST, FiringSettings { history_each: 4, ..Default::default() }).await;
+    let rig = TestNode::start_with(Format::NEWEST, DispatchSettings { history_each: 4, ..Default::default() }).await;
     let rig = rig.with_all_shards().await;
     rig.ask(&rig.client(), schedule(&each_second())).await.unwrap();
     reached(&rig, 5).await;
@@ -87,7 +88,7 @@ async fn what_the_history_had_no_room_for_shows_as_a_gap() {
 #[tokio::test(start_paused = true)]
 async fn a_history_that_fills_up_is_told_of_before_anything_is_left_out() {
     // It is looked at once a minute.
-    let rig = Rig::start_with(Format::NEWEST, FiringSettings { history_each: 10, ..Default::default() }).await;
+    let rig = TestNode::start_with(Format::NEWEST, DispatchSettings { history_each: 10, ..Default::default() }).await;
     let mut rig = rig.with_all_shards().await;
     rig.ask(&rig.client(), schedule(&Timetable::cron("30 * * * * *"))).await.unwrap();
     assert_eq!(rig.removals.recv().await.unwrap().action, "history.nearly_full");
@@ -97,7 +98,7 @@ async fn a_history_that_fills_up_is_told_of_before_anything_is_left_out() {
 
 #[tokio::test(start_paused = true)]
 async fn new_zones_and_dates_move_the_next_instant() {
-    let rig = Rig::start().await.with_all_shards().await;
+    let rig = TestNode::start().await.with_all_shards().await;
     let noon = Timetable {
         zone: Some("Europe/Berlin".into()),
         except_dates: vec!["off".into()],
@@ -125,7 +126,7 @@ async fn new_zones_and_dates_move_the_next_instant() {
 
 #[tokio::test(start_paused = true)]
 async fn another_schedule_is_excluded_from_previews_and_backfills() {
-    let rig = Rig::start().await.with_all_shards().await;
+    let rig = TestNode::start().await.with_all_shards().await;
     rig.ask(&rig.client(), Task { name: "odd".into(), ..schedule(&Timetable::cron("0 1-23/2 * * *")) }).await.unwrap();
     let even = schedule(&Timetable { except_schedules: vec!["odd".into()], ..Timetable::cron("0 * * * *") });
     let ten_ms = rig.ask(&rig.client(), even.clone()).await.unwrap().scheduled_time_ms;
@@ -144,7 +145,7 @@ async fn another_schedule_is_excluded_from_previews_and_backfills() {
 
 #[tokio::test(start_paused = true)]
 async fn an_occurrence_cancels_the_job_of_the_one_before() {
-    let rig = Rig::start().await.with_all_shards().await;
+    let rig = TestNode::start().await.with_all_shards().await;
     let callback = task_of_job("mail", &proto::NewJob::default()).callback;
     let task = Task { callback, ..schedule(&Timetable { overlap: Overlap::CancelPrevious, ..each_second() }) };
     rig.ask(&rig.client(), task).await.unwrap();
@@ -161,7 +162,7 @@ async fn an_occurrence_cancels_the_job_of_the_one_before() {
 
 #[tokio::test(start_paused = true)]
 async fn occurrences_that_may_overlap_are_skipped_beyond_the_cap() {
-    let rig = Rig::start().await.with_all_shards().await;
+    let rig = TestNode::start().await.with_all_shards().await;
     // No worker takes the jobs, so no occurrence ends.
     let callback = task_of_job("mail", &proto::NewJob::default()).callback;
     let task = Task { callback, ..schedule(&Timetable { overlap: Overlap::Allow, ..each_second() }) };
@@ -176,13 +177,13 @@ async fn occurrences_that_may_overlap_are_skipped_beyond_the_cap() {
 
 #[tokio::test(start_paused = true)]
 async fn an_older_format_takes_no_timetable() {
-    let rig = Rig::start_in(Format::QUEUES).await;
+    let rig = TestNode::start_in(Format::QUEUES).await;
     check("format 15", &rig.refusal(&rig.client(), schedule(&each_second())).await, Code::Conflict, "upgrade");
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_has_run_is_not_brought_again_by_new_zones() {
-    let rig = Rig::start().await.with_all_shards().await;
+    let rig = TestNode::start().await.with_all_shards().await;
     let soon_s = rig.service.clock.now_ms() % HOUR_MS / 1_000 + 5;
     let daily = schedule(&Timetable::cron(&format!("CRON_TZ=Europe/Berlin {} {} 9 * * *", soon_s % 60, soon_s / 60)));
     let ran_ms = rig.ask(&rig.client(), daily.clone()).await.unwrap().scheduled_time_ms;
@@ -198,7 +199,7 @@ async fn what_has_run_is_not_brought_again_by_new_zones() {
 
 #[tokio::test(start_paused = true)]
 async fn an_occurrence_cancels_the_run_of_the_one_before() {
-    let rig = Rig::start().await.with_all_shards().await;
+    let rig = TestNode::start().await.with_all_shards().await;
     let text = r#"{"steps": [{"id": "a", "signal": "go"}]}"#.into();
     rig.ask(&rig.client(), proto::PutWorkflowRequest { name: "w".into(), text, ..Default::default() }).await.unwrap();
     let protocol = proto::callback_config::Protocol::Workflow.into();
@@ -214,7 +215,7 @@ async fn an_occurrence_cancels_the_run_of_the_one_before() {
 /// So boomtool finds the same instants without a node.
 #[tokio::test(start_paused = true)]
 async fn names_alone_decide_a_hashed_line() {
-    let rig = Rig::start().await.with_all_shards().await;
+    let rig = TestNode::start().await.with_all_shards().await;
     rig.ask(&rig.admin(), proto::NamespaceRequest { name: "shop".into(), ..Default::default() }).await.unwrap();
     let line = Timetable::cron("H H H 1 6 *");
     for (namespace, session) in [("default", rig.client()), ("shop", rig.admin_of("shop"))] {
@@ -226,7 +227,7 @@ async fn names_alone_decide_a_hashed_line() {
 
 #[tokio::test(start_paused = true)]
 async fn a_timetable_and_its_copies_count_against_a_quota_of_bytes() {
-    let rig = Rig::start().await.with_all_shards().await;
+    let rig = TestNode::start().await.with_all_shards().await;
     let quota = Some(proto::Quota { payload_bytes: 1_000, ..Default::default() });
     rig.ask(&rig.admin(), proto::QuotaRequest { quota, ..Default::default() }).await.unwrap();
     let now_ms = rig.service.clock.now_ms();

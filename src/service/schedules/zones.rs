@@ -3,25 +3,25 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_base::blocking;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::calendar::{CalendarKey, CalendarPrefix};
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::schedules::ZoneRow;
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::{Act, CalendarAct};
+use boomerang_task::timetable::{Zone, bundled_version, bundled_zones};
+use boomerang_task::{GroupId, Owner};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{UpdateZonesRequest, UpdateZonesResponse, ZoneData, ZoneStatusRequest, ZoneStatusResponse};
 use bytes::Bytes;
 
-use super::administration::{administer, page};
-use super::operation::{Operation, Respond};
-use super::tasks::since;
-use crate::blocking;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::{Act, CalendarAct};
-use crate::store::calendar_keys::{CalendarKey, CalendarPrefix};
-use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::timetable_rows::ZoneRow;
-use crate::store::{StoreError, codec};
-use crate::task::timetable::{Zone, bundled_version, bundled_zones};
-use crate::task::{GroupId, Owner};
-use crate::wire::problems::Code;
-use crate::wire::proto::{UpdateZonesRequest, UpdateZonesResponse, ZoneData, ZoneStatusRequest, ZoneStatusResponse};
+use crate::Service;
+use crate::admin::{administer, page};
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::tasks::since;
 
 /// About twice as many as there are.
 const ZONES_MAX: usize = 1_200;

@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, PartRead, Respond};
-use super::tasks::since;
-use crate::events::What;
-use crate::events::activity::SECONDS;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::{self, InParts};
-use crate::server::scan::{Part, Room};
-use crate::store::format::Format;
-use crate::task::{GroupId, Right};
-use crate::wire::proto::{ActivityRequest, ActivityResponse, ActivitySecond};
+use boomerang_base::events::What;
+use boomerang_base::events::activity::SECONDS;
+use boomerang_schema::format::Format;
+use boomerang_task::{GroupId, Right};
+use boomerang_wire::proto::{ActivityRequest, ActivityResponse, ActivitySecond};
+
+use super::since;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::pages;
+use crate::routing::pages::InParts;
+use crate::scan::{Part, Room};
 
 impl Operation for ActivityRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

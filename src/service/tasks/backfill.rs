@@ -2,22 +2,23 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use super::tasks::{Wanted, not_found, room_for, since};
-use super::timetables::backfill_plan;
-use crate::blocking;
-use crate::propose::{Ask, Refused};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::quotas::Room;
-use crate::shard::{Reply, Rider, STAND_INS_MAX, first_cursor, past_occurrences};
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::{CursorRow, TaskRow};
-use crate::task::Invalid;
-use crate::wire::proto::{BackfillTaskRequest, BackfillTaskResponse};
+use boomerang_base::blocking;
+use boomerang_dispatch::propose::{Ask, Refused};
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{CursorRow, TaskRow};
+use boomerang_shard::{Reply, Rider, STAND_INS_MAX, first_cursor, past_occurrences};
+use boomerang_task::Invalid;
+use boomerang_wire::proto::{BackfillTaskRequest, BackfillTaskResponse};
+
+use super::{Wanted, not_found, room_for, since};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::quotas::Room;
+use crate::schedules::backfill_plan;
 
 impl Operation for BackfillTaskRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -79,14 +80,15 @@ async fn wanted(
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, ELSEWHERE, HERE, Rig, check, in_an_hour, nobodys};
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::Task;
+
     use super::*;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::Task;
+    use crate::test_util::{DISK, ELSEWHERE, HERE, TestNode, check, in_an_hour, nobodys};
 
     #[tokio::test(start_paused = true)]
     async fn only_what_came_back_has_a_past() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let of = |task_id: String, from_ms, until_ms| BackfillTaskRequest { task_id, from_ms, until_ms };
         let once = rig.register().await;
         let recurring = Task { repeat_interval_ms: 3_600_000, ..in_an_hour() };
@@ -104,7 +106,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_over_goes_out_again() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let recurring = Task { repeat_interval_ms: 3_600_000, delay_ms: 1, ..in_an_hour() };
         let task_id = rig.ask(&rig.client(), recurring).await.unwrap().task_id;
         rig.attempted(1).await;
@@ -120,7 +122,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn full_and_hanging_disks_are_told_apart() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let recurring = Task { repeat_interval_ms: 3_600_000, ..in_an_hour() };
         let id = rig.ask(&rig.client(), recurring).await.unwrap().task_id;
         let of = |task_id: &str| BackfillTaskRequest { task_id: task_id.into(), from_ms: 0, until_ms: 9 };
@@ -129,7 +131,7 @@ mod tests {
         rig.let_disk_be();
         rig.hang_disk();
         check("hangs", &rig.refusal(&rig.client(), of(&id)).await, Code::MaybeDone, "may have been");
-        let rig = Rig::start().await.with_another_node();
+        let rig = TestNode::start().await.with_another_node();
         check("elsewhere", &rig.refusal(&rig.client(), of(&nobodys(ELSEWHERE))).await, Code::NotLeader, "shard 1");
     }
 }

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::task::locks::Mutex;
+use boomerang_task::locks::Mutex;
 
 /// Who waits for the answers, and what makes one of them.
 type Finish<T> = Box<dyn FnOnce(Vec<T>) + Send>;
 
 /// The answers so far, by place; cheap to clone.
-pub(super) struct Gathered<T>(Arc<Mutex<Answers<T>>>);
+pub(crate) struct Gathered<T>(Arc<Mutex<Answers<T>>>);
 
 struct Answers<T> {
     by_place: Vec<Option<T>>,

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use super::tasks::{ChangeEvent, Wanted, not_found};
-use crate::events::What;
-use crate::propose::{Admission, Ask, Refused};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::Reply;
-use crate::wire::proto::{CancellationRequest, CancellationResponse};
+use boomerang_base::events::What;
+use boomerang_dispatch::propose::{Admission, Ask, Refused};
+use boomerang_shard::Reply;
+use boomerang_wire::proto::{CancellationRequest, CancellationResponse};
+
+use super::{ChangeEvent, Wanted, not_found};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 impl Operation for CancellationRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -21,7 +22,7 @@ impl Operation for CancellationRequest {
 }
 
 /// `respond` is called once.
-pub(super) async fn cancel(
+pub(crate) async fn cancel(
     service: &Arc<Service>,
     session: &Session,
     id: &str,
@@ -55,9 +56,10 @@ pub(super) async fn cancel(
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, ELSEWHERE, HERE, Receivers, Rig, check, in_an_hour, nobodys};
+    use boomerang_wire::problems::Code;
+
     use super::*;
-    use crate::wire::problems::Code;
+    use crate::test_util::{DISK, ELSEWHERE, HERE, Receivers, TestNode, check, in_an_hour, nobodys};
 
     fn cancel(task_id: impl Into<String>) -> CancellationRequest {
         CancellationRequest { task_id: task_id.into() }
@@ -65,7 +67,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_is_cancelled_by_its_owner_or_an_administrator_once() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         for owner in [rig.client(), rig.admin()] {
             let id = rig.register().await;
             check("a stranger", &rig.refusal(&rig.stranger(), cancel(&id)).await, Code::NotFound, "is not known");
@@ -78,7 +80,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn it_is_too_late_while_an_attempt_is_out() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register_and_send(Receivers::Hang).await;
         let refusal = rig.refusal(&rig.client(), cancel(&id)).await;
         check("out", &refusal, Code::TooLate, "attempt 1 of occurrence 0 may be out; nothing follows it");
@@ -87,7 +89,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn it_is_done_while_merges_are_behind_and_new_tasks_are_refused() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register().await;
         rig.service.cluster.groups().set_merges_behind(true);
         let refusal = rig.refusal(&rig.client(), in_an_hour()).await;
@@ -99,13 +101,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn it_is_done_on_a_low_disk_refused_on_a_full_one_and_nobody_knows_on_one_that_hangs() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let (id, other) = (rig.register().await, rig.register().await);
         rig.let_disk_run_low();
         rig.ask(&rig.client(), cancel(&id)).await.unwrap();
         rig.let_disk_run_full();
         check("full", &rig.refusal(&rig.client(), cancel(&other)).await, Code::Overloaded, DISK);
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register().await;
         rig.hang_disk();
         check("hangs", &rig.refusal(&rig.client(), cancel(&id)).await, Code::MaybeDone, "may have been");
@@ -113,7 +115,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_leads_it_is_named() {
-        let rig = Rig::start().await.with_another_node();
+        let rig = TestNode::start().await.with_another_node();
         check(
             "led elsewhere",
             &rig.refusal(&rig.client(), cancel(nobodys(ELSEWHERE))).await,

@@ -3,19 +3,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::cancel_task::cancel;
-use super::gathered::Gathered;
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::batches::{Batch, ask_each, name_leaders};
-use crate::server::routing::leader::in_the_background;
-use crate::task::{GroupId, Invalid};
-use crate::wire::answers::Answer;
-use crate::wire::operations::Request;
-use crate::wire::proto::{CancellationBatch, CancellationBatchResponse, CancellationRequest, CancellationResponse};
-use crate::wire::routing::{Asker, CANCELLATIONS_MAX, Effect, Target};
+use boomerang_task::{GroupId, Invalid};
+use boomerang_wire::answers::Answer;
+use boomerang_wire::operations::Request;
+use boomerang_wire::proto::{CancellationBatch, CancellationBatchResponse, CancellationRequest, CancellationResponse};
+use boomerang_wire::routing::{Asker, CANCELLATIONS_MAX, Effect, Target};
+
+use super::batch_results::Gathered;
+use super::cancel::cancel;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::routing::batches::{Batch, ask_each, name_leaders};
+use crate::routing::leader::in_the_background;
 
 /// What one is answered with; its text is with another.
 const ANSWER_BYTES: usize = 64;
@@ -106,10 +107,11 @@ impl Batch for CancellationBatch {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{ELSEWHERE, HERE, Receivers, Rig, check, nobodys};
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::Status;
+
     use super::*;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::Status;
+    use crate::test_util::{ELSEWHERE, HERE, Receivers, TestNode, check, nobodys};
 
     fn statuses(answer: &CancellationBatchResponse) -> Vec<Status> {
         answer.responses.iter().map(CancellationResponse::status).collect()
@@ -117,7 +119,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_has_its_answer_and_each_status_one_text() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let empty = rig.ask(&rig.client(), CancellationBatch { task_ids: vec![] }).await.unwrap();
         assert_eq!(empty.responses, []);
         let out = rig.register_and_send(Receivers::Hang).await;
@@ -133,7 +135,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_led_elsewhere_does_not_hold_up_the_rest() {
-        let rig = Rig::start().await.with_another_node();
+        let rig = TestNode::start().await.with_another_node();
         for session in [rig.client(), rig.follows_nobody()] {
             let task_ids = vec![nobodys(ELSEWHERE), rig.register().await];
             let answer = rig.ask(&session, CancellationBatch { task_ids }).await.unwrap();
@@ -143,12 +145,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn full_and_hanging_disks_are_told_apart() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let task_ids = vec![rig.register().await];
         rig.let_disk_run_full();
         let answer = rig.ask(&rig.client(), CancellationBatch { task_ids: task_ids.clone() }).await.unwrap();
         assert_eq!(statuses(&answer), [Status::Overloaded]);
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let task_ids = vec![rig.register().await];
         rig.hang_disk();
         let answer = rig.ask(&rig.client(), CancellationBatch { task_ids }).await.unwrap();

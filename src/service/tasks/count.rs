@@ -7,21 +7,23 @@ use std::cmp::Reverse;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::list_tasks::Filter;
-use super::operation::{Operation, PartRead, Respond};
-use super::tasks::since;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::{self, InParts, sum_of};
-use crate::server::scan::{Part, Place, Room, slot_at};
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::{NEVER, ShardMetaRow};
-use crate::task::{GroupId, InstantMs};
-use crate::wire::proto::count_tasks_response::Accuracy;
-use crate::wire::proto::{CountTasksRequest, CountTasksResponse};
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{NEVER, ShardMetaRow};
+use boomerang_task::{GroupId, InstantMs};
+use boomerang_wire::proto::count_tasks_response::Accuracy;
+use boomerang_wire::proto::{CountTasksRequest, CountTasksResponse};
+
+use super::list::Filter;
+use super::since;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::pages;
+use crate::routing::pages::{InParts, sum_of};
+use crate::scan::{Part, Place, Room, slot_at};
 
 const BUCKETS_MAX: u32 = 200;
 /// The cost of reading one task, or of finding the beginning of a lane, in rows of an index.
@@ -212,13 +214,14 @@ fn sum(_: &Service, parts: Vec<CountTasksResponse>) -> CountTasksResponse {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{Rig, elsewhere, in_an_hour};
+    use boomerang_wire::proto::{ListTasksRequest, Task};
+
     use super::*;
-    use crate::wire::proto::{ListTasksRequest, Task};
+    use crate::test_util::{TestNode, elsewhere, in_an_hour};
 
     #[tokio::test(start_paused = true)]
     async fn beyond_its_budget_a_count_is_an_estimate_and_says_so() {
-        let rig = Rig::start().await.with_all_shards().await;
+        let rig = TestNode::start().await.with_all_shards().await;
         for n in 0..21 {
             let task = if n < 14 { in_an_hour() } else { elsewhere() };
             rig.ask(&rig.client(), Task { name: "mail".into(), ..task }).await.unwrap();

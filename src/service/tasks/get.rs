@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
+use boomerang_base::blocking;
+use boomerang_task::{GroupId, Right, TaskId};
+use boomerang_wire::proto::{GetTaskRequest, GetTaskResponse};
+
 use super::history::History;
-use super::operation::{Operation, Respond};
-use super::tasks::{details, named, not_found};
-use crate::blocking;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::page_bytes;
-use crate::shard;
-use crate::task::{GroupId, Right, TaskId};
-use crate::wire::proto::{GetTaskRequest, GetTaskResponse};
+use super::{details, named, not_found};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::routing::pages::page_bytes;
 
 impl Operation for GetTaskRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -36,13 +36,13 @@ fn get(
     group: GroupId,
     request: &GetTaskRequest,
 ) -> Result<GetTaskResponse, Problem> {
-    let found = shard::read_task(&service.store, group, id)?;
+    let found = boomerang_shard::read_task(&service.store, group, id)?;
     let found = found.filter(|(task, _)| session.caller.reach(Right::See).holds(task.owner));
     // The payload of a step may hold a callback token.
     let found = found.filter(|(task, _)| task.role.duty().is_none());
     let timed = found.as_ref().filter(|(task, _)| task.timed().is_some_and(|timed| timed.backfills.is_none()));
     let stands_at = timed.map(|(_, at)| at.occurrence);
-    let found = found.map(|found| shard::read_payload(&service.store, group, id, found)).transpose();
+    let found = found.map(|found| boomerang_shard::read_payload(&service.store, group, id, found)).transpose();
     let task = found
         .map_err(Problem::from)
         .and_then(|found| found.flatten().map(|found| details(service, group, id, found)).transpose());
@@ -60,10 +60,12 @@ fn get(
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{ELSEWHERE, HERE, HOUR_MS, Receivers, Rig, check, in_an_hour, nobodys};
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::occurrence::Outcome;
+    use boomerang_wire::proto::{CancellationRequest, TaskState};
+
     use super::*;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::{CancellationRequest, TaskState, occurrence::Outcome};
+    use crate::test_util::{ELSEWHERE, HERE, HOUR_MS, Receivers, TestNode, check, in_an_hour, nobodys};
 
     fn get(task_id: impl Into<String>) -> GetTaskRequest {
         GetTaskRequest { task_id: task_id.into(), history: true, ..Default::default() }
@@ -71,7 +73,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_is_shown_to_its_owner_and_administrators() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register().await;
         for session in [rig.client(), rig.admin()] {
             let task = rig.ask(&session, get(&id)).await.unwrap().task.unwrap();
@@ -86,7 +88,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_became_of_it_is_shown_when_it_is_done() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let out = rig.register_and_send(Receivers::Hang).await;
         let task = rig.ask(&rig.client(), get(&out)).await.unwrap().task.unwrap();
         assert_eq!(task.state(), TaskState::Out);
@@ -100,7 +102,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn history_is_found_when_the_clock_is_behind_the_shard() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.carry_ahead(48 * HOUR_MS).await;
         let task_id = rig.register().await;
         rig.ask(&rig.client(), CancellationRequest { task_id: task_id.clone() }).await.unwrap();
@@ -110,7 +112,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_who_leads_it_answers() {
-        let rig = Rig::start().await.with_another_node();
+        let rig = TestNode::start().await.with_another_node();
         let id = rig.register().await;
         rig.ask(&rig.client(), get(&id)).await.unwrap();
         check("elsewhere", &rig.refusal(&rig.client(), get(nobodys(ELSEWHERE))).await, Code::NotLeader, "shard 1");

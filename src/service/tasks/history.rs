@@ -6,28 +6,27 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
+use boomerang_schema::keys::{HISTORY_BUCKET_MS, Key, Parsed, history_hour, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::schedules::{Reason, Recorded};
+use boomerang_schema::rows::{Ended, HistoryRow, ShardMetaRow, StandInsRow, TaskRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_task::timetable::BACKFILLED;
+use boomerang_task::{GroupId, InstantMs, Reach, TaskId};
+use boomerang_wire::convert::failure_to;
+use boomerang_wire::proto::{GetTaskRequest, Occurrence, occurrence};
 use prost::Message;
 
-use super::administration::page_limit;
-use crate::server::Service;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::ITEM_BYTES;
-use crate::shard;
-use crate::store::keys::{HISTORY_BUCKET_MS, Key, Parsed, history_hour, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::{Ended, HistoryRow, ShardMetaRow, StandInsRow, TaskRow};
-use crate::store::timetable_rows::{Reason, Recorded};
-use crate::store::{StoreError, codec};
-use crate::task::timetable::BACKFILLED;
-use crate::task::{GroupId, InstantMs, Reach, TaskId};
-use crate::wire::convert::failure_to;
-use crate::wire::proto::{GetTaskRequest, Occurrence, occurrence};
+use crate::Service;
+use crate::admin::page_limit;
+use crate::problem::Problem;
+use crate::routing::pages::ITEM_BYTES;
 
 /// An occurrence, and when it ended.
 type Place = (u64, InstantMs);
 
 /// The history of one task, as somebody may see it.
-pub(super) struct History<'a> {
+pub(crate) struct History<'a> {
     pub service: &'a Service,
     pub reach: Reach,
     pub group: GroupId,
@@ -83,7 +82,7 @@ impl History<'_> {
         let mut numbers = Vec::new();
         for id in get_row::<StandInsRow>(store, &Key::stand_ins(self.group, self.id))?.unwrap_or_default().0 {
             let task: Option<TaskRow> = get_row(store, &Key::task(self.group, id))?;
-            numbers.extend(task.map(|task| shard::shown_as(id, &task, BACKFILLED).1));
+            numbers.extend(task.map(|task| boomerang_shard::shown_as(id, &task, BACKFILLED).1));
         }
         numbers.sort_unstable();
         Ok(numbers)

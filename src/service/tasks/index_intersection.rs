@@ -5,17 +5,19 @@
 
 use std::collections::HashMap;
 
-use super::scan::after;
-use crate::store::engine::PinnedRows;
-use crate::store::keys::Key;
-use crate::store::{Store, StoreError};
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_store::Store;
+use boomerang_store::engine::PinnedRows;
+
+use crate::scan::after;
 
 /// Indexes that are walked at a time. Each holds a block of every file that it has sought in.
 const WALKS_MAX: usize = 64;
 /// After so many rows a seek is cheaper than more steps.
 const STEPS_MAX: usize = 64;
 
-pub(super) struct Sieve<'a> {
+pub(crate) struct IndexIntersection<'a> {
     store: &'a Store,
     labels: &'a [String],
     /// By the prefix of their index.
@@ -28,7 +30,7 @@ struct Walk<'a> {
     at: Option<Vec<u8>>,
 }
 
-impl<'a> Sieve<'a> {
+impl<'a> IndexIntersection<'a> {
     pub fn new(store: &'a Store, labels: &'a [String]) -> Self {
         Self { store, labels, walks: HashMap::new() }
     }
@@ -82,13 +84,13 @@ impl Walk<'_> {
 mod tests {
     use std::collections::BTreeSet;
 
+    use boomerang_schema::overlay::Write;
+    use boomerang_store::memory::MemoryDisk;
+    use boomerang_task::{ClientNumber, GroupId, NamespaceId, Owner};
     use boomerang_testkit::seed;
     use rand::RngExt;
 
     use super::*;
-    use crate::store::memory::MemoryDisk;
-    use crate::store::overlay::Write;
-    use crate::task::{ClientNumber, GroupId, NamespaceId, Owner};
 
     const OWNER: Owner = Owner { client: ClientNumber(7), namespace: NamespaceId::DEFAULT };
 
@@ -108,7 +110,7 @@ mod tests {
                 store.write_state(rows).unwrap();
                 places
             });
-            let mut sieve = Sieve::new(&store, &labels);
+            let mut sieve = IndexIntersection::new(&store, &labels);
             for place in &held[0] {
                 let passes = sieve.may_pass(&lane(1, &labels[0]), &place.to_be_bytes()).unwrap();
                 assert_eq!(passes, held.iter().all(|places| places.contains(place)), "place {place}");
@@ -119,7 +121,7 @@ mod tests {
     #[test]
     fn what_it_cannot_tell_passes() {
         let (store, labels) = (MemoryDisk::default().open(), ["a=1", "b=1"].map(str::to_owned));
-        let mut sieve = Sieve::new(&store, &labels);
+        let mut sieve = IndexIntersection::new(&store, &labels);
         assert!(sieve.may_pass(&Key::by_client_prefix(GroupId(1), OWNER), &[1]).unwrap(), "a lane of another index");
         let passed = (1..=70).filter(|group| sieve.may_pass(&lane(*group, "a=1"), &[1]).unwrap());
         assert_eq!(passed.count(), 70 - WALKS_MAX, "those beyond the walks that may be open");

@@ -1,15 +1,15 @@
 //! The work whose instructions `scripts/instructions.sh` counts: tasks are registered, dispatched and settled, one phase after
 //! the other, on one thread, in simulated time and with fixed seeds.
 
+use boomerang_base::random;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::ShardMetaRow;
+use boomerang_task::GroupId;
+use boomerang_wire::proto;
 use futures::future::join_all;
 
-use super::rig::{ELSEWHERE, HERE, Receivers, Rig, anywhere};
-use crate::random;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::ShardMetaRow;
-use crate::task::GroupId;
-use crate::wire::proto;
+use crate::test_util::{ELSEWHERE, HERE, Receivers, TestNode, anywhere};
 
 /// Counted rounds. One more comes first, in which tables and buffers grow.
 const ROUNDS: u64 = 8;
@@ -22,13 +22,13 @@ fn phase_ends(round: u64, name: &str) {
     eprintln!("phase {round} {name} {TASKS}");
 }
 
-fn pending(rig: &Rig) -> u64 {
+fn pending(rig: &TestNode) -> u64 {
     let meta = |shard| get_row::<ShardMetaRow>(&rig.service.store, &Key::shard_meta(GroupId::of_shard(shard))).unwrap();
     [HERE, ELSEWHERE].into_iter().filter_map(meta).map(|meta| meta.pending).sum()
 }
 
 async fn phases() {
-    let rig = Box::pin(Rig::start()).await;
+    let rig = Box::pin(TestNode::start()).await;
     let rig = Box::pin(rig.with_all_shards()).await;
     let client = rig.client();
     let task = proto::Task { delay_ms: 10, payload: vec![7; 100].into(), ..anywhere() };

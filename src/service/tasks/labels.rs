@@ -1,9 +1,9 @@
 //! Labels that a task must have to be shown.
 
-use crate::task::{Invalid, Tags};
+use boomerang_task::{Invalid, Tags};
 
 /// Like `key=value`, or `key=begin*` where the value begins so.
-pub(super) struct Label {
+pub(crate) struct Label {
     text: String,
     is_beginning: bool,
 }

@@ -15,27 +15,30 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::{Index, Key, TagKind};
+use boomerang_schema::overlay::{Rows, get_row};
+use boomerang_schema::rows::{
+    CursorRow, LabelUseRow, NEVER, PolicyRow, ScheduleRow, ShardMetaRow, TaskRow, TimelineRow,
+};
+use boomerang_schema::{StoreError, codec};
+use boomerang_store::Store;
+use boomerang_task::{GroupId, InstantMs, Invalid, Owner, PolicyId, Reach, Right, Tags, TaskId};
+use boomerang_wire::convert::url_shown;
+use boomerang_wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskState};
 use prost::Message;
 
 use super::labels::Label;
-use super::operation::{Operation, PartRead, Respond};
-use super::tasks::{details, since, state, whose};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::in_the_background;
-use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_bytes, read_all};
-use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, after, before, mirrored, place_behind, token};
-use crate::server::sieve::Sieve;
-use crate::shard;
-use crate::store::format::Format;
-use crate::store::keys::{Index, Key, TagKind};
-use crate::store::overlay::{Rows, get_row};
-use crate::store::rows::{CursorRow, LabelUseRow, NEVER, PolicyRow, ScheduleRow, ShardMetaRow, TaskRow, TimelineRow};
-use crate::store::{Store, StoreError, codec};
-use crate::task::{GroupId, InstantMs, Invalid, Owner, PolicyId, Reach, Right, Tags, TaskId};
-use crate::wire::convert::url_shown;
-use crate::wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, TaskState};
+use super::{details, since, state, whose};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::in_the_background;
+use crate::routing::pages;
+use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
+use crate::scan::{Lane, Part, Place, Range, Room, Scan, after, before, mirrored, place_behind, token};
+use crate::tasks::index_intersection::IndexIntersection;
 
 const TASKS_DEFAULT: u32 = 100;
 const TASKS_MAX: u32 = 1_000;
@@ -121,7 +124,7 @@ fn part(
         Order::Labels(_, labels) if !is_backwards => &labels[..],
         _ => &[],
     };
-    let mut sieve = Sieve::new(&service.store, labels);
+    let mut sieve = IndexIntersection::new(&service.store, labels);
     let room = request.room(service);
     let mut part = Part::default();
     let mut bytes = 0;
@@ -146,7 +149,7 @@ fn part(
 }
 
 /// Refuses a filter that a list would refuse.
-pub(super) fn check_filter(service: &Service, session: &Session, request: &ListTasksRequest) -> Result<(), Problem> {
+pub(crate) fn check_filter(service: &Service, session: &Session, request: &ListTasksRequest) -> Result<(), Problem> {
     Filter::new(service, session, request).map(drop)
 }
 
@@ -210,7 +213,7 @@ impl Order {
 }
 
 /// Who may have something in an index of a shard.
-pub(super) fn owners(store: &Store, group: GroupId, index: Index, reach: Reach) -> Result<Vec<Owner>, Problem> {
+pub(crate) fn owners(store: &Store, group: GroupId, index: Index, reach: Reach) -> Result<Vec<Owner>, Problem> {
     store.owners(group, index, reach, CLIENTS_MAX)?.ok_or_else(|| {
         Invalid::new(format!("client_id: {CLIENTS_MAX} clients or more have names and labels; say whose are meant"))
             .into()
@@ -236,7 +239,7 @@ fn rarest<'a>(
     Ok(rarest.map(|(_, label)| label))
 }
 
-pub(super) struct Filter {
+pub(crate) struct Filter {
     order: Order,
     reach: Reach,
     recurring: Option<bool>,
@@ -391,7 +394,7 @@ impl Filter {
         let mut lanes = Vec::new();
         for (_, row) in &rows {
             let ScheduleRow(id) = codec::decode::<ScheduleRow>(row)?;
-            let found = shard::read_task(store, group, id)?;
+            let found = boomerang_shard::read_task(store, group, id)?;
             let Some((task, _)) = found.filter(|(task, at)| self.takes(task, at)) else { continue };
             let name = task.tags.as_ref().and_then(Tags::name).unwrap_or_default();
             let prefix = Key::by_tag_prefix(group, task.owner, TagKind::Name);
@@ -450,7 +453,7 @@ impl Filter {
         // It may have fired since its row was read.
         let has_state =
             |at: &CursorRow| self.state == TaskState::Unspecified || state(service, group, id, at) == self.state;
-        let found = shard::read_task(&service.store, group, id)?;
+        let found = boomerang_shard::read_task(&service.store, group, id)?;
         let Some(found) = found.filter(|(task, at)| self.takes(task, at) && has_state(at)) else { return Ok(None) };
         if !self.goes_there(service, group, found.0.policy)? {
             return Ok(None);
@@ -469,7 +472,9 @@ impl Filter {
             return Ok(None);
         }
         let Some((id, task, at)) = self.find(service, group, place)? else { return Ok(None) };
-        let Some(found) = shard::read_payload(&service.store, group, id, (task, at))? else { return Ok(None) };
+        let Some(found) = boomerang_shard::read_payload(&service.store, group, id, (task, at))? else {
+            return Ok(None);
+        };
         details(service, group, id, found).map(Some)
     }
 
@@ -522,14 +527,15 @@ impl Filter {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{Rig, check, in_an_hour};
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::{CallbackConfig, Task};
+
     use super::*;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::{CallbackConfig, Task};
+    use crate::test_util::{TestNode, check, in_an_hour};
 
     #[tokio::test(start_paused = true)]
     async fn pages_follow_each_other_and_each_sees_its_own() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let mut ids = Vec::new();
         for _ in 0..5 {
             ids.push(rig.register().await);
@@ -556,7 +562,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_page_of_schedules_is_full_behind_many_other_names() {
         for (format, schedules) in [(Format::QUEUES, 5), (Format::PANEL, 3 * SCHEDULES_MAX)] {
-            let rig = Rig::start_in(format).await.with_all_shards().await;
+            let rig = TestNode::start_in(format).await.with_all_shards().await;
             let others = (0..LOOKED_AT_MIN).map(|n| Task { name: format!("a{n}"), ..in_an_hour() });
             let hourly = Task { schedule: true, repeat_interval_ms: 3_600_000, ..Task::default() };
             let schedules = (0..schedules).map(|n| Task { name: format!("s{n:03}"), ..hourly.clone() });
@@ -573,7 +579,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn filters_find_what_they_name() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let label = |key: &str, value: &str| (key.to_owned(), value.to_owned());
         let labels = [label("city", "Bern"), label("paid", "no")].into();
         let named = Task { name: "bill 7".into(), labels, ..in_an_hour() };
@@ -603,7 +609,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_administrator_finds_names_and_labels_of_all_clients() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let blue =
             |name: &str| Task { name: name.into(), labels: [("team".into(), "blue".into())].into(), ..in_an_hour() };
         for (session, name) in [(rig.client(), "a"), (rig.stranger(), "b"), (rig.client(), "c"), (rig.admin(), "d")] {
@@ -626,7 +632,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn those_with_a_label_come_in_the_order_in_which_they_are_due() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let (mut due, now_ms) = (Vec::new(), rig.service.clock.now_ms());
         for number in 0..40 {
             let labels = [("team", "blue"), ("odd", if number % 2 == 1 { "yes" } else { "no" })];
@@ -661,7 +667,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn tasks_are_found_by_where_they_go() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let to = |endpoint: &str| {
             let callback = CallbackConfig { protocol: 2, endpoint: endpoint.into(), ..Default::default() };
             Task { callback: Some(callback), ..in_an_hour() }
@@ -678,7 +684,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_makes_no_sense_or_is_others_is_refused() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let all = ListTasksRequest::default();
         for (name, request, code, text) in [
             (

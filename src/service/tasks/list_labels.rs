@@ -5,21 +5,23 @@
 
 use std::sync::Arc;
 
-use super::list_tasks::owners;
-use super::operation::{Operation, PartRead, Respond};
-use super::tasks::{since, whose};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::in_the_background;
-use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_bytes, read_all};
-use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, after, place_behind, token};
-use crate::store::codec;
-use crate::store::format::Format;
-use crate::store::keys::{Index, Key};
-use crate::store::rows::LabelUseRow;
-use crate::task::{GroupId, Invalid, Right};
-use crate::wire::proto::{LabelCount, ListLabelsRequest, ListLabelsResponse};
+use boomerang_schema::codec;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::{Index, Key};
+use boomerang_schema::rows::LabelUseRow;
+use boomerang_task::{GroupId, Invalid, Right};
+use boomerang_wire::proto::{LabelCount, ListLabelsRequest, ListLabelsResponse};
+
+use super::list::owners;
+use super::{since, whose};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::in_the_background;
+use crate::routing::pages;
+use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
+use crate::scan::{Lane, Part, Place, Range, Room, Scan, after, place_behind, token};
 
 const LABELS_DEFAULT: u32 = 100;
 const LABELS_MAX: u32 = 1_000;
@@ -143,11 +145,12 @@ fn answer(request: &ListLabelsRequest, bytes_max: usize, part: Part<LabelCount>)
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{Rig, check, in_an_hour};
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::{PauseTaskRequest, Task};
+
     use super::*;
-    use crate::server::scan::merge;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::{PauseTaskRequest, Task};
+    use crate::scan::merge;
+    use crate::test_util::{TestNode, check, in_an_hour};
 
     fn labelled(labels: &[(&str, &str)]) -> Task {
         let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
@@ -164,7 +167,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn tasks_are_counted_by_label_and_by_where_they_stand() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let blue = [("team", "blue"), ("city", "Bern")];
         let first = rig.ask(&rig.client(), labelled(&blue)).await.unwrap().task_id;
         rig.ask(&rig.client(), labelled(&blue[..1])).await.unwrap();

@@ -1,29 +1,48 @@
 //! What the operations on tasks share: where a task is, whose it is, when it is due, how it is shown.
 
-use bytes::Bytes;
+mod activity;
+mod backfill;
+mod batch_results;
+mod cancel;
+mod cancel_batch;
+mod count;
+mod get;
+mod history;
+mod index_intersection;
+#[cfg(test)]
+mod instruction_tests;
+pub(crate) mod labels;
+pub(crate) mod list;
+mod list_labels;
+mod pause;
+pub(crate) mod register;
+mod register_batch;
+pub(crate) mod trigger;
+mod update;
 
-use crate::blocking;
-use crate::events::{Details, Subject, What};
-use crate::metrics::Metrics;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::quotas::Room;
-use crate::shard;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::{CursorRow, NEVER, PolicyRow, ScheduleRow, TaskRow};
-use crate::task::{ClientRef, DedupHash, Due, GroupId, InstantMs, Invalid, Owner, Reach, Right, TaskId, TaskRef};
-use crate::wire::convert::{
+use boomerang_base::blocking;
+use boomerang_base::events::{Details, Subject, What};
+use boomerang_base::metrics::Metrics;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{CursorRow, NEVER, PolicyRow, ScheduleRow, TaskRow};
+use boomerang_task::{ClientRef, DedupHash, Due, GroupId, InstantMs, Invalid, Owner, Reach, Right, TaskId, TaskRef};
+use boomerang_wire::convert::{
     callback_shown, dead_letter_shown, failure_to, headers_to, recurrence_to, retry_to, timetable_to,
 };
-use crate::wire::problems::Code;
-use crate::wire::proto::{TaskDetails, TaskState};
-use crate::wire::routing::Access;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{TaskDetails, TaskState};
+use boomerang_wire::routing::Access;
+use bytes::Bytes;
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::quotas::Room;
 
 /// When something is due, by what a request says of it; 0 as an instant is none.
-pub(in crate::server) fn due(
+pub(crate) fn due(
     service: &Service,
     session: &Session,
     delay_ms: Option<u64>,
@@ -45,7 +64,7 @@ pub(in crate::server) fn due(
 }
 
 /// A task, and the group that holds it. The names of schedules are looked up when a request comes.
-pub(super) async fn named(service: &Service, session: &Session, task: &str) -> Result<(TaskId, GroupId), Problem> {
+pub(crate) async fn named(service: &Service, session: &Session, task: &str) -> Result<(TaskId, GroupId), Problem> {
     let name = match task.parse()? {
         TaskRef::Id(id) => return Ok((id, service.slots().group_of(id.slot()))),
         TaskRef::Schedule(name) => name,
@@ -66,7 +85,7 @@ pub(super) async fn named(service: &Service, session: &Session, task: &str) -> R
 }
 
 /// Refuses what the cluster does not write yet, because some nodes may be of an older release.
-pub(in crate::server) fn since(service: &Service, format: Format) -> Result<(), Problem> {
+pub fn since(service: &Service, format: Format) -> Result<(), Problem> {
     if service.store.formats().written() < format {
         let text = "this takes a cluster that has left the older release behind: boomtool cluster upgrade";
         return Err(Problem::new(Code::Conflict, text));
@@ -74,12 +93,12 @@ pub(in crate::server) fn since(service: &Service, format: Format) -> Result<(), 
     Ok(())
 }
 
-pub(super) fn not_found(id: TaskId) -> Problem {
+pub(crate) fn not_found(id: TaskId) -> Problem {
     Problem::new(Code::NotFound, format!("task {id} is not known: it was never registered, or is done, or cancelled"))
 }
 
 /// A task that somebody wants to change.
-pub(super) struct Wanted {
+pub(crate) struct Wanted {
     pub id: TaskId,
     pub group: GroupId,
     pub reach: Reach,
@@ -93,7 +112,7 @@ impl Wanted {
 }
 
 /// Room for what a change adds to what the owner of a task has: tasks, and bytes of payload. To be kept until that is stored.
-pub(super) async fn room_for(
+pub(crate) async fn room_for(
     service: &Service,
     wanted: &Wanted,
     more: impl FnOnce(&TaskRow) -> (usize, usize),
@@ -111,7 +130,7 @@ pub(super) async fn room_for(
 }
 
 /// What is told of a task that somebody changes.
-pub(super) struct ChangeEvent {
+pub(crate) struct ChangeEvent {
     what: What,
     owner: Owner,
     /// `None` when there was no room to say it, or nobody knows.
@@ -136,7 +155,7 @@ impl ChangeEvent {
     }
 }
 
-pub(super) fn state(service: &Service, group: GroupId, id: TaskId, at: &CursorRow) -> TaskState {
+pub(crate) fn state(service: &Service, group: GroupId, id: TaskId, at: &CursorRow) -> TaskState {
     if at.is_paused() {
         TaskState::Paused
     } else if service.dispatches.is_out(group, id) {
@@ -149,7 +168,7 @@ pub(super) fn state(service: &Service, group: GroupId, id: TaskId, at: &CursorRo
 }
 
 /// A task as it is shown, with its payload.
-pub(super) fn details(
+pub(crate) fn details(
     service: &Service,
     group: GroupId,
     id: TaskId,
@@ -157,7 +176,7 @@ pub(super) fn details(
 ) -> Result<TaskDetails, Problem> {
     let policy: Option<PolicyRow> = get_row(&service.store, &Key::policy(group, task.policy))?;
     let policy = policy.map(|row| row.policy);
-    let (_, occurrence) = shard::shown_as(id, &task, at.occurrence);
+    let (_, occurrence) = boomerang_shard::shown_as(id, &task, at.occurrence);
     let (timetable, anchor_ms) =
         task.timed().map(|timed| (Box::new(timetable_to(&timed.own.timetable)), timed.own.anchor_ms)).unzip();
     let tags = task.tags.unwrap_or_default();
@@ -189,12 +208,12 @@ pub(super) fn details(
 }
 
 /// What is paused is due at no instant.
-pub(super) fn due_or_zero(due_ms: InstantMs) -> InstantMs {
+pub(crate) fn due_or_zero(due_ms: InstantMs) -> InstantMs {
     if due_ms == NEVER { 0 } else { due_ms }
 }
 
 /// Whose things are listed: everybody's in the namespace, or those of `client`, which is a name or a number like `#17`.
-pub(super) fn whose(service: &Service, session: &Session, client: &str, right: Right) -> Result<Reach, Problem> {
+pub(crate) fn whose(service: &Service, session: &Session, client: &str, right: Right) -> Result<Reach, Problem> {
     let caller = &session.caller;
     let reach = caller.reach(right);
     if client.is_empty() {

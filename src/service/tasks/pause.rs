@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use super::tasks::{ChangeEvent, Wanted, not_found, since};
-use super::timetables::resume_plan;
-use crate::events::What;
-use crate::propose::{Ask, Refused};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::{Reply, Rider};
-use crate::store::format::Format;
-use crate::wire::proto::{Detail, PauseTaskRequest, PauseTaskResponse};
+use boomerang_base::events::What;
+use boomerang_dispatch::propose::{Ask, Refused};
+use boomerang_schema::format::Format;
+use boomerang_shard::{Reply, Rider};
+use boomerang_wire::proto::{Detail, PauseTaskRequest, PauseTaskResponse};
+
+use super::{ChangeEvent, Wanted, not_found, since};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::schedules::resume_plan;
 
 const NOTE_BYTES_MAX: usize = 1_024;
 
@@ -72,9 +73,10 @@ async fn wanted(
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, ELSEWHERE, HERE, Receivers, Rig, check, nobodys};
+    use boomerang_wire::problems::Code;
+
     use super::*;
-    use crate::wire::problems::Code;
+    use crate::test_util::{DISK, ELSEWHERE, HERE, Receivers, TestNode, check, nobodys};
 
     fn pause(task_id: impl Into<String>) -> PauseTaskRequest {
         PauseTaskRequest { task_id: task_id.into(), paused: true, ..Default::default() }
@@ -86,7 +88,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_rests_until_it_is_resumed() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register().await;
         check("a stranger", &rig.refusal(&rig.stranger(), pause(&id)).await, Code::NotFound, "is not known");
         let paused = rig.ask(&rig.client(), pause(&id)).await.unwrap();
@@ -99,7 +101,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_attempt_that_is_out_is_told_of() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register_and_send(Receivers::Hang).await;
         let paused = rig.ask(&rig.client(), pause(&id)).await.unwrap();
         let out = paused.detail.map(|detail| (detail.occurrence, detail.attempt));
@@ -108,11 +110,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn full_and_hanging_disks_are_told_apart() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register().await;
         rig.let_disk_run_full();
         check("full", &rig.refusal(&rig.client(), pause(&id)).await, Code::Overloaded, DISK);
-        let rig = Rig::start().await.with_another_node();
+        let rig = TestNode::start().await.with_another_node();
         let id = rig.register().await;
         rig.hang_disk();
         check("hangs", &rig.refusal(&rig.client(), pause(&id)).await, Code::MaybeDone, "may have been");

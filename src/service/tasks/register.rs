@@ -3,32 +3,31 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::events::{Details, Events, Subject, What};
+use boomerang_dispatch::propose::{Admission, Ask, Refused};
+use boomerang_schema::codec::write_fields;
+use boomerang_schema::format::Format;
+use boomerang_schema::rows::Schedule;
+use boomerang_schema::rows::schedules::{Timed, Timing};
+use boomerang_shard::{NewSchedule, Numbered, Reply, Rider, STAND_INS_MAX};
+use boomerang_task::{DedupHash, Due, GroupId, Invalid, Limited, Policy, PolicyId, Retry, SLOTS, Tags};
+use boomerang_wire::convert::{headers_from, recurrence_from};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{Headers, Origin, RegistrationResponse, Task};
+use boomerang_wire::routing::{Access, Nowhere, group_of_task, is_known_again, slot_of_origin};
 use futures::FutureExt;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::operation::{Operation, Respond, answered};
-use super::tasks::{due, due_or_zero, since};
-use super::timetables::first_plan;
-use crate::events::{Details, Events, Subject, What};
-use crate::propose::{Admission, Ask, Refused};
-use crate::server::Service;
-use crate::server::access::auth::random_hex;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::quotas::Room;
-use crate::server::routing::leader::{in_the_background, seek, spawn_holding};
-use crate::server::task_jobs;
-use crate::shard::{NewSchedule, Numbered, Reply, Rider, STAND_INS_MAX};
-use crate::store::codec::write_fields;
-use crate::store::format::Format;
-use crate::store::rows::Schedule;
-use crate::store::timetable_rows::{Timed, Timing};
-use crate::task::{DedupHash, Due, GroupId, Invalid, Limited, Policy, PolicyId, Retry, SLOTS, Tags};
-use crate::wire::convert::{headers_from, recurrence_from};
-use crate::wire::problems::Code;
-use crate::wire::proto::{Headers, Origin, RegistrationResponse, Task};
-use crate::wire::routing::{Access, Nowhere, group_of_task, is_known_again, slot_of_origin};
+use super::{due, due_or_zero, since};
+use crate::auth::authenticator::random_hex;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond, answered};
+use crate::problem::Problem;
+use crate::quotas::Room;
+use crate::routing::leader::{in_the_background, seek, spawn_holding};
+use crate::schedules::first_plan;
+use crate::{Service, targets};
 
 /// Of the name a sender of registrations gives itself.
 const SENDER_BYTES_MAX: usize = 64;
@@ -112,14 +111,14 @@ async fn register_elsewhere(
 }
 
 /// With a key, it may be sent again when no answer comes, and is stored once.
-pub(super) fn give_key(task: &mut Task) {
+pub(crate) fn give_key(task: &mut Task) {
     task.dedup_key = format!("node-{}", random_hex(OWN_KEY_BYTES));
     task.dedup_ttl_ms = OWN_KEY_TTL_MS;
 }
 
 /// Where a task without a deduplication key goes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Place {
+pub(crate) struct Place {
     pub group: GroupId,
     numbered: Option<Numbered>,
 }
@@ -161,7 +160,7 @@ impl Place {
 
 /// `place` is where it goes unless it has a deduplication key, `room` what its client may have. `respond` is called once.
 /// Payload and labels are taken out of `task`, which is too large to be moved for each of a batch.
-pub(super) async fn register(
+pub(crate) async fn register(
     service: &Arc<Service>,
     session: &Session,
     task: &mut Task,
@@ -294,7 +293,7 @@ fn registration(
     })?;
     policy.check_payload(task.payload.len())?;
     if policy.callback.is_long() {
-        task_jobs::check(service, session, &policy.callback, task.payload.clone(), headers.as_deref(), &tags)?;
+        targets::check(service, session, &policy.callback, task.payload.clone(), headers.as_deref(), &tags)?;
     }
     let Place { mut group, mut numbered } = place;
     let mut schedule = None;
@@ -368,7 +367,7 @@ fn registration(
 }
 
 /// How long an occurrence can be retried before it blocks a later one.
-pub(super) fn retry_limit_ms(interval_ms: u64, may_overlap: bool) -> u64 {
+pub(crate) fn retry_limit_ms(interval_ms: u64, may_overlap: bool) -> u64 {
     interval_ms.saturating_mul(if may_overlap { STAND_INS_MAX as u64 } else { 1 })
 }
 
@@ -403,10 +402,11 @@ fn definition(task: &Task, tags: &Tags, policy: PolicyId) -> [u8; 16] {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, HERE, HOUR_MS, Rig, anywhere, check, elsewhere, in_an_hour};
+    use boomerang_task::{ClientLimits, ShardId, Slot, Slots};
+    use boomerang_wire::proto::{CancellationRequest, GetTaskRequest};
+
     use super::*;
-    use crate::task::{ClientLimits, ShardId, Slot, Slots};
-    use crate::wire::proto::{CancellationRequest, GetTaskRequest};
+    use crate::test_util::{DISK, HERE, HOUR_MS, TestNode, anywhere, check, elsewhere, in_an_hour};
 
     fn of_sender(slot: Slot, number: u64) -> Task {
         let origin = Origin { sender: "sender".into(), slot: slot.0.into(), number, answered_below: number };
@@ -415,7 +415,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_is_registered_once_under_its_key() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let keyed = Task { dedup_key: key_of(&rig.client(), HERE), ..anywhere() };
         let first = rig.ask(&rig.client(), keyed.clone()).await.unwrap();
         let again = rig.ask(&rig.client(), keyed.clone()).await.unwrap();
@@ -439,7 +439,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_that_makes_no_sense_is_refused_by_name() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let far = 6 * 366 * 24 * HOUR_MS;
         for (name, task, text) in [
             ("a payload too large", Task { payload: vec![0; 600 * 1024].into(), ..in_an_hour() }, "payload"),
@@ -463,7 +463,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_schedule_is_there_once_by_its_name() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let name = key_of(&rig.client(), HERE);
         let nightly = Task { name: name.clone(), schedule: true, repeat_interval_ms: HOUR_MS, ..Task::default() };
         let first = rig.ask(&rig.client(), nightly.clone()).await.unwrap();
@@ -490,7 +490,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_its_sender_has_given_up_is_not_stored() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.ask(&rig.client(), of_sender(Slot(0), 5)).await.unwrap();
         let refusal = rig.refusal(&rig.client(), of_sender(Slot(0), 4)).await;
         check("a number below", &refusal, Code::InvalidRequest, "has given it up");
@@ -498,12 +498,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_room_it_is_refused_and_without_a_disk_nobody_knows() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.let_disk_run_low();
         let refusal = rig.refusal(&rig.client(), of_sender(Slot(0), 1)).await;
         check("a full disk", &refusal, Code::Overloaded, DISK);
         assert!(refusal.detail.unwrap().retry_after_ms > 0);
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.hang_disk();
         check(
             "a disk that hangs",
@@ -515,7 +515,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_belongs_elsewhere_is_sent_there_or_kept_waiting() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         check("alone", &rig.refusal(&rig.client(), elsewhere()).await, Code::NotLeader, "");
         let rig = rig.with_another_node();
         check("redirected", &rig.refusal(&rig.client(), elsewhere()).await, Code::NotLeader, "shard 1");
@@ -524,6 +524,6 @@ mod tests {
         assert!(before.elapsed() > Duration::from_secs(4), "somebody may lead soon");
         // One that may go anywhere goes to what is led here.
         let anywhere = rig.ask(&rig.client(), anywhere()).await.unwrap();
-        assert_eq!(anywhere.task_id.parse::<crate::task::TaskId>().unwrap().slot().0 / 2_048, HERE.0);
+        assert_eq!(anywhere.task_id.parse::<boomerang_task::TaskId>().unwrap().slot().0 / 2_048, HERE.0);
     }
 }

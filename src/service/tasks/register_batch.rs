@@ -4,21 +4,22 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::gathered::Gathered;
-use super::operation::{self, Operation, Respond};
-use super::register_task::{Place, give_key, register};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::quotas::Room;
-use crate::server::routing::batches::{Batch, ask_each, is_not_leader, name_leaders};
-use crate::server::routing::leader::{in_the_background, spawn_holding};
-use crate::store::format::Format;
-use crate::task::{GroupId, Invalid};
-use crate::wire::answers::Answer;
-use crate::wire::operations::Request;
-use crate::wire::proto::{Origin, RegistrationBatch, RegistrationBatchResponse, RegistrationResponse, Task};
-use crate::wire::routing::{BATCH_TASKS_MAX, Effect, Nowhere, group_of_task, is_known_again};
+use boomerang_schema::format::Format;
+use boomerang_task::{GroupId, Invalid};
+use boomerang_wire::answers::Answer;
+use boomerang_wire::operations::Request;
+use boomerang_wire::proto::{Origin, RegistrationBatch, RegistrationBatchResponse, RegistrationResponse, Task};
+use boomerang_wire::routing::{BATCH_TASKS_MAX, Effect, Nowhere, group_of_task, is_known_again};
+
+use super::batch_results::Gathered;
+use super::register::{Place, give_key, register};
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::quotas::Room;
+use crate::routing::batches::{Batch, ask_each, is_not_leader, name_leaders};
+use crate::routing::leader::{in_the_background, spawn_holding};
+use crate::{Service, operation};
 
 /// About what one task is answered with, a refusal included.
 const ANSWER_BYTES: usize = 160;
@@ -232,10 +233,11 @@ impl Batch for RegistrationBatch {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, Rig, anywhere, check, in_an_hour};
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::Status;
+
     use super::*;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::Status;
+    use crate::test_util::{DISK, TestNode, anywhere, check, in_an_hour};
 
     fn batch(tasks: Vec<Task>) -> RegistrationBatch {
         RegistrationBatch { tasks, origin: None }
@@ -253,7 +255,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_task_has_its_answer_at_its_place() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let empty = rig.ask(&rig.client(), batch(vec![])).await.unwrap();
         assert_eq!(empty.responses, []);
         let late = Task { delay_ms: u64::MAX, ..Default::default() };
@@ -264,7 +266,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_batch_that_makes_no_sense_is_refused_as_a_whole() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let other = Task {
             origin: sent_by(0).origin.map(|origin| Origin { sender: "other".into(), ..origin }),
             ..in_an_hour()
@@ -281,12 +283,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_room_each_is_refused_and_without_a_disk_nobody_knows() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.let_disk_run_low();
         let answer = rig.ask(&rig.client(), batch(vec![sent_by(0); 2])).await.unwrap();
         assert_eq!(statuses(&answer), [Status::Overloaded; 2]);
         assert!(answer.responses[0].error_message.contains(DISK), "{answer:?}");
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         rig.hang_disk();
         let answer = rig.ask(&rig.client(), batch(vec![sent_by(0)])).await.unwrap();
         let detail = answer.responses[0].detail.as_ref().unwrap();
@@ -295,7 +297,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_led_elsewhere_does_not_hold_up_the_rest() {
-        let rig = Rig::start().await.with_another_node();
+        let rig = TestNode::start().await.with_another_node();
         let mixed = batch(vec![sent_by(2_048), anywhere()]);
         let answer = rig.ask(&rig.client(), mixed.clone()).await.unwrap();
         assert_eq!(statuses(&answer), [Status::NotLeader, Status::Ok], "one who follows redirects is told");

@@ -2,23 +2,24 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use super::tasks::{Wanted, not_found, room_for, since};
-use crate::blocking;
-use crate::propose::{Ask, Refused};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::shard::Reply;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::{DedupRow, TaskRow};
-use crate::task::{DedupHash, GroupId, TaskId};
-use crate::wire::proto::{TriggerTaskRequest, TriggerTaskResponse};
+use boomerang_base::blocking;
+use boomerang_dispatch::propose::{Ask, Refused};
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{DedupRow, TaskRow};
+use boomerang_shard::Reply;
+use boomerang_task::{DedupHash, GroupId, TaskId};
+use boomerang_wire::proto::{TriggerTaskRequest, TriggerTaskResponse};
+
+use super::{Wanted, not_found, room_for, since};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 /// Time for which the key of a trigger is remembered.
-pub(super) const TRIGGER_KEY_TTL_MS: u64 = 24 * 3_600_000;
+pub(crate) const TRIGGER_KEY_TTL_MS: u64 = 24 * 3_600_000;
 
 fn due(id: TaskId, scheduled_time_ms: u64, duplicate: bool) -> Result<TriggerTaskResponse, Problem> {
     Ok(TriggerTaskResponse { task_id: id.to_string(), scheduled_time_ms, duplicate, ..Default::default() })
@@ -73,10 +74,11 @@ impl Operation for TriggerTaskRequest {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, ELSEWHERE, HERE, Receivers, Rig, check, in_an_hour, nobodys};
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::{GetTaskRequest, Task};
+
     use super::*;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::{GetTaskRequest, Task};
+    use crate::test_util::{DISK, ELSEWHERE, HERE, Receivers, TestNode, check, in_an_hour, nobodys};
 
     fn trigger(task_id: impl Into<String>) -> TriggerTaskRequest {
         TriggerTaskRequest { task_id: task_id.into(), ..Default::default() }
@@ -84,7 +86,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_is_due_now_or_another_one_is() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register().await;
         let now = rig.ask(&rig.client(), trigger(&id)).await.unwrap();
         assert_eq!(now.task_id, id, "it is due once");
@@ -100,7 +102,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_key_triggers_each_task_once() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         for _ in 0..2 {
             let recurring = Task { repeat_interval_ms: 3_600_000, ..in_an_hour() };
             let id = rig.ask(&rig.client(), recurring).await.unwrap().task_id;
@@ -117,7 +119,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_is_out_or_others_is_left_alone() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register().await;
         check("a stranger", &rig.refusal(&rig.stranger(), trigger(&id)).await, Code::NotFound, "is not known");
         check("no id", &rig.refusal(&rig.client(), trigger("seven")).await, Code::InvalidRequest, "task_id");
@@ -129,7 +131,7 @@ mod tests {
         rig.let_disk_be();
         rig.hang_disk();
         check("hangs", &rig.refusal(&rig.client(), trigger(&id)).await, Code::MaybeDone, "may have been");
-        let rig = Rig::start().await.with_another_node();
+        let rig = TestNode::start().await.with_another_node();
         check("elsewhere", &rig.refusal(&rig.client(), trigger(nobodys(ELSEWHERE))).await, Code::NotLeader, "shard 1");
     }
 }

@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
+use boomerang_base::events::What;
+use boomerang_dispatch::propose::{Ask, Refused};
+use boomerang_shard::{Change, Reply};
+use boomerang_task::Invalid;
+use boomerang_wire::convert::{callback_from, dead_letter_from, headers_from, retry_from};
+use boomerang_wire::proto::{UpdateTaskRequest, UpdateTaskResponse};
 use bytes::Bytes;
 
-use super::operation::{Operation, Respond};
-use super::tasks::{ChangeEvent, Wanted, due, due_or_zero, not_found, room_for};
-use crate::events::What;
-use crate::propose::{Ask, Refused};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::quotas::Room;
-use crate::shard::{Change, Reply};
-use crate::task::Invalid;
-use crate::wire::convert::{callback_from, dead_letter_from, headers_from, retry_from};
-use crate::wire::proto::{UpdateTaskRequest, UpdateTaskResponse};
+use super::{ChangeEvent, Wanted, due, due_or_zero, not_found, room_for};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::quotas::Room;
 
 impl Operation for UpdateTaskRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -83,10 +83,11 @@ async fn edit(
 
 #[cfg(test)]
 mod tests {
-    use super::super::rig::{DISK, ELSEWHERE, HERE, HOUR_MS, Receivers, Rig, check, nobodys};
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto::{CallbackConfig, RetryPolicy};
+
     use super::*;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::{CallbackConfig, RetryPolicy};
+    use crate::test_util::{DISK, ELSEWHERE, HERE, HOUR_MS, Receivers, TestNode, check, nobodys};
 
     fn postpone(task_id: impl Into<String>) -> UpdateTaskRequest {
         UpdateTaskRequest { task_id: task_id.into(), delay_ms: Some(2 * HOUR_MS), ..Default::default() }
@@ -94,7 +95,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_is_changed_by_its_owner_and_its_version_grows() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register().await;
         let first = rig.ask(&rig.client(), postpone(&id)).await.unwrap();
         assert_eq!(first.version, 2);
@@ -107,7 +108,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_read_an_older_version_is_told_the_one_it_has() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register().await;
         rig.ask(&rig.client(), postpone(&id)).await.unwrap();
         let refusal = rig.refusal(&rig.client(), UpdateTaskRequest { expected_version: 1, ..postpone(&id) }).await;
@@ -117,14 +118,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn it_is_too_late_while_an_attempt_is_out() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register_and_send(Receivers::Hang).await;
         check("out", &rig.refusal(&rig.client(), postpone(&id)).await, Code::TooLate, "nothing was changed; try again");
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_makes_no_sense_is_refused_by_name() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register().await;
         let of = |change: UpdateTaskRequest| UpdateTaskRequest { task_id: id.clone(), ..change };
         let udp = CallbackConfig { protocol: 3, endpoint: "127.0.0.1:9".into(), ..Default::default() };
@@ -162,11 +163,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_room_it_is_refused_and_without_a_disk_nobody_knows() {
-        let rig = Rig::start().await;
+        let rig = TestNode::start().await;
         let id = rig.register().await;
         rig.let_disk_run_low();
         check("low", &rig.refusal(&rig.client(), postpone(&id)).await, Code::Overloaded, DISK);
-        let rig = Rig::start().await.with_another_node();
+        let rig = TestNode::start().await.with_another_node();
         let id = rig.register().await;
         rig.hang_disk();
         check("hangs", &rig.refusal(&rig.client(), postpone(&id)).await, Code::MaybeDone, "may have been");

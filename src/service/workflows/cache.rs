@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::shard::runs::Blueprint;
-use crate::task::NamespaceId;
-use crate::task::locks::Mutex;
+use boomerang_shard::workflows::Blueprint;
+use boomerang_task::NamespaceId;
+use boomerang_task::locks::Mutex;
 
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 
@@ -13,7 +13,7 @@ const BYTES_MAX: usize = 64 * 1024 * 1024;
 type Serial = (NamespaceId, u64);
 
 #[derive(Default)]
-pub(in crate::server) struct Blueprints {
+pub(crate) struct Blueprints {
     known: Mutex<HashMap<Serial, Arc<Blueprint>>>,
     /// Held while one is compiled: a burst of starts compiles once.
     compiling: tokio::sync::Mutex<()>,
@@ -36,7 +36,7 @@ impl Blueprints {
         if let Some(known) = self.get(serial) {
             return Ok(known);
         }
-        let blueprint = Arc::new(crate::blocking::in_place(compile)?);
+        let blueprint = Arc::new(boomerang_base::blocking::in_place(compile)?);
         let mut known = self.known.lock();
         if known.values().map(|known| known.bytes).sum::<usize>() + blueprint.bytes > BYTES_MAX {
             known.clear();

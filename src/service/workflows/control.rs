@@ -1,23 +1,24 @@
 //! What clients do to a run, on the leader of its shard. What depends only on the run's definition is checked here, the rest by the
 //! shard.
 
+use boomerang_base::blocking;
+use boomerang_schema::keys::workflows::{At, hash_of};
+use boomerang_schema::rows::workflows::Phase;
+use boomerang_shard::workflows::{RunRefusal, RunReply, RunRequest, Steer, Wait};
+use boomerang_task::workflow::{Json, NOTE_BYTES_MAX, StepNumber, StepState, Work, approval};
+use boomerang_task::{Right, TaskId};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::CancelWorkflowRunResponse;
 use bytes::Bytes;
 
-use super::show::whole;
+use super::read::whole;
 use super::state::{self, Run, propose, quotas_of};
-use crate::blocking;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::{ITEM_BYTES, page_bytes};
-use crate::server::work::{WAIT_SLICE, at_most};
-use crate::shard::runs::{RunRefusal, RunReply, RunRequest, Steer, Wait};
-use crate::store::run_keys::{At, hash_of};
-use crate::store::run_rows::Phase;
-use crate::task::workflow::{Json, NOTE_BYTES_MAX, StepNumber, StepState, Work, approval};
-use crate::task::{Right, TaskId};
-use crate::wire::problems::Code;
-use crate::wire::proto::{self, CancelWorkflowRunResponse};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::{WAIT_SLICE, at_most};
+use crate::problem::Problem;
+use crate::routing::pages::{ITEM_BYTES, page_bytes};
 
 async fn steer(run: &Run<'_>, session: &Session, steer: Steer) -> Result<(), Problem> {
     match propose(run.service, run.group, RunRequest::Steer(run.id, session.caller.client.clone(), steer)).await? {
@@ -32,7 +33,7 @@ fn unconfirmed(problem: Problem) -> Problem {
 }
 
 /// Answers only when all that it concerns has ended, which for a large run takes several log entries.
-pub(in crate::server) async fn cancel(
+pub(crate) async fn cancel(
     service: &Service,
     session: &Session,
     request: proto::CancelWorkflowRunRequest,
@@ -78,7 +79,7 @@ fn cancelled_steps(run: &Run<'_>, only: Option<At>) -> Result<CancelWorkflowRunR
     Ok(answer)
 }
 
-pub(in crate::server) async fn pause(
+pub(crate) async fn pause(
     service: &Service,
     session: &Session,
     request: proto::PauseWorkflowRunRequest,
@@ -89,7 +90,7 @@ pub(in crate::server) async fn pause(
     Ok(proto::PauseWorkflowRunResponse { run: Some(run), ..Default::default() })
 }
 
-pub(in crate::server) async fn retry(
+pub(crate) async fn retry(
     service: &Service,
     session: &Session,
     request: proto::RetryWorkflowRunRequest,
@@ -117,7 +118,7 @@ fn output(work: &Work, field: &str, text: String) -> Result<Bytes, Problem> {
     Ok(work.output(text.as_bytes())?.as_str().to_owned().into())
 }
 
-pub(in crate::server) async fn signal(
+pub(crate) async fn signal(
     service: &Service,
     session: &Session,
     request: proto::SignalWorkflowRunRequest,
@@ -131,7 +132,7 @@ pub(in crate::server) async fn signal(
     Ok(Default::default())
 }
 
-pub(in crate::server) async fn approve(
+pub(crate) async fn approve(
     service: &Service,
     session: &Session,
     request: proto::ApproveStepRequest,
@@ -170,7 +171,7 @@ fn parts_of_token(token: &str) -> Option<(TaskId, StepNumber)> {
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
-pub(in crate::server) async fn complete(
+pub(crate) async fn complete(
     service: &Service,
     session: &Session,
     request: proto::CompleteStepRequest,

@@ -3,29 +3,29 @@
 
 use std::sync::Arc;
 
+use boomerang_schema::codec::Stored;
+use boomerang_schema::keys::workflows::{RunKey, RunPrefix};
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::AuditRow;
+use boomerang_schema::rows::workflows::{CatalogRow, KeptVersion, Summary, VersionRow, WorkflowRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_shard::workflows::{Blueprint, RunRefusal, RunReply, RunRequest};
+use boomerang_task::workflow::{Document, Graph, Head};
+use boomerang_task::{Callback, GroupId, NamespaceId, Right, Secret, WorkflowName};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::workflows::nodes;
 use prost::Message;
 
 use super::parse::parse;
 use super::state::propose;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::access::sightings::done_by;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::{ITEM_BYTES, page_bytes};
-use crate::server::work::page_limit;
-use crate::shard::runs::{Blueprint, RunRefusal, RunReply, RunRequest};
-use crate::store::StoreError;
-use crate::store::codec::{self, Stored};
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::overlay::get_row;
-use crate::store::rows::AuditRow;
-use crate::store::run_keys::{RunKey, RunPrefix};
-use crate::store::run_rows::{CatalogRow, KeptVersion, Summary, VersionRow, WorkflowRow};
-use crate::task::workflow::{Document, Graph, Head};
-use crate::task::{Callback, GroupId, NamespaceId, Right, Secret, WorkflowName};
-use crate::wire::problems::Code;
-use crate::wire::proto;
-use crate::wire::workflows::nodes;
+use crate::Service;
+use crate::auth::audit_buffer::done_by;
+use crate::auth::sessions::Session;
+use crate::jobs::page_limit;
+use crate::problem::Problem;
+use crate::routing::pages::{ITEM_BYTES, page_bytes};
 
 fn read<T: Stored>(service: &Service, key: &RunKey) -> Result<Option<T>, StoreError> {
     get_row(&service.store, &Key::run(GroupId::CLUSTER, key))
@@ -121,7 +121,7 @@ fn audited(
     Ok(Box::new(AuditRow { namespace: Some(owner.namespace), ..done_by(&session.caller, action, name, note) }))
 }
 
-pub(in crate::server) async fn put(
+pub(crate) async fn put(
     service: &Arc<Service>,
     session: &Arc<Session>,
     request: proto::PutWorkflowRequest,
@@ -172,7 +172,7 @@ pub(in crate::server) async fn put(
     }
 }
 
-pub(in crate::server) async fn delete(
+pub(crate) async fn delete(
     service: &Service,
     session: &Session,
     request: proto::DeleteWorkflowRequest,
@@ -188,7 +188,7 @@ pub(in crate::server) async fn delete(
     }
 }
 
-pub(in crate::server) fn get(
+pub(crate) fn get(
     service: &Service,
     session: &Session,
     request: &proto::GetWorkflowRequest,
@@ -200,7 +200,7 @@ pub(in crate::server) fn get(
     Ok(proto::GetWorkflowResponse { workflow, definition: row.document, graph: nodes(&graph), ..Default::default() })
 }
 
-pub(in crate::server) fn list(
+pub(crate) fn list(
     service: &Service,
     session: &Session,
     request: &proto::ListWorkflowsRequest,

@@ -2,26 +2,27 @@
 
 use std::sync::Arc;
 
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::workflows::RunPrefix;
+use boomerang_schema::keys::{Key, workflows};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::workflows::RunRow;
+use boomerang_task::{GroupId, Right, TaskId};
+use boomerang_wire::proto::workflow_run::State;
+use boomerang_wire::proto::{ListWorkflowRunsRequest, ListWorkflowRunsResponse, WorkflowRun};
 use prost::Message;
 
-use super::operation::{Operation, PartRead, Respond};
-use super::tasks::since;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::in_the_background;
-use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_bytes, read_all};
-use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
-use crate::server::work::page_limit;
-use crate::server::workflows::show::shown;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::run_keys::{self, RunPrefix};
-use crate::store::run_rows::RunRow;
-use crate::task::{GroupId, Right, TaskId};
-use crate::wire::proto::workflow_run::State;
-use crate::wire::proto::{ListWorkflowRunsRequest, ListWorkflowRunsResponse, WorkflowRun};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::page_limit;
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::in_the_background;
+use crate::routing::pages;
+use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
+use crate::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
+use crate::tasks::since;
+use crate::workflows::read::shown;
 
 /// Of the cursors.
 const INDEX: char = 'r';
@@ -64,7 +65,7 @@ impl InParts for ListWorkflowRunsRequest {
                 place_behind(INDEX, token).ok_or_else(|| Problem::invalid("next_token: is not one of this list"))?
             }
         };
-        let list = RunPrefix::Listed(run_keys::list(session.caller.owner.namespace, &self.workflow));
+        let list = RunPrefix::Listed(workflows::list(session.caller.owner.namespace, &self.workflow));
         let lanes = groups.iter().map(|&group| Lane {
             group,
             prefix: Key::run_range(group, list).0,
@@ -77,7 +78,7 @@ impl InParts for ListWorkflowRunsRequest {
         for _ in 0..LOOKED_AT_MAX {
             let Some((group, place, _)) = scan.next()? else { return Ok(Part { more_behind: None, ..part }) };
             let id = TaskId::from_stored(place.last_chunk().copied().unwrap_or_default());
-            let row: Option<RunRow> = get_row(&service.store, &Key::run_part(group, run_keys::Part::Run, id, 0))?;
+            let row: Option<RunRow> = get_row(&service.store, &Key::run_part(group, workflows::Part::Run, id, 0))?;
             let row = row.filter(|row| {
                 row.progress.phase.is_visible() && session.caller.reach(Right::See).holds(row.spec.owner)
             });

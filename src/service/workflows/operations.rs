@@ -1,16 +1,16 @@
-//! The operations of workflows and their runs, by where they are carried out. What each does is in [`crate::server::workflows`].
+//! The operations of workflows and their runs, by where they are carried out. What each does is in [`crate::workflows`].
 
 use std::sync::Arc;
 
+use boomerang_schema::format::Format;
+use boomerang_wire::proto;
 use futures::FutureExt;
 
-use super::operation::{Attended, Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::routing::leader::in_the_background;
-use crate::server::workflows::{definitions, show, start, steer};
-use crate::store::format::Format;
-use crate::wire::proto;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::operation::{Attended, Operation, Respond};
+use crate::routing::leader::in_the_background;
+use crate::workflows::{control, definitions, read, start};
 
 /// Operations whose answer may fill a frame. The next request of the connection waits for it, so changes keep their order.
 macro_rules! in_turn {
@@ -35,12 +35,12 @@ in_turn! {
     PutWorkflowRequest => definitions::put;
     DeleteWorkflowRequest => definitions::delete;
     PlaceRunRequest => start::place;
-    CancelWorkflowRunRequest => steer::cancel;
-    PauseWorkflowRunRequest => steer::pause;
-    RetryWorkflowRunRequest => steer::retry;
-    SignalWorkflowRunRequest => steer::signal;
-    ApproveStepRequest => steer::approve;
-    CompleteStepRequest => steer::complete;
+    CancelWorkflowRunRequest => control::cancel;
+    PauseWorkflowRunRequest => control::pause;
+    RetryWorkflowRunRequest => control::retry;
+    SignalWorkflowRunRequest => control::signal;
+    ApproveStepRequest => control::approve;
+    CompleteStepRequest => control::complete;
 }
 
 /// Operations that take long to read, which the next request of the connection does not wait for.
@@ -67,8 +67,8 @@ macro_rules! by_readers {
 by_readers! {
     GetWorkflowRequest => definitions::get;
     ListWorkflowsRequest => definitions::list;
-    ListWorkflowStepsRequest => show::steps;
-    WorkflowHistoryRequest => show::history;
+    ListWorkflowStepsRequest => read::steps;
+    WorkflowHistoryRequest => read::history;
 }
 
 /// Operations that find their own way to the leaders. No node forwards them, so their caller holds no room among those that are.
@@ -90,7 +90,7 @@ from_any_node! {
 
 impl Operation for proto::GetWorkflowRunRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(show::get_here(service, &session, self).boxed().await);
+        respond(read::get_here(service, &session, self).boxed().await);
     }
 
     fn attended(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
@@ -98,7 +98,7 @@ impl Operation for proto::GetWorkflowRunRequest {
             return Err(self);
         }
         let (service, session) = (service.clone(), session.clone());
-        Ok(Box::pin(async move { show::get(&service, &session, self).await }))
+        Ok(Box::pin(async move { read::get(&service, &session, self).await }))
     }
 
     fn least_format(&self) -> Option<Format> {
@@ -107,6 +107,6 @@ impl Operation for proto::GetWorkflowRunRequest {
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
         // Its input, its output, and less than that of everything else.
-        frame_bytes_max.min(3 * crate::task::workflow::VALUE_BYTES_MAX)
+        frame_bytes_max.min(3 * boomerang_task::workflow::VALUE_BYTES_MAX)
     }
 }

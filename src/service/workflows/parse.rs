@@ -1,9 +1,8 @@
 //! From the text of a definition, JSON or YAML, to its document.
 
+use boomerang_task::Invalid;
+use boomerang_task::workflow::{DEPTH_MAX, DOCUMENT_BYTES_MAX, Document};
 use serde::de::IgnoredAny;
-
-use crate::task::Invalid;
-use crate::task::workflow::{DEPTH_MAX, DOCUMENT_BYTES_MAX, Document};
 
 /// Keys, values, lists and maps of a YAML text, with its aliases expanded.
 const NODES_MAX: usize = 250_000;
@@ -37,8 +36,9 @@ pub fn parse(text: &str) -> Result<Document, Invalid> {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::Secret;
+
     use super::*;
-    use crate::task::Secret;
 
     #[test]
     fn yaml_and_json_give_the_same_document() {

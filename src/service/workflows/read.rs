@@ -3,32 +3,32 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::workflows::{At, Part};
+use boomerang_schema::rows::workflows::{Phase, PlanRow, RunHistoryRow, RunRow, StepRow};
+use boomerang_task::workflow::{StepNumber, StepState};
+use boomerang_task::{Right, TaskId};
+use boomerang_wire::proto;
+use boomerang_wire::proto::workflow_run::State;
+use boomerang_wire::proto::{GetWorkflowRunRequest, GetWorkflowRunResponse, WorkflowRun, workflow_step};
 use futures::FutureExt;
 use prost::Message;
 use tokio::time::Instant;
 
 use super::state::{Run, run_id};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::api::tasks::since;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::{ITEM_BYTES, page_bytes};
-use crate::server::work::state::from_leader;
-use crate::server::work::{WAIT_SLICE, millis, page_limit, wait};
-use crate::shard;
-use crate::store::format::Format;
-use crate::store::run_keys::{At, Part};
-use crate::store::run_rows::{Phase, PlanRow, RunHistoryRow, RunRow, StepRow};
-use crate::task::workflow::{StepNumber, StepState};
-use crate::task::{Right, TaskId};
-use crate::wire::proto::workflow_run::State;
-use crate::wire::proto::{self, GetWorkflowRunRequest, GetWorkflowRunResponse, WorkflowRun, workflow_step};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::state::from_leader;
+use crate::jobs::{WAIT_SLICE, millis, page_limit, wait};
+use crate::problem::Problem;
+use crate::routing::pages::{ITEM_BYTES, page_bytes};
+use crate::tasks::since;
 
 /// Steps that are looked at for one page.
 const LOOKED_AT_MAX: usize = 25_000;
 
 /// A run without its input and output.
-pub(in crate::server) fn shown(id: TaskId, RunRow { spec, progress: run }: RunRow) -> WorkflowRun {
+pub(crate) fn shown(id: TaskId, RunRow { spec, progress: run }: RunRow) -> WorkflowRun {
     let state = match (run.phase, run.verdict) {
         (Phase::Ended, Some(StepState::Succeeded)) => State::Succeeded,
         (Phase::Ended, Some(StepState::Cancelled)) => State::Cancelled,
@@ -73,7 +73,7 @@ pub(super) fn whole(run: &Run<'_>) -> Result<WorkflowRun, Problem> {
 }
 
 /// Reads a run on the leader of its shard, after at most one slice of the wait for its end.
-pub(in crate::server) async fn get_here(
+pub(crate) async fn get_here(
     service: &Service,
     session: &Session,
     request: GetWorkflowRunRequest,
@@ -87,7 +87,7 @@ pub(in crate::server) async fn get_here(
 }
 
 /// Reads a run from any node, after the whole wait for its end.
-pub(in crate::server) async fn get(
+pub(crate) async fn get(
     service: &Arc<Service>,
     session: &Arc<Session>,
     mut request: GetWorkflowRunRequest,
@@ -159,7 +159,7 @@ fn shown_step(
     mut row: StepRow,
 ) -> Result<proto::WorkflowStep, Problem> {
     if let Some(task) = row.task.filter(|_| row.state == StepState::Running)
-        && let Some((_, cursor)) = shard::read_task(&run.service.store, run.group, task)?
+        && let Some((_, cursor)) = boomerang_shard::read_task(&run.service.store, run.group, task)?
     {
         row.attempts = cursor.attempt;
         row.reason =
@@ -187,7 +187,7 @@ fn shown_step(
     })
 }
 
-pub(in crate::server) fn steps(
+pub(crate) fn steps(
     service: &Service,
     session: &Session,
     request: &proto::ListWorkflowStepsRequest,
@@ -216,7 +216,7 @@ pub(in crate::server) fn steps(
     Ok(proto::ListWorkflowStepsResponse { steps: page.items, next_token, ..Default::default() })
 }
 
-pub(in crate::server) fn history(
+pub(crate) fn history(
     service: &Service,
     session: &Session,
     request: &proto::WorkflowHistoryRequest,

@@ -3,31 +3,32 @@
 
 use std::sync::Arc;
 
+use boomerang_base::{blocking, random};
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::workflows::hash_of;
+use boomerang_schema::rows::workflows::{Gate, KeptVersion, RunSpec};
+use boomerang_shard::workflows::{Blueprint, NewRun, RunRefusal, RunReply, RunRequest};
+use boomerang_task::workflow::{Document, Json, NESTING_MAX};
+use boomerang_task::{DedupHash, GroupId, Right, SLOTS, Slot, TaskId, WorkflowName};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::detail::UsedUp;
+use boomerang_wire::proto::place_run_request::Ask;
+use boomerang_wire::proto::publish_event_response::Started;
+use boomerang_wire::proto::{PlaceRunRequest, PlaceRunResponse, StartWorkflowRequest, StartWorkflowResponse};
 use futures::FutureExt;
 use rand::RngExt;
 
 use super::definitions::{blueprint, by_name, serial};
 use super::state::{propose, quotas_of};
-use crate::server::Service;
-use crate::server::access::auth::random_bytes;
-use crate::server::access::sessions::Session;
-use crate::server::api::tasks::since;
-use crate::server::problem::Problem;
-use crate::server::work::at_most;
-use crate::server::work::queues::caught_up;
-use crate::server::work::state::from_leader;
-use crate::shard::runs::{Blueprint, NewRun, RunRefusal, RunReply, RunRequest};
-use crate::store::format::Format;
-use crate::store::run_keys::hash_of;
-use crate::store::run_rows::{Gate, KeptVersion, RunSpec};
-use crate::task::workflow::{Document, Json, NESTING_MAX};
-use crate::task::{DedupHash, GroupId, Right, SLOTS, Slot, TaskId, WorkflowName};
-use crate::wire::problems::Code;
-use crate::wire::proto::detail::UsedUp;
-use crate::wire::proto::place_run_request::Ask;
-use crate::wire::proto::publish_event_response::Started;
-use crate::wire::proto::{self, PlaceRunRequest, PlaceRunResponse, StartWorkflowRequest, StartWorkflowResponse};
-use crate::{blocking, random};
+use crate::Service;
+use crate::auth::authenticator::random_bytes;
+use crate::auth::sessions::Session;
+use crate::jobs::at_most;
+use crate::jobs::queues::caught_up;
+use crate::jobs::state::from_leader;
+use crate::problem::Problem;
+use crate::tasks::since;
 
 const KEY_BYTES_MAX: usize = 256;
 /// The beginning of `started_by` for a run that an event starts. Clients cannot choose that field.
@@ -140,7 +141,7 @@ async fn find(
 }
 
 /// Starts a run from any node. The request says what is to run; where is found out here.
-pub(in crate::server) async fn start(
+pub(crate) async fn start(
     service: &Arc<Service>,
     session: &Arc<Session>,
     mut request: PlaceRunRequest,
@@ -169,7 +170,7 @@ pub(in crate::server) async fn start(
     run_behind(service, session, &request, answer).await?.ok_or_else(taken)
 }
 
-pub(in crate::server) async fn by_request(
+pub(crate) async fn by_request(
     service: &Arc<Service>,
     session: &Arc<Session>,
     request: StartWorkflowRequest,
@@ -179,7 +180,7 @@ pub(in crate::server) async fn by_request(
     start(service, session, PlaceRunRequest { name, version, input, dedup_key, started_by, ..Default::default() }).await
 }
 
-pub(in crate::server) async fn by_event(
+pub(crate) async fn by_event(
     service: &Arc<Service>,
     session: &Arc<Session>,
     request: proto::PublishEventRequest,
@@ -219,7 +220,7 @@ pub(in crate::server) async fn by_event(
 }
 
 /// Whether a start was refused for good, and there is no run. A full quota is not waited for: the parent run may be what fills it.
-pub(in crate::server) fn is_definite(problem: &Problem) -> bool {
+pub(crate) fn is_definite(problem: &Problem) -> bool {
     let is_too_fast = problem.detail.as_ref().is_some_and(|detail| detail.used_up() == UsedUp::RegistrationsPerSecond);
     !is_too_fast
         && matches!(
@@ -229,7 +230,7 @@ pub(in crate::server) fn is_definite(problem: &Problem) -> bool {
 }
 
 /// The part of a start that one leader does.
-pub(in crate::server) async fn place(
+pub(crate) async fn place(
     service: &Service,
     session: &Session,
     request: PlaceRunRequest,
@@ -314,7 +315,7 @@ async fn store(
 }
 
 /// Notes the job or run that a step's task has started. It is only for people to see, so a failure is passed over.
-pub(in crate::server) async fn link(service: &Service, task: TaskId, to: &str) {
+pub(crate) async fn link(service: &Service, task: TaskId, to: &str) {
     if let Ok(to) = to.parse() {
         let _ = propose(service, service.slots().group_of(task.slot()), RunRequest::Link { task, to }).await;
     }

@@ -2,25 +2,25 @@
 
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_dispatch::propose::Ask;
+use boomerang_schema::codec::Stored;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::workflows::{At, Part};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::workflows::{ITEMS_PER_PAGE, ItemsRow, PlanRow, RunQuotas, RunRow, StepRow, ValueRow};
+use boomerang_shard::workflows::{RunRefusal, RunReply, RunRequest};
+use boomerang_shard::{Reply, Request};
+use boomerang_task::workflow::{Step, StepNumber, Work};
+use boomerang_task::{GroupId, Invalid, Owner, Right, TaskId};
+use boomerang_wire::problems::Code;
 use tokio::time::{Instant, timeout_at};
 
-use crate::blocking;
-use crate::propose::Ask;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::api::tasks::since;
-use crate::server::problem::Problem;
-use crate::shard::runs::{RunRefusal, RunReply, RunRequest};
-use crate::shard::{Reply, Request};
-use crate::store::codec::Stored;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::run_keys::{At, Part};
-use crate::store::run_rows::{ITEMS_PER_PAGE, ItemsRow, PlanRow, RunQuotas, RunRow, StepRow, ValueRow};
-use crate::task::workflow::{Step, StepNumber, Work};
-use crate::task::{GroupId, Invalid, Owner, Right, TaskId};
-use crate::wire::problems::Code;
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::problem::Problem;
+use crate::tasks::since;
 
 const BUSY_RETRY: Duration = Duration::from_millis(100);
 

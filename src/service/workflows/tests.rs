@@ -1,17 +1,18 @@
 //! The operations of workflows on a node without sockets.
 
+use boomerang_schema::format::Format;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::workflow_run::State;
+use boomerang_wire::proto::{StartWorkflowRequest, WorkflowRun, WorkflowStep};
 use serde_json::{Value, json};
 
-use crate::server::api::rig::{Receivers, Rig, check, in_an_hour};
-use crate::store::format::Format;
-use crate::wire::problems::Code;
-use crate::wire::proto::workflow_run::State;
-use crate::wire::proto::{self, StartWorkflowRequest, WorkflowRun, WorkflowStep};
+use crate::test_util::{Receivers, TestNode, check, in_an_hour};
 
 const URL: &str = "http://receiver/";
 
-async fn rig() -> Rig {
-    let rig = Rig::start().await.with_all_shards().await;
+async fn rig() -> TestNode {
+    let rig = TestNode::start().await.with_all_shards().await;
     rig.set_receivers(Receivers::Accept);
     rig
 }
@@ -28,22 +29,22 @@ fn one_call() -> Value {
     json!({"steps": [{"id": "a", "callback": URL}]})
 }
 
-async fn put(rig: &Rig, name: &str, definition: Value) -> u64 {
+async fn put(rig: &TestNode, name: &str, definition: Value) -> u64 {
     rig.ask(&rig.client(), putting(name, &definition)).await.unwrap().workflow.unwrap().version
 }
 
-async fn run(rig: &Rig, definition: Value) -> String {
+async fn run(rig: &TestNode, definition: Value) -> String {
     put(rig, "w", definition).await;
     rig.ask(&rig.client(), starting("w")).await.unwrap().run_id
 }
 
-async fn ended(rig: &Rig, run_id: &str) -> WorkflowRun {
+async fn ended(rig: &TestNode, run_id: &str) -> WorkflowRun {
     let get = proto::GetWorkflowRunRequest { run_id: run_id.into(), wait_ms: 50_000 };
     rig.ask(&rig.client(), get).await.unwrap().run.unwrap()
 }
 
 /// All of them, read in pages of two.
-async fn steps(rig: &Rig, run_id: &str) -> Vec<WorkflowStep> {
+async fn steps(rig: &TestNode, run_id: &str) -> Vec<WorkflowStep> {
     let mut list = proto::ListWorkflowStepsRequest { run_id: run_id.into(), limit: 2, ..Default::default() };
     let mut steps = Vec::new();
     loop {
@@ -57,7 +58,7 @@ async fn steps(rig: &Rig, run_id: &str) -> Vec<WorkflowStep> {
 }
 
 /// Completes the only job of the queue `q`, and returns its payload.
-async fn work(rig: &Rig, result: &'static str) -> Value {
+async fn work(rig: &TestNode, result: &'static str) -> Value {
     let poll =
         proto::PollRequest { queues: vec!["q".into()], worker_id: "w".into(), slots: 1, wait_ms: 5_000, free: None };
     let proto::Lease { job, token, .. } = rig.ask(&rig.admin(), poll).await.unwrap().leases.remove(0);
@@ -213,7 +214,7 @@ async fn tasks_and_events_start_runs_and_nesting_has_an_end() {
 
 #[tokio::test(start_paused = true)]
 async fn there_are_no_workflows_before_the_upgrade() {
-    let rig = Rig::start_in(Format::QUEUES).await;
+    let rig = TestNode::start_in(Format::QUEUES).await;
     check("put", &rig.refusal(&rig.client(), putting("w", &one_call())).await, Code::Conflict, "upgrade");
     check("start", &rig.refusal(&rig.client(), starting("w")).await, Code::Conflict, "upgrade");
     check("a task", &rig.refusal(&rig.client(), task_for("w")).await, Code::Conflict, "upgrade");

@@ -1,16 +1,16 @@
 //! The rows that follow from the state of a job. Every change of state is [`Shard::unfile`] of the job as it was and then
 //! [`Shard::file`] of the job as it is, so no index, counter or lock can outlive the state that it belongs to.
 
+use boomerang_schema::StoreError;
+use boomerang_schema::codec::Stored;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::{Hash, Place, WorkKey};
+use boomerang_schema::rows::jobs::{EndedRow, Flow, HolderRow, JobRow, KeyKind, LaneRow, PartitionRow, WorkRow};
+use boomerang_task::{InstantMs, JobState, Partition, Resources, TaskId};
 use bytes::Bytes;
 
 use super::{PartitionNews, WorkEffect};
-use crate::shard::{Effect, Shard};
-use crate::store::StoreError;
-use crate::store::codec::Stored;
-use crate::store::keys::Key;
-use crate::store::work_keys::{Hash, Place, WorkKey};
-use crate::store::work_rows::{EndedRow, Flow, HolderRow, JobRow, KeyKind, LaneRow, PartitionRow, WorkRow};
-use crate::task::{InstantMs, JobState, Partition, Resources, TaskId};
+use crate::{Effect, Shard};
 
 /// A task that has handed a job over finds it for so long after its end, whatever the queue's retention says.
 const HANDED_OVER_KEPT_MS: u64 = 24 * 3_600_000;
@@ -83,7 +83,7 @@ impl Shard<'_, '_> {
         Ok(self.partitions.get_mut(&of).expect("it was just put there"))
     }
 
-    pub(in crate::shard) fn store_partitions(&mut self) {
+    pub(crate) fn store_partitions(&mut self) {
         for (of, row) in std::mem::take(&mut self.partitions) {
             self.write(&WorkKey::Partition(of), &row);
         }

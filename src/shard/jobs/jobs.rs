@@ -2,16 +2,18 @@
 
 use std::iter::repeat;
 
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::jobs::{Hash, WorkKey};
+use boomerang_schema::rows::jobs::{
+    EndedRow, Flow, HolderRow, JobRow, JobSpec, KeyKind, LaneRow, PartitionRow, WorkRow,
+};
+use boomerang_task::{InstantMs, JobState, Partition, Reach, TaskId};
 use bytes::Bytes;
 
 use super::indexes::needs_counter;
 use super::{NewJob, Retention, Submit, Submitted, WorkRefusal, WorkReply, WorkRequest};
-use crate::sabotage::Fault;
-use crate::shard::Shard;
-use crate::store::StoreError;
-use crate::store::work_keys::{Hash, WorkKey};
-use crate::store::work_rows::{EndedRow, Flow, HolderRow, JobRow, JobSpec, KeyKind, LaneRow, PartitionRow, WorkRow};
-use crate::task::{InstantMs, JobState, Partition, Reach, TaskId};
+use crate::Shard;
 
 /// Lanes of one partition. Its leader keeps the head of each in memory, about a kilobyte.
 const LANES_MAX: u32 = 100_000;
@@ -20,7 +22,7 @@ const NEEDS_MAX: u64 = 1_000;
 const TRIMMED_AT_ONCE: usize = 256;
 
 impl Shard<'_, '_> {
-    pub(in crate::shard) fn work(&mut self, request: WorkRequest) -> Result<WorkReply, StoreError> {
+    pub(crate) fn work(&mut self, request: WorkRequest) -> Result<WorkReply, StoreError> {
         match request {
             WorkRequest::Submit(submit) => self.submit(submit, &[]),
             WorkRequest::SubmitUntil(submit, until_ms) => self.submit(submit, &until_ms),

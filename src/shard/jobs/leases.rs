@@ -4,17 +4,17 @@
 //! 2. The end of a lease goes down only with the shard's time, when that is repaired, and nobody is told a later one than is stored.
 //! 3. The token is the fence of the claiming entry: (base + term, index).
 
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::rows::jobs::{JobRow, KeyKind, Report, RunRow, RunState};
+use boomerang_task::{Fence, InstantMs, JobState, TaskId};
 use bytes::Bytes;
 
 use super::indexes::deadline;
 use super::{ClaimJobs, Finish, Lease, WorkEffect, WorkRefusal, WorkReply};
-use crate::sabotage::Fault;
-use crate::shard::Shard;
-use crate::shard::settle::spread;
-use crate::store::StoreError;
-use crate::store::work_keys::WorkKey;
-use crate::store::work_rows::{JobRow, KeyKind, Report, RunRow, RunState};
-use crate::task::{Fence, InstantMs, JobState, TaskId};
+use crate::Shard;
+use crate::settle::spread;
 
 /// About what a run takes besides its error and its output.
 const RUN_BYTES: u64 = 128;

@@ -20,20 +20,19 @@
 mod indexes;
 mod jobs;
 mod leases;
-pub(crate) mod pointers;
+pub mod pointers;
 mod registry;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-
-use crate::store::work_keys::{Hash, Place};
-use crate::store::work_rows::{Drain, EndedRow, JobRow, JobSpec, OutputRow, Report, WorkerLoad, WorkerProfile};
-use crate::task::{
+use boomerang_schema::keys::jobs::{Hash, Place};
+use boomerang_schema::rows::jobs::{Drain, EndedRow, JobRow, JobSpec, OutputRow, Report, WorkerLoad, WorkerProfile};
+use boomerang_task::{
     ClientId, Fence, InstantMs, JobState, NamespaceId, Owner, Partition, QueueName, QueueSettings, Reach, Slot, TaskId,
     WorkerId,
 };
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 /// What a job that a request only names counts for in a log entry, so that no entry changes more than about a thousand.
 const NAMED_JOB_BYTES: usize = 1024;
@@ -60,7 +59,7 @@ pub enum WorkRequest {
     /// The shard's time was set back, and the job may have instants from before that.
     SetBack(TaskId),
     /// Asks the home of deduplication keys, by its number, where their jobs are or may go; each key comes with the partition that its
-    /// job belongs in. Since [`Format::POINTERS`](crate::store::format::Format::POINTERS), as all that follow.
+    /// job belongs in. Since [`Format::POINTERS`](boomerang_schema::format::Format::POINTERS), as all that follow.
     Point(NamespaceId, QueueName, u8, Vec<(Hash, u8)>),
     /// With [`KeyAt::until_ms`] for each job.
     SubmitUntil(Submit, Vec<InstantMs>),

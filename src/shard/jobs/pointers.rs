@@ -12,13 +12,14 @@
 //! submission that is long on its way nor two clocks that differ can leave a job without its pointer, unless a shard's time
 //! is set back while that submission is under way.
 
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::jobs::{Hash, WorkKey};
+use boomerang_schema::rows::jobs::{PointerCheckRow, PointerRow};
+use boomerang_task::{InstantMs, NamespaceId, Partition, QueueName};
+
 use super::{KeyAt, KeyFound, WorkRefusal, WorkReply};
-use crate::sabotage::Fault;
-use crate::shard::Shard;
-use crate::store::StoreError;
-use crate::store::work_keys::{Hash, WorkKey};
-use crate::store::work_rows::{PointerCheckRow, PointerRow};
-use crate::task::{InstantMs, NamespaceId, Partition, QueueName};
+use crate::Shard;
 
 /// Time that a job has to follow its pointer. If it never does, its key cannot be used with other keys for that long.
 pub const OPEN_MS: u64 = 10_000;
@@ -119,20 +120,19 @@ impl Shard<'_, '_> {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use boomerang_schema::codec::decode;
+    use boomerang_schema::format::Format;
+    use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
+    use boomerang_task::JobState;
     use boomerang_testkit::seed::rounds;
     use bytes::Bytes;
     use rand::RngExt;
     use rand::rngs::StdRng;
     use rand::seq::IteratorRandom;
 
-    use super::super::tests::{OWNER, World};
-    use super::super::{NewJob, Submit, WorkRequest};
     use super::*;
-    use crate::sabotage;
-    use crate::store::codec::decode;
-    use crate::store::format::Format;
-    use crate::store::work_rows::{JobSpec, KeyKind};
-    use crate::task::JobState;
+    use crate::jobs::tests::{OWNER, World};
+    use crate::jobs::{NewJob, Submit, WorkRequest};
 
     const KEYS: [&str; 3] = ["a", "b", "c"];
     /// The home of all of them.
@@ -222,9 +222,9 @@ pub(crate) mod tests {
 
     #[test]
     fn a_job_that_is_stored_after_its_time_is_found() {
-        sabotage::on_this_thread(&[Fault::StoreLate]);
+        boomerang_faults::on_this_thread(&[Fault::StoreLate]);
         let is_found = rounds(30).any(|seed| play(1_000, &mut seed.rng()).is_err());
-        sabotage::on_this_thread(&[]);
+        boomerang_faults::on_this_thread(&[]);
         assert!(is_found);
     }
 }

@@ -1,11 +1,12 @@
 //! The queues and the workers of each namespace, in group 0, which every node follows.
 
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::rows::jobs::{CensusRow, QueueRow, WorkerRow};
+use boomerang_task::{NamespaceId, Owner, QueueName, QueueSettings, WorkerId};
+
 use super::{WorkEffect, WorkRefusal, WorkReply, WorkerStep};
-use crate::shard::Shard;
-use crate::store::StoreError;
-use crate::store::work_keys::WorkKey;
-use crate::store::work_rows::{CensusRow, QueueRow, WorkerRow};
-use crate::task::{NamespaceId, Owner, QueueName, QueueSettings, WorkerId};
+use crate::Shard;
 
 /// Of one namespace, as the next one.
 const QUEUES_MAX: u32 = 1_000;

@@ -2,22 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use boomerang_faults::Fault;
+use boomerang_schema::codec::decode;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::keys::{Parsed, parse_state};
+use boomerang_schema::overlay::{MemoryRows, Overlay};
+use boomerang_schema::rows::jobs::{KeyKind, LaneRow, PartitionRow};
+use boomerang_schema::rows::{Applied, ShardMetaRow};
+use boomerang_task::{ClientNumber, GroupId, Headers, Resources, Retry, Tags};
 use boomerang_testkit::seed::rounds;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use super::*;
-use crate::sabotage::{self, Fault};
-use crate::shard::{self, Batch, Reply, Request};
-use crate::store::codec::decode;
-use crate::store::format::Format;
-use crate::store::keys::{Parsed, parse_state};
-use crate::store::overlay::{MemoryRows, Overlay};
-use crate::store::rows::{Applied, ShardMetaRow};
-use crate::store::work_keys::WorkKey;
-use crate::store::work_rows::{KeyKind, LaneRow, PartitionRow};
-use crate::task::{ClientNumber, GroupId, Headers, Resources, Retry, Tags};
+use crate::{Batch, Reply, Request};
 
 pub(super) const OWNER: Owner = Owner { client: ClientNumber(2), namespace: NamespaceId(3) };
 const PER_KEY: u32 = 2;
@@ -32,7 +32,7 @@ pub(crate) fn replayed(log: &[Bytes]) -> MemoryRows {
     let mut overlay = Overlay::new(&rows);
     for (index, entry) in (0..).zip(log) {
         let batch = Batch { entry: Applied { term: 1, index }, ..Batch::decode(entry).unwrap() };
-        shard::apply(GroupId(1), &mut overlay, &mut meta, batch).unwrap();
+        crate::apply(GroupId(1), &mut overlay, &mut meta, batch).unwrap();
     }
     rows.store(overlay.into_writes());
     rows
@@ -138,7 +138,7 @@ impl World {
         };
         self.log.push(batch.encode(0));
         let mut overlay = Overlay::new(&self.rows);
-        let reply = shard::apply(GroupId(1), &mut overlay, &mut self.meta, batch).unwrap().replies.remove(0);
+        let reply = crate::apply(GroupId(1), &mut overlay, &mut self.meta, batch).unwrap().replies.remove(0);
         self.rows.store(overlay.into_writes());
         let Reply::Work(reply) = reply else { panic!("{reply:?}") };
         reply
@@ -281,9 +281,9 @@ fn leases_hold_a_replay_gives_the_same_and_nothing_is_left_behind() {
 #[test]
 fn a_broken_rule_of_leases_is_found() {
     for fault in [Fault::PromiseUnstored, Fault::IgnoreTokens] {
-        sabotage::on_this_thread(&[fault]);
+        boomerang_faults::on_this_thread(&[fault]);
         let is_found = rounds(30).any(|seed| World::after(300, &mut seed.rng()).is_err());
-        sabotage::on_this_thread(&[]);
+        boomerang_faults::on_this_thread(&[]);
         assert!(is_found, "{fault}");
     }
 }

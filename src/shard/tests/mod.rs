@@ -7,23 +7,25 @@ mod script;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use boomerang_testkit::seed;
-use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
-
-use super::*;
-use crate::sabotage::{self, Fault};
-use crate::store::codec;
-use crate::store::format::Format;
-use crate::store::keys::{Parsed, parse_state};
-use crate::store::overlay::{MemoryRows, get_row};
-use crate::store::rows::{
+use boomerang_faults::Fault;
+use boomerang_schema::codec;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::{Parsed, parse_state};
+use boomerang_schema::overlay::{MemoryRows, get_row};
+use boomerang_schema::rows::{
     AuditRow, ClientRow, CopyState, DeadLetterRow, DedupRow, HistoryUseRow, LabelUseRow, NEVER, PayloadId, PayloadRow,
     PayloadUsesRow, Schedule, ScheduleRow, SenderRow, StandInsRow, UsageRow,
 };
-use crate::task::{
+use boomerang_task::{
     Backoff, Callback, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Failure, FailureClass, Grants, Headers,
     Missed, NamespaceId, Outcome, Owner, Policy, Protocol, Recurrence, Retry, Role as RoleOfClient, SLOTS, Slot, Tags,
 };
+use boomerang_testkit::seed;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+
+use super::*;
 
 const GROUP: GroupId = GroupId(1);
 
@@ -328,10 +330,10 @@ macro_rules! scripts {
 #[test]
 #[cfg(debug_assertions)]
 fn a_shard_that_takes_stale_plans_is_found_out() {
-    sabotage::on_this_thread(&[Fault::AcceptStalePlan]);
-    let head: Vec<_> = include_str!("scripts/a_timetable_goes_by_plans_that_fit.txt").lines().take(7).collect();
+    boomerang_faults::on_this_thread(&[Fault::AcceptStalePlan]);
+    let head: Vec<_> = include_str!("../scripts/a_timetable_goes_by_plans_that_fit.txt").lines().take(7).collect();
     assert!(script::differs(&head.join("\n")), "the script does not notice a stale plan");
-    sabotage::on_this_thread(&[]);
+    boomerang_faults::on_this_thread(&[]);
 }
 
 scripts! {
@@ -365,10 +367,10 @@ scripts! {
 fn what_a_schedule_has_replaced_does_not_come_again() {
     let tasks_after = |fault: &[Fault]| {
         let mut world = script::world_after(three_tries(), 1_000, "register a due=5000 every=1000 schedule=n.1");
-        sabotage::on_this_thread(fault);
+        boomerang_faults::on_this_thread(fault);
         let other = script::request("register b due=5000 every=1000 schedule=n.2 goes-on");
         world.apply(vec![script::batch(three_tries(), 1_001, other)]);
-        sabotage::on_this_thread(&[]);
+        boomerang_faults::on_this_thread(&[]);
         world.meta.pending
     };
     assert_eq!(tasks_after(&[]), 1, "a schedule is there once");
@@ -403,14 +405,14 @@ fn what_may_have_left_is_known_after_the_time_was_set_back() {
         // Two of them are paused while they are out.
         ask(&mut world, 3_600_000, "pause c out=0.1");
         ask(&mut world, 3_600_000, "pause e out=0.1");
-        sabotage::on_this_thread(fault);
+        boomerang_faults::on_this_thread(fault);
         let set_back = |names: &[&str], to| {
             Request::SetBack(SetBack { may_be_out: names.iter().map(|name| id_of(name)).collect(), to })
         };
         let to = Some(ClockOfShard { now_ms: 2_000, armed_ms: 3_000 });
         let steps = vec![set_back(&["a", "b"], None), set_back(&["c", "e"], None), set_back(&[], to)];
         let applied = world.apply(vec![Batch { now_ms: 3_600_000, requests: steps, ..Batch::default() }]).remove(0);
-        sabotage::on_this_thread(&[]);
+        boomerang_faults::on_this_thread(&[]);
         assert_eq!(applied.effects, [Effect::SetBack]);
         assert_eq!((world.meta.now_ms, world.meta.armed_ms), (2_000, 3_000));
         ask(&mut world, 2_001, "register d due=5000");
@@ -530,9 +532,9 @@ fn a_timeline_begins_where_its_first_row_is_or_before() {
     assert_eq!(begins_at(&earlier), 300, "scheduled between the look and its entry");
     assert_eq!(begins_at(&[("a", Some(500)), look, look]), 0, "there was another look since");
     assert_eq!(begins_at(&[look, ("a", Some(500)), look, ("b", Some(100))]), 100, "whatever is scheduled counts");
-    sabotage::on_this_thread(&[Fault::ForgetEarlier]);
+    boomerang_faults::on_this_thread(&[Fault::ForgetEarlier]);
     assert_eq!(begins_at(&earlier), 500, "the switch is what leaves it out");
-    sabotage::on_this_thread(&[]);
+    boomerang_faults::on_this_thread(&[]);
 }
 
 /// Of shards that are told to write in the newest format, one of which owns nothing.
@@ -689,10 +691,10 @@ fn a_shard_goes_on_where_the_one_before_it_stood() {
     let owned: OwnedRow = new.get(&Key::owned(GROUP)).unwrap();
     assert_eq!(owned, OwnedRow { slots, turn: 1, coming: 0, fence_base: 12 });
     assert_eq!((new.meta.now_ms, new.meta.armed_ms), (900, 1_500), "whichever is further");
-    sabotage::on_this_thread(&[Fault::ForgetFloors]);
+    boomerang_faults::on_this_thread(&[Fault::ForgetFloors]);
     let [_, mut new] = empty_worlds();
     new.step(MoveStep::Take { slots: SlotSet::default(), since });
-    sabotage::on_this_thread(&[]);
+    boomerang_faults::on_this_thread(&[]);
     assert_eq!(new.meta.now_ms, 0, "the switch is what keeps them out");
 }
 
@@ -901,7 +903,7 @@ fn clients_and_their_keys() {
 #[test]
 fn no_more_than_so_many_overlap() {
     let mut world = script::world_after(three_tries(), 1000, "register a due=2000 every=1 overlap");
-    let limit = super::recur::STAND_INS_MAX as u64;
+    let limit = crate::recur::STAND_INS_MAX as u64;
     for occurrence in 0..=limit {
         let stand_in = TaskId::new(9, id_of("a").slot(), occurrence);
         let requests = vec![Request::Detach(Detach { id: id_of("a"), occurrence, stand_in })];

@@ -33,14 +33,15 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use boomerang_schema::rows::Ended;
+use boomerang_schema::rows::schedules::{Anchored, Next, Reason, ReviewRow, Timed};
+use boomerang_task::timetable::Timetable;
+
 use super::*;
-use crate::store::rows::Ended;
-use crate::store::timetable_rows::{Anchored, Next, Reason, ReviewRow, Timed};
-use crate::task::timetable::Timetable;
 
 /// Re-records instead of comparing, if it is `1`.
 const UPDATE: &str = "UPDATE_SCRIPTS";
-const FOLDER: &str = "src/shard/scripts";
+const FOLDER: &str = "scripts";
 const ARROW: &str = "->";
 
 /// Runs the script of this name, which is the name of its test, too.

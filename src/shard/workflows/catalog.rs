@@ -1,14 +1,15 @@
 //! The definitions of workflows, in group 0. Touches: workflow, version, catalog, audit, access meta.
 
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::workflows::RunKey;
+use boomerang_schema::rows::AuditRow;
+use boomerang_schema::rows::workflows::{CatalogRow, KeptVersion, VersionRow, WorkflowRow};
+use boomerang_task::{NamespaceId, Owner, Reach, WorkflowName};
+
 use super::{RunRefusal, RunReply};
-use crate::shard::work::WorkEffect;
-use crate::shard::{Effect, Shard};
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::rows::AuditRow;
-use crate::store::run_keys::RunKey;
-use crate::store::run_rows::{CatalogRow, KeptVersion, VersionRow, WorkflowRow};
-use crate::task::{NamespaceId, Owner, Reach, WorkflowName};
+use crate::jobs::WorkEffect;
+use crate::{Effect, Shard};
 
 /// Per namespace, as is the next.
 const WORKFLOWS_MAX: u64 = 1_000;

@@ -1,15 +1,15 @@
 //! The way in for all requests about workflows, and what clients do to a run: cancel, pause, retry, and end a step that waits.
 
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::workflows::{At, Part};
+use boomerang_schema::rows::workflows::{Phase, Progress, Rewind, RunQuotas};
+use boomerang_task::workflow::{StepNumber, StepState};
+use boomerang_task::{ClientId, Reach, TaskId};
 use bytes::Bytes;
 
 use super::driver::{Driver, failure};
 use super::{RunRefusal, RunReply, RunRequest, Steer, Wait};
-use crate::shard::{Reply, Shard};
-use crate::store::StoreError;
-use crate::store::run_keys::{At, Part};
-use crate::store::run_rows::{Phase, Progress, Rewind, RunQuotas};
-use crate::task::workflow::{StepNumber, StepState};
-use crate::task::{ClientId, Reach, TaskId};
+use crate::{Reply, Shard};
 
 const RETRIES_MAX: u32 = 100;
 const STEP_HAS_ENDED: RunRefusal = RunRefusal::TooLate("the step has ended");
@@ -18,7 +18,7 @@ const STEP_HAS_ENDED: RunRefusal = RunRefusal::TooLate("the step has ended");
 type Steered = Result<Option<RunRefusal>, StoreError>;
 
 impl Shard<'_, '_> {
-    pub(in crate::shard) fn run_request(&mut self, request: RunRequest) -> Result<RunReply, StoreError> {
+    pub(crate) fn run_request(&mut self, request: RunRequest) -> Result<RunReply, StoreError> {
         match request {
             RunRequest::Put { owner, reach, name, version, entry } => {
                 self.put_workflow(owner, reach, name, &version, *entry)
@@ -57,7 +57,7 @@ impl Shard<'_, '_> {
     }
 
     /// Cancels a run by its own task, as the removal of its client does: not even `finally` runs. `None`: it is no live run.
-    pub(in crate::shard) fn abort_run(&mut self, id: TaskId, reach: Reach) -> Result<Option<Reply>, StoreError> {
+    pub(crate) fn abort_run(&mut self, id: TaskId, reach: Reach) -> Result<Option<Reply>, StoreError> {
         let found =
             Driver::open(self, id)?.filter(|driver| driver.run.phase.is_live() && reach.holds(driver.spec.owner));
         let Some(mut driver) = found else { return Ok(None) };

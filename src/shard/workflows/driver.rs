@@ -6,20 +6,20 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::codec::Stored;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::workflows::{At, Part, RunKey};
+use boomerang_schema::rows::workflows::{
+    AgendaRow, Happening, Phase, PlanRow, Progress, RunHistoryRow, RunRow, RunSpec, StepRow, ValueRow,
+};
+use boomerang_task::workflow::{Ended, Json, Scope, StepNumber, StepState};
+use boomerang_task::{ClientId, InstantMs, Invalid, TaskId};
 use bytes::Bytes;
 
 use super::RunNews;
-use crate::sabotage::Fault;
-use crate::shard::{Effect, Shard};
-use crate::store::StoreError;
-use crate::store::codec::Stored;
-use crate::store::keys::Key;
-use crate::store::run_keys::{At, Part, RunKey};
-use crate::store::run_rows::{
-    AgendaRow, Happening, Phase, PlanRow, Progress, RunHistoryRow, RunRow, RunSpec, StepRow, ValueRow,
-};
-use crate::task::workflow::{Ended, Json, Scope, StepNumber, StepState};
-use crate::task::{ClientId, InstantMs, Invalid, TaskId};
+use crate::{Effect, Shard};
 
 const UNIT_BYTES: usize = 4 * 1024;
 const COMMAND_UNITS: usize = 256;

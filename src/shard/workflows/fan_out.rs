@@ -1,11 +1,12 @@
 //! The children of a step: made as a closed set, begun up to a limit, and gathered. Touches: step, items, output.
 
-use super::course::verdict_of;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::workflows::{At, Part};
+use boomerang_schema::rows::workflows::{FanOut, ITEMS_PER_PAGE, ItemsRow, StepRow, ValueRow};
+use boomerang_task::workflow::{Child, Fan, Json, Scope, Step, StepNumber, StepState, VALUE_BYTES_MAX};
+
 use super::driver::{Driver, Halt, failure};
-use crate::store::StoreError;
-use crate::store::run_keys::{At, Part};
-use crate::store::run_rows::{FanOut, ITEMS_PER_PAGE, ItemsRow, StepRow, ValueRow};
-use crate::task::workflow::{Child, Fan, Json, Scope, Step, StepNumber, StepState, VALUE_BYTES_MAX};
+use super::lifecycle::verdict_of;
 
 /// Steps and children of one run together.
 const RUN_STEPS_MAX: usize = 100_000;

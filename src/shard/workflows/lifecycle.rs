@@ -1,14 +1,15 @@
 //! A run from its start to its end: what is done next, when it stops, and what its verdict is.
 
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::workflows::Part;
+use boomerang_schema::rows::NEVER;
+use boomerang_schema::rows::workflows::{AgendaRow, HeadRow, Phase, ValueRow};
+use boomerang_task::InstantMs;
+use boomerang_task::workflow::{OnFailure, StepState, Tally};
+
 use super::KEPT_MS;
 use super::driver::{Driver, Halt, failure};
-use crate::sabotage::Fault;
-use crate::store::StoreError;
-use crate::store::rows::NEVER;
-use crate::store::run_keys::Part;
-use crate::store::run_rows::{AgendaRow, HeadRow, Phase, ValueRow};
-use crate::task::InstantMs;
-use crate::task::workflow::{OnFailure, StepState, Tally};
 
 /// Time between two looks of a run whose steps wait for room in a quota.
 const HELD_LOOK_MS: u64 = 5_000;

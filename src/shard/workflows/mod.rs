@@ -1,4 +1,4 @@
-//! Workflows and their runs. Touches: the rows of [`crate::store::run_keys`], and those of the tasks that runs make.
+//! Workflows and their runs. Touches: the rows of [`boomerang_schema::keys::workflows`], and those of the tasks that runs make.
 //!
 //! A command changes a row or two, and puts the steps that it concerns on the run's agenda. The [`driver`] then visits steps until
 //! the agenda is empty or the command's budget is spent; for the rest, the run's own task comes due. A visit does whatever the
@@ -10,27 +10,26 @@
 //! - [`rewind`]: setting steps back for a retry, and removing an expired run; [`quota`]: how much a run may hold
 
 mod catalog;
-mod course;
+mod control;
 mod driver;
-mod fan;
+mod fan_out;
+mod lifecycle;
 mod quota;
 mod rewind;
 mod start;
-mod steer;
+mod step;
 mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
-mod visit;
 
+use boomerang_schema::codec::write_fields;
+use boomerang_schema::keys::workflows::At;
+use boomerang_schema::rows::AuditRow;
+use boomerang_schema::rows::workflows::{HeadRow, PlanRow, RunQuotas, RunSpec, VersionRow};
+use boomerang_task::workflow::{Graph, StepNumber, StepState};
+use boomerang_task::{ClientId, DedupHash, NamespaceId, Owner, Reach, Slot, TaskId, WorkflowName};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-
-use crate::store::codec::write_fields;
-use crate::store::rows::AuditRow;
-use crate::store::run_keys::At;
-use crate::store::run_rows::{HeadRow, PlanRow, RunQuotas, RunSpec, VersionRow};
-use crate::task::workflow::{Graph, StepNumber, StepState};
-use crate::task::{ClientId, DedupHash, NamespaceId, Owner, Reach, Slot, TaskId, WorkflowName};
 
 /// Time for which an ended run can be read and retried.
 pub const KEPT_MS: u64 = 7 * 24 * 3_600_000;

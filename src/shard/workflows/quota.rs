@@ -3,11 +3,12 @@
 //! A shard cannot ask the keeper of quotas while it applies, so it compares the whole quota with what it holds itself. That never
 //! holds a run back too early, and bounds the excess by the number of shards, however large the runs are.
 
+use boomerang_schema::StoreError;
+use boomerang_schema::rows::workflows::{Phase, RunQuotas};
+use boomerang_task::workflow::StepNumber;
+use boomerang_task::{Owner, Quota};
+
 use super::driver::{Driver, Halt};
-use crate::store::StoreError;
-use crate::store::run_rows::{Phase, RunQuotas};
-use crate::task::workflow::StepNumber;
-use crate::task::{Owner, Quota};
 
 /// Steps that a run may have under way without room. Otherwise runs that fill a quota would wait for each other for ever.
 const BUSY_ANYWAY: u32 = 4;

@@ -1,10 +1,11 @@
 //! Taking back what an ended run has stored, a row or two at a time: part of it for a retry, all of it when the run has expired.
 
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::workflows::{At, Part};
+use boomerang_schema::rows::workflows::{FanOut, ITEMS_PER_PAGE, Phase, Rewind, StepRow};
+use boomerang_task::workflow::{StepNumber, StepState};
+
 use super::driver::Driver;
-use crate::store::StoreError;
-use crate::store::run_keys::{At, Part};
-use crate::store::run_rows::{FanOut, ITEMS_PER_PAGE, Phase, Rewind, StepRow};
-use crate::task::workflow::{StepNumber, StepState};
 
 impl Driver<'_, '_, '_> {
     /// One turn of a retry; `None` after the last. Steps are numbered so that each comes after its predecessors: one that finds

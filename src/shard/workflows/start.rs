@@ -3,16 +3,17 @@
 //! A run lies in the slot of its concurrency key, and its idempotency key is held there as long as the run is kept. Since the same
 //! idempotency key may come again with another concurrency key, its own slot notes first where the run belongs.
 
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::workflows::{Part, RunKey, list};
+use boomerang_schema::rows::workflows::{GateRow, Phase, PlanRow, Progress, RunHolderRow, RunRow, ValueRow};
+use boomerang_task::workflow::StepState;
+use boomerang_task::{DedupHash, Slot, TaskId};
+
 use super::driver::Driver;
 use super::{KEPT_MS, NewRun, RunRefusal, RunReply, weight};
-use crate::sabotage::Fault;
-use crate::shard::{Dedup, Shard};
-use crate::store::StoreError;
-use crate::store::keys::Key;
-use crate::store::run_keys::{Part, RunKey, list};
-use crate::store::run_rows::{GateRow, Phase, PlanRow, Progress, RunHolderRow, RunRow, ValueRow};
-use crate::task::workflow::StepState;
-use crate::task::{DedupHash, Slot, TaskId};
+use crate::{Dedup, Shard};
 
 /// Time after which a run is forgotten whose definition has not arrived in full.
 const LOAD_WITHIN_MS: u64 = 600_000;

@@ -2,12 +2,13 @@
 //!
 //! The row of the visited step is stored when the visit is over; nothing else writes it meanwhile.
 
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::workflows::{At, Part};
+use boomerang_schema::rows::workflows::{Phase, PlanRow, StepRow, ValueRow};
+use boomerang_task::workflow::{NOTE_BYTES_MAX, OnFailure, Step, StepState};
+
 use super::driver::{Driver, Halt, failure};
-use crate::sabotage::Fault;
-use crate::store::StoreError;
-use crate::store::run_keys::{At, Part};
-use crate::store::run_rows::{Phase, PlanRow, StepRow, ValueRow};
-use crate::task::workflow::{NOTE_BYTES_MAX, OnFailure, Step, StepState};
 
 impl Driver<'_, '_, '_> {
     pub fn visit(&mut self, at: At) -> Result<(), StoreError> {

@@ -1,19 +1,19 @@
 //! The tasks that a run makes, and what their ends mean for it. They leave neither history nor dead letters: the run has both
 //! the record and the retry. Touches: task, timeline, cursor, policy, payload, step, output.
 
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::workflows::{At, Part};
+use boomerang_schema::rows::workflows::{Duty, StepDuty, StepRow, ValueRow};
+use boomerang_schema::rows::{CursorRow, Payload, Role, TaskRow};
+use boomerang_task::workflow::{Begin, Scope, Step, StepState};
+use boomerang_task::{Callback, Headers, InstantMs, Outcome, Policy, Protocol, Retry, Tags, TaskId};
+use boomerang_wire::convert::JOB_CONTENT_TYPE;
+use boomerang_wire::workflows::job_payload;
 use bytes::Bytes;
 
 use super::driver::{Driver, Halt};
-use crate::shard::settle::spread;
-use crate::shard::{Reply, Shard, first_attempt};
-use crate::store::StoreError;
-use crate::store::rows::{CursorRow, Payload, Role, TaskRow};
-use crate::store::run_keys::{At, Part};
-use crate::store::run_rows::{Duty, StepDuty, StepRow, ValueRow};
-use crate::task::workflow::{Begin, Scope, Step, StepState};
-use crate::task::{Callback, Headers, InstantMs, Outcome, Policy, Protocol, Retry, Tags, TaskId};
-use crate::wire::convert::JOB_CONTENT_TYPE;
-use crate::wire::workflows::job_payload;
+use crate::settle::spread;
+use crate::{Reply, Shard, first_attempt};
 
 const JSON: &str = "application/json";
 
@@ -26,7 +26,7 @@ impl Shard<'_, '_> {
     }
 
     /// Ends the task of a step, unless another attempt follows. Returns whether it did.
-    pub(in crate::shard) fn settle_step(
+    pub(crate) fn settle_step(
         &mut self,
         id: TaskId,
         task: &TaskRow,
@@ -55,7 +55,7 @@ impl Shard<'_, '_> {
     }
 
     /// A task that is not delivered has come due: an alarm, or a run's own.
-    pub(in crate::shard) fn wake_run(&mut self, id: TaskId) -> Result<Reply, StoreError> {
+    pub(crate) fn wake_run(&mut self, id: TaskId) -> Result<Reply, StoreError> {
         let due = self.standing_task(Some(id))?.filter(|(_, _, cursor)| cursor.due_ms <= self.meta.now_ms);
         let Some((_, task, cursor)) = due else { return Ok(Reply::Stale) };
         match task.role.duty() {

@@ -3,6 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use boomerang_faults::Fault;
+use boomerang_schema::StoreError;
+use boomerang_schema::codec::Stored;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::workflows::Part;
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::{MemoryRows, Overlay, Rows, get_row};
+use boomerang_schema::rows::workflows::{Duty, Gate, Phase, Progress, RunRow, StepRow, Summary, ValueRow};
+use boomerang_schema::rows::{ShardMetaRow, UsageRow};
+use boomerang_task::workflow::Document;
+use boomerang_task::workflow::StepState::{Cancelled, Failed, Omitted, Ready, Skipped, Succeeded};
+use boomerang_task::{ClientNumber, Failure, FailureClass, GroupId, Outcome, Quota, Retry, ShardId, Slots};
 use boomerang_testkit::seed::rounds;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -10,19 +22,7 @@ use rand::seq::SliceRandom;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::sabotage::{self, Fault};
-use crate::shard::{self, Batch, Cancel, Claim, Move, MoveStep, Reply, Request, Settle};
-use crate::store::StoreError;
-use crate::store::codec::Stored;
-use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::overlay::{MemoryRows, Overlay, Rows, get_row};
-use crate::store::rows::{ShardMetaRow, UsageRow};
-use crate::store::run_keys::Part;
-use crate::store::run_rows::{Duty, Gate, Phase, Progress, RunRow, StepRow, Summary, ValueRow};
-use crate::task::workflow::Document;
-use crate::task::workflow::StepState::{Cancelled, Failed, Omitted, Ready, Skipped, Succeeded};
-use crate::task::{ClientNumber, Failure, FailureClass, GroupId, Outcome, Quota, Retry, ShardId, Slots};
+use crate::{Batch, Cancel, Claim, Move, MoveStep, Reply, Request, Settle};
 
 const GROUP: GroupId = GroupId(1);
 const OWNER: Owner = Owner { client: ClientNumber(2), namespace: NamespaceId(3) };
@@ -76,7 +76,7 @@ impl World {
         let entry = Batch { format, now_ms, armed_ms: now_ms + 1_000, requests, ..Batch::default() }.encode(0);
         let counted = Counted(&self.rows, AtomicUsize::new(0));
         let mut overlay = Overlay::new(&counted);
-        let applied = shard::apply(GROUP, &mut overlay, &mut self.meta, Batch::decode(&entry).unwrap()).unwrap();
+        let applied = crate::apply(GROUP, &mut overlay, &mut self.meta, Batch::decode(&entry).unwrap()).unwrap();
         let writes = overlay.into_writes();
         self.touched_max = self.touched_max.max(writes.len() + counted.1.into_inner());
         self.rows.store(writes);
@@ -175,8 +175,8 @@ impl World {
             self.rows.0.range(Key::timeline_from(GROUP, 0)..Key::timeline_from(GROUP, self.now_ms + 1)).take(64)
         {
             let Some((_, Parsed::Timeline(_, id))) = parse_state(key.as_ref()) else { panic!("{key:?}") };
-            let found = shard::read_task(&self.rows, GROUP, id).unwrap().unwrap();
-            let (task, at, payload) = shard::read_payload(&self.rows, GROUP, id, found).unwrap().unwrap();
+            let found = crate::read_task(&self.rows, GROUP, id).unwrap().unwrap();
+            let (task, at, payload) = crate::read_payload(&self.rows, GROUP, id, found).unwrap().unwrap();
             let Some(Duty::Deliver(duty)) = task.role.duty() else {
                 wakes.push(Request::Wake(id));
                 continue;
@@ -416,20 +416,20 @@ fn random_graphs_end_as_their_twin_does() {
 #[test]
 fn each_sabotage_is_noticed() {
     for fault in [Fault::StepTooEarly, Fault::WrongOutput] {
-        sabotage::on_this_thread(&[fault]);
+        boomerang_faults::on_this_thread(&[fault]);
         let is_noticed = (0..100).any(|seed| compare_with_twin(&mut rand::SeedableRng::seed_from_u64(seed)).is_err());
         assert!(is_noticed, "{fault} goes unnoticed");
     }
     let mut world = World::default();
-    sabotage::on_this_thread(&[Fault::LoseContinuation]);
+    boomerang_faults::on_this_thread(&[Fault::LoseContinuation]);
     let id = world.start(&diamond(300));
     world.work(&[]);
     assert_eq!(world.end(id), None, "the run has ended without its continuations");
-    sabotage::on_this_thread(&[Fault::CancelledRunGoesOn]);
+    boomerang_faults::on_this_thread(&[Fault::CancelledRunGoesOn]);
     let id = world.start(&diamond(1));
     world.steer(id, cancel());
     assert_eq!(world.work(&[]).len(), 2, "the waiting steps are delivered");
-    sabotage::on_this_thread(&[]);
+    boomerang_faults::on_this_thread(&[]);
 }
 
 #[test]

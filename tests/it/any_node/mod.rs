@@ -36,7 +36,7 @@ use crate::common::{PATIENCE, now_ms, until};
 use crate::rest::client;
 
 const PANEL: &str = "https://panel.example";
-const LOG: &str = "--log=info,openraft=error,boomerang::server::rest::layers=debug";
+const LOG: &str = "--log=info,openraft=error,boomerang_server::rest::middleware=debug";
 const FLAGS: [&str; 6] =
     ["--insecure-plaintext", "--compat-jobs", "--compat-original-web", "--cors-origins", PANEL, LOG];
 const SECRET: &str = "whsec_c2VjcmV0IG9mIHRoZSBzaG9w";

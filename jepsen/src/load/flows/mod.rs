@@ -17,11 +17,10 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use requests::{Caller, Door};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-
-use requests::{Caller, Door};
 
 /// Of each of the two loads.
 const PROCESSES: u32 = 3;

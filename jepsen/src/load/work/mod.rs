@@ -17,16 +17,16 @@ use boomerang_task::ClientId;
 use boomerang_wire::proto::ListQueuesRequest;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use requests::ask;
 use tokio::sync::broadcast;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use worker::Crew;
 
 use super::asker::Asker;
 use super::{ANSWERED_WITHIN, ASK_EVERY, LoadError, LoadSettings, PASSWORD, Shared, Target, WORKERS, Worker, connect};
 use crate::history::work::{Ask, Told};
 use crate::patience::insist;
-use requests::ask;
-use worker::Crew;
 
 /// Name, partitions and limit per concurrency key of each queue.
 const QUEUES: [(&str, u32, u32); 2] = [("jepsen-line", 1, 2), ("jepsen-wide", 4, 1)];

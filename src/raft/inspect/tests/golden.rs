@@ -2,39 +2,38 @@
 //!
 //! `tests/data/format-<n>.txt` has rows of each kind as they are in format `n`, and a log entry with each request. A line is
 //! never changed, and only added with `UPDATE_FORMATS=1`: if this test fails after a type was changed, the change needs a format
-//! of its own (see [`crate::store::codec`]).
+//! of its own (see [`boomerang_schema::codec`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::path::Path;
 
+use boomerang_schema::codec::{Stored, decode, encode};
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::calendar::CalendarKey;
+use boomerang_schema::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
+use boomerang_schema::rows::logouts::LogoutsRow;
+use boomerang_schema::rows::schedules::{CalendarRow, DatesRow, MovedRow, ReviewRow, ZoneRow};
+use boomerang_schema::rows::{
+    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkRow, ClientRow, CursorRow, DeadLetterRow, DedupRow, HistoryRow,
+    HistoryUseRow, LabelUseRow, NamespaceRow, OwnedRow, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, ScheduleRow,
+    SenderRow, ShardMetaRow, SlotsRow, StandInsRow, TaskRow, TimelineRow, UsageRow,
+};
+use boomerang_shard::Batch;
+use boomerang_shard::jobs::pointers;
+use boomerang_shard::jobs::tests::{World, replayed};
+use boomerang_shard::workflows::tests::sample_log;
+use boomerang_store::engine::Family;
+use boomerang_store::memory::MemoryDisk;
+use boomerang_task::DedupHash;
 use data_encoding::HEXLOWER;
 use openraft::entry::EntryPayload;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::rows::{decode_log, decode_state, kind};
-use super::tests::fill_in;
-use super::timetable_samples;
-use crate::raft::types::{LogEntry, VoteRow, decode_entry, encode_entry};
-use crate::shard::Batch;
-use crate::shard::runs::tests::sample_log;
-use crate::shard::work::pointers;
-use crate::shard::work::tests::{World, replayed};
-use crate::store::calendar_keys::CalendarKey;
-use crate::store::codec::{Stored, decode, encode};
-use crate::store::engine::Family;
-use crate::store::format::Format;
-use crate::store::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
-use crate::store::logouts::LogoutsRow;
-use crate::store::memory::MemoryDisk;
-use crate::store::rows::{
-    AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkRow, ClientRow, CursorRow, DeadLetterRow, DedupRow, HistoryRow,
-    HistoryUseRow, LabelUseRow, NamespaceRow, OwnedRow, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, ScheduleRow,
-    SenderRow, ShardMetaRow, SlotsRow, StandInsRow, TaskRow, TimelineRow, UsageRow,
-};
-use crate::store::timetable_rows::{CalendarRow, DatesRow, MovedRow, ReviewRow, ZoneRow};
-use crate::task::DedupHash;
+use super::{fill_in, schedule_samples};
+use crate::inspect::rows::{decode_log, decode_state, kind};
+use crate::types::{LogEntry, VoteRow, decode_entry, encode_entry};
 
 const UPDATE: &str = "UPDATE_FORMATS";
 
@@ -43,7 +42,7 @@ fn samples(format: Format) -> Vec<String> {
     let store = MemoryDisk::default().open();
     fill_in(format, &store);
     if format >= Format::TIMETABLES {
-        timetable_samples::fill_in(format, &store);
+        schedule_samples::fill_in(format, &store);
     }
     let lines = |name: &str, family| {
         let mut rows = store.pin(family, &Key::first(), None);
@@ -126,7 +125,7 @@ fn again(family: &str, key: &[u8], value: &[u8]) -> Vec<u8> {
 #[test]
 fn every_format_is_read_and_written_as_it_was() {
     for number in Format::OLDEST.0..=Format::NEWEST.0 {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/data/format-{number}.txt"));
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/data/format-{number}.txt"));
         let mut text = std::fs::read_to_string(&path).unwrap_or_default();
         let is_update = std::env::var_os(UPDATE).is_some();
         let known: BTreeMap<String, String> = text.lines().map(parted).collect();
@@ -188,7 +187,7 @@ fn check_log(file: &str, are_all: impl Fn(&BTreeSet<&str>) -> bool, log_of: impl
         }
         are_all(&kinds).then_some(text)
     };
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(file);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data").join(file);
     if !path.exists() && std::env::var_os(UPDATE).is_some() {
         let text = (0..100).find_map(|seed| shown(&log_of(seed)));
         std::fs::write(&path, text.expect("some log leaves rows of every kind")).unwrap();

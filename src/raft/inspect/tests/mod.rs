@@ -1,34 +1,37 @@
 //! A store with one row of every kind.
 
+mod schedule_samples;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-use openraft::entry::{Entry, EntryPayload};
-
-use crate::raft::types::{Command, LogEntry, Member, Membership, Vote, VoteRow, encode_entry, log_id};
-use crate::sealing::{KeyName, WrappedKey};
-use crate::shard::{
-    Act, Administer, Backfill, Batch, BulkStep, Cancel, CatchUp, Change, Claim, ClockOfShard, Dedup, Detach, Edit,
-    Floors, Forget, Look, Map, MapStep, Move, MoveStep, NewSchedule, Numbered, OutAttempt, Pause, Purge, PutApiKey,
-    PutClient, Register, Replay, Request, Seen, SetBack, Settle, StillOut, Trigger,
-};
-use crate::store::codec::Stored;
-use crate::store::format::Format;
-use crate::store::keys::{Key, TagKind};
-use crate::store::logouts::LogoutsRow;
-use crate::store::overlay::Write as StateWrite;
-use crate::store::rows::{
+use boomerang_schema::codec;
+use boomerang_schema::codec::Stored;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::{Key, TagKind};
+use boomerang_schema::overlay::Write as StateWrite;
+use boomerang_schema::rows::logouts::LogoutsRow;
+use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkOrder, BulkProgress, BulkRow, BulkState,
     ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow, Ended, HistoryRow, HistoryUseRow, LabelUseRow, MovingRow,
     NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Role, SaidHash,
     Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StandInsRow, StoredRow, TaskRow, TimelineRow, UsageRow,
 };
-use crate::store::{LogWrite, Store, codec};
-use crate::task::{
+use boomerang_schema::sealing::{KeyName, WrappedKey};
+use boomerang_shard::{
+    Act, Administer, Backfill, Batch, BulkStep, Cancel, CatchUp, Change, Claim, ClockOfShard, Dedup, Detach, Edit,
+    Floors, Forget, Look, Map, MapStep, Move, MoveStep, NewSchedule, Numbered, OutAttempt, Pause, Purge, PutApiKey,
+    PutClient, Register, Replay, Request, Seen, SetBack, Settle, StillOut, Trigger,
+};
+use boomerang_store::{LogWrite, Store};
+use boomerang_task::{
     Callback, CallbackOptions, ClientId, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Failure, FailureClass,
     Grants, GroupId, Headers, NamespaceId, Outcome, Owner, Policy, Protocol, Quota, Reach, Recurrence, Retry, Secret,
     ShardId, Slot, SlotMove, Tags, TaskId,
 };
+use bytes::Bytes;
+use openraft::entry::{Entry, EntryPayload};
+
+use crate::types::{Command, LogEntry, Member, Membership, Vote, VoteRow, encode_entry, log_id};
 
 pub const GROUP: GroupId = GroupId(1);
 

@@ -1,21 +1,21 @@
 //! One of each row and request that timetables have brought, for the test of frozen formats.
 
-use openraft::entry::EntryPayload;
-
-use super::tests::{GROUP, id, put_in};
-use crate::raft::types::{Command, LogEntry, encode_entry, log_id};
-use crate::shard::{Act, Administer, Batch, CalendarAct, LeftOut, Plan, Request, Review, Rider, read_task};
-use crate::store::calendar_keys::CalendarKey;
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::overlay::get_row;
-use crate::store::rows::{CursorRow, Ended, HistoryRow, Role, TaskRow};
-use crate::store::timetable_rows::{
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::calendar::CalendarKey;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::schedules::{
     Anchored, CalendarRow, DatesRow, MovedRow, Next, Reason, ReviewRow, Timed, Timing, ZoneRow,
 };
-use crate::store::{LogWrite, Store};
-use crate::task::timetable::{Dates, Every, Overlap, Timetable};
-use crate::task::{GroupId, NamespaceId};
+use boomerang_schema::rows::{CursorRow, Ended, HistoryRow, Role, TaskRow};
+use boomerang_shard::{Act, Administer, Batch, CalendarAct, LeftOut, Plan, Request, Review, Rider, read_task};
+use boomerang_store::{LogWrite, Store};
+use boomerang_task::timetable::{Dates, Every, Overlap, Timetable};
+use boomerang_task::{GroupId, NamespaceId};
+use openraft::entry::EntryPayload;
+
+use super::{GROUP, id, put_in};
+use crate::types::{Command, LogEntry, encode_entry, log_id};
 
 /// Adds them, in a group of their own, to a store that has the other samples.
 pub fn fill_in(format: Format, store: &Store) {

@@ -10,6 +10,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use boomerang_base::certs::contents::Certified;
+use boomerang_service::api;
+use boomerang_service::auth::Origin;
+use boomerang_service::auth::handshake::authenticate;
+use boomerang_service::auth::sessions::Session;
+use boomerang_service::jobs::{cut, queues, read};
+use boomerang_service::operation::Operation;
+use boomerang_service::problem::Problem;
+use boomerang_task::when::format_instant;
+use boomerang_task::{ClientNumber, InstantMs, QueueName, Right, WorkerId};
+use boomerang_wire::answers::Answer;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::finish_job_request::Outcome;
+use boomerang_wire::{PROTOCOL, proto};
 use data_encoding::HEXLOWER;
 use futures::FutureExt;
 use serde_json::json;
@@ -17,24 +31,9 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 use super::command::{Beat, Command, Hello, QueueAction, Report};
+use super::framing::{Reply, error_text};
 use super::job::{self, Pushed};
-use super::lines::{Reply, error_text};
 use super::{Claim, Shared};
-use crate::certs::contents::Certified;
-use crate::server::access::Origin;
-use crate::server::access::handshake::authenticate;
-use crate::server::access::sessions::Session;
-use crate::server::api;
-use crate::server::api::operation::Operation;
-use crate::server::problem::Problem;
-use crate::server::work::cut;
-use crate::server::work::{jobs, queues};
-use crate::task::when::format_instant;
-use crate::task::{ClientNumber, InstantMs, QueueName, Right, WorkerId};
-use crate::wire::answers::Answer;
-use crate::wire::problems::Code;
-use crate::wire::proto::finish_job_request::Outcome;
-use crate::wire::{PROTOCOL, proto};
 
 const FETCH_WAIT_MS: u64 = 2_000;
 /// Longer than an election, and shorter than the five seconds for which clients wait.
@@ -318,7 +317,7 @@ impl Client {
     /// Not by the operation, which takes a right that workers lack.
     async fn get(&self, job_id: &str, all_runs: bool) -> Result<proto::Job, Problem> {
         let request = proto::GetJobRequest { job_id: job_id.to_owned(), all_runs, wait_ms: 0 };
-        Box::pin(jobs::get(&self.shared.service, &self.session, request)).await
+        Box::pin(read::get(&self.shared.service, &self.session, request)).await
     }
 
     async fn beat(&self, beat: Beat) -> Result<Reply, Problem> {

@@ -1,10 +1,10 @@
 //! What a line asks for. Unknown fields are ignored, and `null` is the same as no field.
 
+use boomerang_service::problem::Problem;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::job::{DEFAULT_QUEUE, Pushed, commercial};
-use crate::server::problem::Problem;
 
 /// Names in one command: as many as a namespace has queues.
 const QUEUES_MAX: usize = 1_000;

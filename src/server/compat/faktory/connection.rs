@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use boomerang_service::auth::authenticator::{AuthError, random_hex, same};
+use boomerang_service::problem::Problem;
 use data_encoding::HEXLOWER_PERMISSIVE;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -12,12 +14,10 @@ use tokio::net::TcpStream;
 
 use super::client::Client;
 use super::command::{Command, Hello};
-use super::lines::{Lines, Reply};
+use super::framing::{Lines, Reply};
 use super::{Claim, Shared};
-use crate::server::access::auth::{AuthError, random_hex, same};
-use crate::server::guests::Guest;
-use crate::server::problem::Problem;
-use crate::server::tls::{Inside, Stream};
+use crate::connection_limiter::ConnectionPermit;
+use crate::tls::{Inside, Stream};
 
 /// Longest line of a stranger.
 const HELLO_BYTES_MAX: usize = 4 * 1024;
@@ -25,7 +25,7 @@ const SALT_BYTES: usize = 16;
 /// Rounds of SHA-256. Few, because any stranger can make the node compute them: the secret is long instead.
 const HASH_ROUNDS: u32 = 256;
 
-pub(super) async fn serve(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr, mut guest: Guest) {
+pub(super) async fn serve(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr, mut guest: ConnectionPermit) {
     shared.service.metrics.connections.inc();
     let shown_out = guest.shown_out();
     tokio::select! {
@@ -37,7 +37,12 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: TcpStream, peer: SocketAd
     shared.service.metrics.connections.dec();
 }
 
-async fn converse(shared: &Arc<Shared>, stream: TcpStream, peer: SocketAddr, guest: &mut Guest) -> io::Result<()> {
+async fn converse(
+    shared: &Arc<Shared>,
+    stream: TcpStream,
+    peer: SocketAddr,
+    guest: &mut ConnectionPermit,
+) -> io::Result<()> {
     let greeted = tokio::time::timeout(shared.limits.handshake_timeout, Box::pin(greet(shared, stream, peer)));
     let Some(greeted) = shared.stop.run_until_cancelled(greeted).await else { return Ok(()) };
     let (mut lines, mut client) = greeted??;
@@ -97,7 +102,7 @@ fn check_secret(shared: &Shared, hello: &Hello, salt: &str, peer: SocketAddr) ->
     let is_right = || shown.is_some_and(|shown| same(&shown, &hash(secret, salt)));
     let now_ms = service.clock.now_ms();
     service.auth.throttled(peer.ip(), now_ms, is_right).map_err(|error| {
-        service.sightings.login_refused(peer.ip(), settings.client.as_str(), now_ms);
+        service.audit_buffer.login_refused(peer.ip(), settings.client.as_str(), now_ms);
         match error {
             AuthError::WrongPassword => Problem::unauthorized("Invalid password"),
             other => other.into(),

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::flags::{WrongFlag, contents, wrong};
-use crate::task::{ClientId, NamespaceName};
+use boomerang_base::flags::{WrongFlag, contents, wrong};
+use boomerang_task::{ClientId, NamespaceName};
 
 /// The protocol hashes the secret with a fast hash, so a short one could be guessed from one overheard greeting.
 const SECRET_BYTES_MIN: usize = 16;

@@ -3,9 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use boomerang_service::problem::Problem;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-
-use crate::server::problem::Problem;
 
 /// Bytes of one read, and of what is read ahead while a command waits.
 const READ_BYTES: usize = 4 * 1024;

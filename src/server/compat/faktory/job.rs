@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_service::problem::Problem;
+use boomerang_task::when::{format_instant, parse_instant};
+use boomerang_task::{Headers, InstantMs};
+use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
-
-use crate::server::problem::Problem;
-use crate::task::when::{format_instant, parse_instant};
-use crate::task::{Headers, InstantMs};
-use crate::wire::proto;
 
 pub(super) const DEFAULT_QUEUE: &str = "default";
 /// Content type of a payload that is a [`Body`].

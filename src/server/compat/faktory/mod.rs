@@ -11,24 +11,25 @@ mod client;
 mod command;
 mod connection;
 pub mod flags;
+mod framing;
 mod job;
-mod lines;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use boomerang_service::Service;
+use boomerang_task::locks::Mutex;
+use flags::FaktorySettings;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::Service;
-use super::guests::Guests;
-use super::tcp::{self, TcpSettings};
-use super::tls::Tls;
-use crate::task::locks::Mutex;
-use flags::FaktorySettings;
+use crate::connection_limiter::ConnectionLimiter;
+use crate::tcp;
+use crate::tcp::TcpSettings;
+use crate::tls::Tls;
 
 /// What the connections of one listener share.
 struct Shared {
@@ -55,7 +56,7 @@ struct Claim {
 /// together stay within the clients' share of open files.
 pub async fn serve(
     listener: TcpListener,
-    guests: Guests,
+    guests: ConnectionLimiter,
     service: Arc<Service>,
     settings: FaktorySettings,
     limits: TcpSettings,

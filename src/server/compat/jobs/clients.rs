@@ -4,21 +4,22 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
+use boomerang_service::auth::authenticator::random_hex;
+use boomerang_service::problem::Problem;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{GetJobRequest, ListJobsRequest};
 use serde::{Deserialize, Serialize};
 
+use super::model::{Job, Run, SCHEDULE, last_run, meaning};
 use super::recurring;
 use super::requests::{Body, Caller, Id, PAGE_MAX, QUEUE, Wrong, not_found, required};
-use super::shown::{Job, Run, SCHEDULE, last_run, meaning};
-use crate::server::access::auth::random_hex;
-use crate::server::problem::Problem;
-use crate::server::rest::Rest;
-use crate::server::rest::failure::Failure;
-use crate::server::rest::jobs::submit_one;
-use crate::server::rest::json::{Query, answer, ok};
-use crate::server::rest::new_job::CORRELATION_ID;
-use crate::server::rest::tasks::{header, traceparent};
-use crate::wire::problems::Code;
-use crate::wire::proto::{self, GetJobRequest, ListJobsRequest};
+use crate::rest::Rest;
+use crate::rest::error::Failure;
+use crate::rest::jobs::request::CORRELATION_ID;
+use crate::rest::jobs::submit_one;
+use crate::rest::json::{Query, answer, ok};
+use crate::rest::tasks::{header, traceparent};
 
 /// The start of 2025, Unix milliseconds. Ids grow with the time since then for 69 years, and then begin anew.
 const EPOCH_MS: u64 = 1_735_689_600_000;

@@ -8,30 +8,30 @@
 //! - [`jobs`]: what clients ask for; [`workers`]: what workers do; [`recurring`]: jobs with a schedule
 //! - [`requests`]: what both need; [`shown`]: jobs and runs in this API's words
 
-mod jobs;
+mod clients;
+mod model;
 mod recurring;
 mod requests;
-mod shown;
 mod workers;
 
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Extension, Router};
-
-use super::Rest;
-use super::failure::Failure;
 use requests::Wrong;
+
+use crate::rest::Rest;
+use crate::rest::error::Failure;
 
 async fn wrong_method() -> Wrong {
     Failure::invalid("Method not allowed").with_status(StatusCode::METHOD_NOT_ALLOWED).into()
 }
 
 /// `timeout_ms`: the longest time of one run.
-pub(super) fn routes(timeout_ms: u64) -> Router<Rest> {
+pub(crate) fn routes(timeout_ms: u64) -> Router<Rest> {
     Router::new()
-        .route("/jobs", get(jobs::list).post(jobs::create))
-        .route("/jobs/{id}", get(jobs::show))
-        .route("/jobs/{id}/runs", get(jobs::runs))
+        .route("/jobs", get(clients::list).post(clients::create))
+        .route("/jobs/{id}", get(clients::show))
+        .route("/jobs/{id}/runs", get(clients::runs))
         .route("/jobs/{id}/log", post(workers::report))
         .route("/workers/register", post(workers::register))
         .route("/workers/heartbeat", post(workers::heartbeat))
@@ -39,5 +39,5 @@ pub(super) fn routes(timeout_ms: u64) -> Router<Rest> {
         .route("/workers/{id}/next", get(workers::next).head(wrong_method))
         .method_not_allowed_fallback(wrong_method)
         .layer(Extension(workers::LargeReports::default()))
-        .layer(Extension(jobs::RunTimeout(timeout_ms)))
+        .layer(Extension(clients::RunTimeout(timeout_ms)))
 }

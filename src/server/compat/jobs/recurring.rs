@@ -1,12 +1,14 @@
 //! Jobs with a `schedule`. Each is a task with a timetable; the jobs that it submits carry its id in a label, and are shown as its runs.
 
+use boomerang_task::TaskId;
+use boomerang_wire::convert::{headers_from, job_in_payload, task_of_job};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{GetTaskRequest, Job, ListJobsRequest, ListTasksRequest, TaskDetails};
+
+use super::model::RECURRING_ID;
 use super::requests::{Caller, LIST_BYTES_MAX, PAGE_MAX, QUEUE, not_found};
-use super::shown::RECURRING_ID;
-use crate::server::rest::failure::Failure;
-use crate::task::TaskId;
-use crate::wire::convert::{headers_from, job_in_payload, task_of_job};
-use crate::wire::problems::Code;
-use crate::wire::proto::{self, GetTaskRequest, Job, ListJobsRequest, ListTasksRequest, TaskDetails};
+use crate::rest::error::Failure;
 
 /// Most pages that one search reads.
 const PAGES_MAX: usize = 20;

@@ -7,18 +7,19 @@ use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
+use boomerang_service::operation::Operation;
+use boomerang_service::problem::Problem;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::job::State;
+use boomerang_wire::proto::{Job, ListJobsRequest};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::server::api::operation::Operation;
-use crate::server::problem::Problem;
-use crate::server::rest::Rest;
-use crate::server::rest::asker::Asker;
-use crate::server::rest::failure::Failure;
-use crate::server::rest::json::{Object, Path, Raw};
-use crate::wire::problems::Code;
-use crate::wire::proto::{Job, ListJobsRequest, job::State};
+use crate::rest::Rest;
+use crate::rest::auth::caller::Asker;
+use crate::rest::error::Failure;
+use crate::rest::json::{Object, Path, Raw};
 
 /// The queue of all jobs of this API.
 pub(super) const QUEUE: &str = "compat-jobs";

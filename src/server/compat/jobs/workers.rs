@@ -8,6 +8,14 @@ use axum::extract::State;
 use axum::http::header::CACHE_CONTROL;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use boomerang_service::problem::Problem;
+use boomerang_task::WorkerId;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::finish_job_request::Outcome;
+use boomerang_wire::proto::{
+    AppendLogRequest, FinishJobRequest, HeartbeatRequest, ListJobsRequest, PollRequest, WorkerBeatRequest, job, run,
+};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
@@ -16,21 +24,13 @@ use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use super::model::{Job, RECURRING_ID, Run, id_of, last_run, meaning, packed, tail, was_handed_out};
 use super::recurring;
 use super::requests::{Body, Caller, Id, QUEUE, Wrong, parse_body, required};
-use super::shown::{Job, RECURRING_ID, Run, id_of, last_run, meaning, packed, tail, was_handed_out};
-use crate::server::problem::Problem;
-use crate::server::rest::Rest;
-use crate::server::rest::failure::Failure;
-use crate::server::rest::json::{Path, ok};
-use crate::server::rest::times::Instant;
-use crate::task::WorkerId;
-use crate::wire::problems::Code;
-use crate::wire::proto::finish_job_request::Outcome;
-use crate::wire::proto::{
-    self, AppendLogRequest, FinishJobRequest, HeartbeatRequest, ListJobsRequest, PollRequest, WorkerBeatRequest, job,
-    run,
-};
+use crate::rest::Rest;
+use crate::rest::error::Failure;
+use crate::rest::json::{Path, ok};
+use crate::rest::times::Instant;
 
 /// Most open runs of one worker that are looked up; the leases of others run out.
 const OPEN_RUNS_MAX: usize = 256;

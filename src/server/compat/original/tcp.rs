@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::server::api;
-use crate::server::problem::Problem;
-use crate::task::InstantMs;
-use crate::task::locks::Mutex;
-use crate::wire::operations::answer_mut;
-use crate::wire::proto::boomerang_envelope::Payload;
-use crate::wire::proto::client_deregistration_request::Tasks;
-use crate::wire::proto::{CancellationResponse, ClientDeregistrationResponse, RetryPolicy, Status};
+use boomerang_service::api;
+use boomerang_service::problem::Problem;
+use boomerang_task::InstantMs;
+use boomerang_task::locks::Mutex;
+use boomerang_wire::operations::answer_mut;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::proto::client_deregistration_request::Tasks;
+use boomerang_wire::proto::{CancellationResponse, ClientDeregistrationResponse, RetryPolicy, Status};
 
 /// They take what comes after five seconds for the answer to their next request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(4);
@@ -19,7 +19,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(4);
 const SPAN_MS_MAX: u64 = 100_000_000_000;
 
 /// A request, as it is to be understood.
-pub(super) fn meant(payload: &mut Payload, now_ms: InstantMs) {
+pub(crate) fn meant(payload: &mut Payload, now_ms: InstantMs) {
     match payload {
         // They cannot be asked.
         Payload::ClientDeregistration(request) if request.tasks() == Tasks::Ask => request.set_tasks(Tasks::Keep),
@@ -41,7 +41,7 @@ pub(super) fn meant(payload: &mut Payload, now_ms: InstantMs) {
 }
 
 /// An answer, in the words that they know: five statuses, and what was to be ended is ended.
-pub(super) fn told(answer: &mut Payload) {
+pub(crate) fn told(answer: &mut Payload) {
     let is_gone = |status: i32| status == Status::NotFound as i32;
     match answer {
         Payload::CancellationResponse(answer)
@@ -77,7 +77,7 @@ fn old(status: &mut i32) {
 }
 
 /// Answers before they give up, whatever becomes of the request.
-pub(super) fn in_time(
+pub(crate) fn in_time(
     request: &Payload,
     respond: impl FnOnce(Box<Payload>) + Send + 'static,
 ) -> impl FnOnce(Box<Payload>) + Send + 'static {
@@ -103,11 +103,13 @@ pub(super) fn in_time(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::wire::answers::{Answer, Verdict};
-    use crate::wire::proto::{
-        self, CancellationRequest, ClientRegistrationRequest, GetTaskResponse, ListTasksRequest, RegistrationResponse,
+    use boomerang_wire::answers::{Answer, Verdict};
+    use boomerang_wire::proto;
+    use boomerang_wire::proto::{
+        CancellationRequest, ClientRegistrationRequest, GetTaskResponse, ListTasksRequest, RegistrationResponse,
     };
+
+    use super::*;
 
     #[test]
     fn they_know_five_statuses() {
@@ -124,7 +126,7 @@ mod tests {
     #[test]
     fn what_is_gone_is_cancelled_and_not_found() {
         let refused = |code| Problem::new(code, "why");
-        use crate::wire::problems::Code::{InvalidRequest, NotFound, Overloaded, TooLate};
+        use boomerang_wire::problems::Code::{InvalidRequest, NotFound, Overloaded, TooLate};
         for (code, status) in
             [(NotFound, Status::Ok), (TooLate, Status::Ok), (InvalidRequest, Status::Ok), (Overloaded, Status::Error)]
         {

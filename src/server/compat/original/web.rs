@@ -4,6 +4,8 @@
 //! Sessions are those of the TCP protocol, named by the header `X-Boomerang-Session-Id`. Times are milliseconds, payloads base64. The panel
 //! reacts to `401` by asking for a login, and to nothing else: so a wrong password is not told by it.
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Path, Request, State};
@@ -16,23 +18,21 @@ use axum::routing::{get, post};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
+use boomerang_service::auth::handshake::authenticate;
+use boomerang_service::auth::sessions::Session;
+use boomerang_service::operation::Operation;
+use boomerang_service::problem::Problem;
+use boomerang_service::{Service, api};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{AuthHandshake, CancellationRequest, GetTaskRequest, ListTasksRequest, Task, TaskDetails};
 use http_body_util::Limited;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
-use std::sync::Arc;
 
-use super::Rest;
-use super::asker::Connected;
-use super::failure::Failure;
-use super::json::{Json, Query, answer, ok};
-use crate::server::Service;
-use crate::server::access::handshake::authenticate;
-use crate::server::access::sessions::Session;
-use crate::server::api;
-use crate::server::api::operation::Operation;
-use crate::server::problem::Problem;
-use crate::wire::problems::Code;
-use crate::wire::proto::{AuthHandshake, CancellationRequest, GetTaskRequest, ListTasksRequest, Task, TaskDetails};
+use crate::rest::Rest;
+use crate::rest::auth::caller::Connected;
+use crate::rest::error::Failure;
+use crate::rest::json::{Json, Query, answer, ok};
 
 const LOGIN_BYTES_MAX: usize = 8 * 1024;
 const SESSION: &str = "x-boomerang-session-id";
@@ -305,7 +305,7 @@ async fn for_any_page(request: axum::extract::Request, next: Next) -> Response {
     response
 }
 
-pub(super) fn routes() -> Router<Rest> {
+pub(crate) fn routes() -> Router<Rest> {
     Router::new()
         .route("/api/login", post(login).layer(middleware::map_request(small)))
         .route("/api/tasks", get(list).post(create))

@@ -5,19 +5,20 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
+use boomerang_task::{GroupId, Right};
+use boomerang_wire::proto;
+use boomerang_wire::proto::cluster_group;
+use boomerang_wire::proto::cluster_request::Ask;
+use boomerang_wire::proto::cluster_response::Answer;
 use serde::Serialize;
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
-use super::Rest;
-use super::asker::{Asker, Where};
 use super::cluster::asked;
-use super::failure::{Failure, Refusals};
-use super::json::ok;
-use crate::task::{GroupId, Right};
-use crate::wire::proto::cluster_request::Ask;
-use crate::wire::proto::cluster_response::Answer;
-use crate::wire::proto::{self, cluster_group};
+use crate::rest::Rest;
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::ok;
 
 /// Time for what other nodes have to say.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
@@ -26,7 +27,7 @@ const CLOCK_SKEW_MS: u64 = 500;
 
 /// What is wrong
 #[derive(Debug, Default, Serialize, ToSchema)]
-pub(super) struct Alarms {
+pub(crate) struct Alarms {
     /// The critical ones first; empty when all is well
     alarms: Vec<Alarm>,
 }
@@ -173,7 +174,7 @@ impl Alarms {
     get, path = "/v1/alarms", tag = "overview", operation_id = "list_alarms", params(Where),
     responses((status = 200, description = "As the answering node sees it", body = Alarms), Refusals)
 )]
-pub(super) async fn list(State(rest): State<Rest>, asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn list(State(rest): State<Rest>, asker: Asker) -> Result<Response, Failure> {
     let (asker, router, mut found) = (asker.of_many(), &rest.service.router, Alarms::default());
     let groups = router.all_shards().chain([GroupId::CLUSTER]);
     let leaderless = groups.filter(|group| router.shown_leader(*group).node.is_none()).count();

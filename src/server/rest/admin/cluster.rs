@@ -1,25 +1,26 @@
 //! The nodes, and what they hold.
 
 use axum::response::Response;
+use boomerang_service::problem::Problem;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::cluster_group::State;
+use boomerang_wire::proto::cluster_nodes::Placement;
+use boomerang_wire::proto::{
+    ClusterGroup, ClusterGroupsRequest, ClusterNode, ClusterNodesRequest, ClusterRequest, ClusterSettingsRequest,
+    cluster_request, cluster_response,
+};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
-use super::json::ok;
-use super::times::Instant;
-use crate::server::problem::Problem;
-use crate::wire::problems::Code;
-use crate::wire::proto::cluster_group::State;
-use crate::wire::proto::cluster_nodes::Placement;
-use crate::wire::proto::{
-    self, ClusterGroup, ClusterGroupsRequest, ClusterNode, ClusterNodesRequest, ClusterRequest, ClusterSettingsRequest,
-    cluster_request, cluster_response,
-};
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::ok;
+use crate::rest::times::Instant;
 
 /// The cluster, as the answering node sees it
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Nodes {
+pub(crate) struct Nodes {
     cluster: String,
     /// `alone`, `static` or `etcd`
     placement: String,
@@ -73,7 +74,7 @@ impl From<ClusterNode> for Node {
     }
 }
 
-pub(super) async fn asked(asker: &Asker, ask: cluster_request::Ask) -> Result<cluster_response::Answer, Failure> {
+pub(crate) async fn asked(asker: &Asker, ask: cluster_request::Ask) -> Result<cluster_response::Answer, Failure> {
     let answer = asker.ask(ClusterRequest { ask: Some(ask) }).await?.answer;
     Ok(answer.ok_or_else(|| Problem::new(Code::Failed, "the node says nothing of the cluster"))?)
 }
@@ -83,7 +84,7 @@ pub(super) async fn asked(asker: &Asker, ask: cluster_request::Ask) -> Result<cl
     get, path = "/v1/nodes", tag = "cluster", operation_id = "list_nodes", params(Where),
     responses((status = 200, description = "As the answering node sees them", body = Nodes), Refusals)
 )]
-pub(super) async fn nodes(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn nodes(asker: Asker) -> Result<Response, Failure> {
     Ok(ok(&read_nodes(&asker).await?))
 }
 
@@ -106,7 +107,7 @@ async fn read_nodes(asker: &Asker) -> Result<Nodes, Failure> {
 
 /// What one node runs with
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Settings {
+pub(crate) struct Settings {
     node: u64,
     settings: Vec<Setting>,
 }
@@ -128,7 +129,7 @@ struct Setting {
     get, path = "/v1/settings", tag = "cluster", operation_id = "get_settings", params(Where),
     responses((status = 200, description = "As they are in force", body = Settings), Refusals)
 )]
-pub(super) async fn settings(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn settings(asker: Asker) -> Result<Response, Failure> {
     match asked(&asker, cluster_request::Ask::Settings(ClusterSettingsRequest {})).await? {
         cluster_response::Answer::Settings(found) => {
             let settings = found.settings.into_iter();
@@ -141,7 +142,7 @@ pub(super) async fn settings(asker: Asker) -> Result<Response, Failure> {
 
 /// All groups
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Groups {
+pub(crate) struct Groups {
     groups: Vec<Group>,
 }
 
@@ -205,7 +206,7 @@ impl From<ClusterGroup> for Group {
     get, path = "/v1/groups", tag = "cluster", operation_id = "list_groups", params(Where),
     responses((status = 200, description = "As the answering node sees them", body = Groups), Refusals)
 )]
-pub(super) async fn groups(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn groups(asker: Asker) -> Result<Response, Failure> {
     Ok(ok(&read_groups(&asker).await?))
 }
 
@@ -220,7 +221,7 @@ async fn read_groups(asker: &Asker) -> Result<Groups, Failure> {
 
 /// The cluster at a glance
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     name: String,
     /// `alone`, `static` or `etcd`
     placement: String,
@@ -242,7 +243,7 @@ pub(super) struct Cluster {
     get, path = "/v1/cluster", tag = "cluster", operation_id = "get_cluster", params(Where),
     responses((status = 200, description = "As the answering node sees it", body = Cluster), Refusals)
 )]
-pub(super) async fn summary(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn summary(asker: Asker) -> Result<Response, Failure> {
     Ok(ok(&summed_up(read_nodes(&asker).await?, &read_groups(&asker).await?.groups)))
 }
 

@@ -2,21 +2,22 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use boomerang_wire::proto;
+use boomerang_wire::proto::cluster_request::Ask;
+use boomerang_wire::proto::cluster_response::Answer;
+use boomerang_wire::proto::{ClusterRequest, ClusterVerifyRequest, DrainNode, MoveReplica};
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::{Asker, Where};
 use super::cluster::asked;
-use super::failure::{Failure, Refusals};
-use super::json::{Json, Path, ok};
-use crate::wire::proto::cluster_request::Ask;
-use crate::wire::proto::cluster_response::Answer;
-use crate::wire::proto::{self, ClusterRequest, ClusterVerifyRequest, DrainNode, MoveReplica};
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Json, Path, ok};
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
-pub(super) struct NodePath {
+pub(crate) struct NodePath {
     /// The number of the node
     #[param(format = "uint64", example = 1)]
     id: u64,
@@ -24,7 +25,7 @@ pub(super) struct NodePath {
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
-pub(super) struct GroupPath {
+pub(crate) struct GroupPath {
     /// 0 is the cluster's own; group n holds shard n - 1
     #[param(maximum = 65535, example = 1)]
     id: u16,
@@ -42,7 +43,7 @@ async fn steer(asker: &Asker, ask: Ask) -> Result<StatusCode, Failure> {
     post, path = "/v1/nodes/{id}/drain", tag = "cluster", operation_id = "drain_node", params(NodePath, Where),
     responses((status = 204, description = "It is stored"), Refusals)
 )]
-pub(super) async fn drain(asker: Asker, Path(node): Path<NodePath>) -> Result<StatusCode, Failure> {
+pub(crate) async fn drain(asker: Asker, Path(node): Path<NodePath>) -> Result<StatusCode, Failure> {
     steer(&asker, Ask::Drain(DrainNode { node_id: node.id })).await
 }
 
@@ -53,7 +54,7 @@ pub(super) async fn drain(asker: Asker, Path(node): Path<NodePath>) -> Result<St
     post, path = "/v1/nodes/{id}/undrain", tag = "cluster", operation_id = "undrain_node", params(NodePath, Where),
     responses((status = 204, description = "It is stored"), Refusals)
 )]
-pub(super) async fn undrain(asker: Asker, Path(node): Path<NodePath>) -> Result<StatusCode, Failure> {
+pub(crate) async fn undrain(asker: Asker, Path(node): Path<NodePath>) -> Result<StatusCode, Failure> {
     steer(&asker, Ask::Undrain(DrainNode { node_id: node.id })).await
 }
 
@@ -64,7 +65,7 @@ pub(super) async fn undrain(asker: Asker, Path(node): Path<NodePath>) -> Result<
     post, path = "/v1/nodes/{id}/forget", tag = "cluster", operation_id = "forget_node", params(NodePath, Where),
     responses((status = 204, description = "It is stored"), Refusals)
 )]
-pub(super) async fn forget(asker: Asker, Path(node): Path<NodePath>) -> Result<StatusCode, Failure> {
+pub(crate) async fn forget(asker: Asker, Path(node): Path<NodePath>) -> Result<StatusCode, Failure> {
     steer(&asker, Ask::Forget(DrainNode { node_id: node.id })).await
 }
 
@@ -72,7 +73,7 @@ pub(super) async fn forget(asker: Asker, Path(node): Path<NodePath>) -> Result<S
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"from": 1, "to": 4}))]
-pub(super) struct ReplicaMove {
+pub(crate) struct ReplicaMove {
     #[schema(format = "uint64")]
     from: u64,
     #[schema(format = "uint64")]
@@ -86,7 +87,7 @@ pub(super) struct ReplicaMove {
     post, path = "/v1/groups/{id}/move", tag = "cluster", operation_id = "move_replica", params(GroupPath, Where),
     request_body = ReplicaMove, responses((status = 204, description = "It has begun"), Refusals)
 )]
-pub(super) async fn move_replica(
+pub(crate) async fn move_replica(
     asker: Asker,
     Path(group): Path<GroupPath>,
     Json(way): Json<ReplicaMove>,
@@ -99,7 +100,7 @@ pub(super) async fn move_replica(
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"shards": 16}))]
-pub(super) struct Rebalance {
+pub(crate) struct Rebalance {
     /// No fewer than now, and at most eight times as many
     #[schema(minimum = 1, maximum = 4096)]
     shards: u32,
@@ -112,13 +113,13 @@ pub(super) struct Rebalance {
     post, path = "/v1/cluster/rebalance", tag = "cluster", operation_id = "rebalance_cluster", params(Where),
     request_body = Rebalance, responses((status = 204, description = "It has begun"), Refusals)
 )]
-pub(super) async fn rebalance(asker: Asker, Json(wanted): Json<Rebalance>) -> Result<StatusCode, Failure> {
+pub(crate) async fn rebalance(asker: Asker, Json(wanted): Json<Rebalance>) -> Result<StatusCode, Failure> {
     steer(&asker, Ask::Rebalance(proto::Rebalance { shards: wanted.shards })).await
 }
 
 /// Whether the replicas of a group hold the same
 #[derive(Serialize, ToSchema)]
-pub(super) struct Verdict {
+pub(crate) struct Verdict {
     group: u32,
     /// All have answered, and with the same digest
     agree: bool,
@@ -149,7 +150,7 @@ struct ReplicaDigest {
     post, path = "/v1/groups/{id}/verify", tag = "cluster", operation_id = "verify_group", params(GroupPath, Where),
     responses((status = 200, description = "The digest of each", body = Verdict), Refusals)
 )]
-pub(super) async fn verify(asker: Asker, Path(group): Path<GroupPath>) -> Result<Response, Failure> {
+pub(crate) async fn verify(asker: Asker, Path(group): Path<GroupPath>) -> Result<Response, Failure> {
     let Answer::Verdict(found) = asked(&asker, Ask::Verify(ClusterVerifyRequest { group: group.id.into() })).await?
     else {
         return Err(Failure::incomplete());

@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 
 use axum::extract;
 use axum::response::Response;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{ActivityRequest, CountTasksRequest, ListTasksRequest, count_tasks_response};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::Rest;
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
-use super::json::{Query, ok};
-use super::task::State;
-use super::tasks::due_before;
-use super::times::{Instant, MS_MAX, Span};
-use crate::wire::proto::{self, ActivityRequest, CountTasksRequest, ListTasksRequest, count_tasks_response};
+use crate::rest::Rest;
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Query, ok};
+use crate::rest::tasks::due_before;
+use crate::rest::tasks::response::State;
+use crate::rest::times::{Instant, MS_MAX, Span};
 
 /// Seconds over which rates are averaged.
 const RATE_SECONDS: usize = 10;
@@ -22,7 +23,7 @@ const BUCKET_MS_MAX: u64 = 366 * 24 * 3_600_000;
 
 /// The last minute of the tasks and jobs that the caller may see
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Activity {
+pub(crate) struct Activity {
     /// The last 60 whole seconds, oldest first
     seconds: Vec<ActivitySecond>,
     per_second: Rates,
@@ -67,7 +68,7 @@ fn percentile_ms(lateness_us: &BTreeMap<u64, u64>, percent: u64) -> Option<f64> 
     get, path = "/v1/activity", tag = "overview", operation_id = "get_activity", params(Where),
     responses((status = 200, description = "The last minute", body = Activity), Refusals)
 )]
-pub(super) async fn activity(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn activity(asker: Asker) -> Result<Response, Failure> {
     let found = asker.ask(ActivityRequest {}).await?;
     let shown = |second| {
         let proto::ActivitySecond { at_ms, registered, fired, retried, dead } = second;
@@ -92,7 +93,7 @@ pub(super) async fn activity(asker: Asker) -> Result<Response, Failure> {
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Counted {
+pub(crate) struct Counted {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -116,7 +117,7 @@ pub(super) struct Counted {
 
 /// How many tasks there are
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct TaskCount {
+pub(crate) struct TaskCount {
     count: u64,
     accuracy: Accuracy,
     buckets: Vec<DueBucket>,
@@ -148,7 +149,7 @@ struct DueBucket {
     get, path = "/v1/tasks/count", tag = "tasks", operation_id = "count_tasks", params(Counted),
     responses((status = 200, description = "Their number", body = TaskCount), Refusals)
 )]
-pub(super) async fn count(
+pub(crate) async fn count(
     extract::State(rest): extract::State<Rest>,
     asker: Asker,
     Query(asked): Query<Counted>,

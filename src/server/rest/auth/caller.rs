@@ -14,6 +14,17 @@ use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::request::Parts;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_service::auth::Origin;
+use boomerang_service::auth::handshake::authenticate;
+use boomerang_service::auth::logins::Login;
+use boomerang_service::auth::sessions::Session;
+use boomerang_service::operation::Operation;
+use boomerang_service::problem::Problem;
+use boomerang_service::{Service, api};
+use boomerang_task::locks::Mutex;
+use boomerang_task::{ClientId, ClientNumber, NamespaceId};
+use boomerang_wire::PROTOCOL;
+use boomerang_wire::proto::AuthHandshake;
 use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit, Mac};
 use rand::Rng as _;
@@ -23,35 +34,23 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use utoipa::IntoParams;
 
-use super::Rest;
 use super::cookies::{Jar, check_own_page};
-use super::failure::Failure;
-use super::watchers::Watchers;
-use crate::server::Service;
-use crate::server::access::Origin;
-use crate::server::access::handshake::authenticate;
-use crate::server::access::logins::Login;
-use crate::server::access::sessions::Session;
-use crate::server::api;
-use crate::server::api::operation::Operation;
-use crate::server::problem::Problem;
-use crate::task::locks::Mutex;
-use crate::task::{ClientId, ClientNumber, NamespaceId};
-use crate::wire::PROTOCOL;
-use crate::wire::proto::AuthHandshake;
+use crate::rest::Rest;
+use crate::rest::error::Failure;
+use crate::rest::stream_limiter::StreamLimiter;
 
 /// By which a request says where to work, as its query can.
-pub(super) const NAMESPACE: &str = "boomerang-namespace";
+pub(crate) const NAMESPACE: &str = "boomerang-namespace";
 /// Says that whoever asks would rather be sent to the leader than have its request forwarded.
 const PREFER: &str = "prefer";
 /// What the URL of a receiver is behind.
-pub(super) const BEFORE_URL: &str = "/v1/publish/";
+pub(crate) const BEFORE_URL: &str = "/v1/publish/";
 /// Sessions that are remembered; for another one, some other is forgotten, and opened anew.
 const REMEMBERED_MAX: usize = 10_000;
 
 /// The connection that a request came by.
 #[derive(Debug, Clone)]
-pub(in crate::server) struct Connected {
+pub(crate) struct Connected {
     pub from: Origin,
     /// How it speaks: `http` or `https`.
     pub scheme: &'static str,
@@ -61,7 +60,7 @@ pub(in crate::server) struct Connected {
     pub closing: CancellationToken,
 }
 
-pub(super) struct Askers {
+pub(crate) struct Askers {
     /// The node lets everybody in.
     is_open: bool,
     /// With a key that is this process's own, and written nowhere.
@@ -173,7 +172,7 @@ fn wrong_header() -> Problem {
 /// A parameter of every request.
 #[derive(Debug, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Where {
+pub(crate) struct Where {
     /// Where to work; by itself, where the client has a role. The header `Boomerang-Namespace` says the same
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
     namespace: Option<String>,
@@ -181,11 +180,11 @@ pub(super) struct Where {
 
 /// Somebody who may ask.
 #[derive(Clone)]
-pub(super) struct Asker {
+pub(crate) struct Asker {
     service: Arc<Service>,
     session: Arc<Session>,
     proof: Proof,
-    watchers: Arc<Watchers>,
+    watchers: Arc<StreamLimiter>,
     closing: CancellationToken,
     /// What was asked for, without the node's address, by somebody who would rather ask the node that leads what it is about.
     redirected: Option<Redirected>,
@@ -300,7 +299,7 @@ impl Asker {
         self.session.caller.owner.namespace
     }
 
-    pub fn watchers(&self) -> Arc<Watchers> {
+    pub fn watchers(&self) -> Arc<StreamLimiter> {
         self.watchers.clone()
     }
 

@@ -2,21 +2,22 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
-use super::json::{Json, Path, Query, answer, object, object_if_any, ok};
-use super::policy::{Callback, Retry, dead_letters_to};
-use super::tasks::{next_of, page_limit};
-use super::times::{Instant, Span};
-use crate::wire::proto::client_deregistration_request::Tasks;
-use crate::wire::proto::{
-    self, ApiKeyDetails, ApiKeyRequest, ApiKeyRevocation, AuditEntry, ClientDeregistrationRequest, ClientDetails,
+use boomerang_wire::proto;
+use boomerang_wire::proto::client_deregistration_request::Tasks;
+use boomerang_wire::proto::{
+    ApiKeyDetails, ApiKeyRequest, ApiKeyRevocation, AuditEntry, ClientDeregistrationRequest, ClientDetails,
     ClientLimits, ClientRegistrationRequest, ListApiKeysRequest, ListAuditRequest, ListClientsRequest,
     ListNamespacesRequest, NamespaceDetails, NamespaceRequest,
 };
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Json, Path, Query, answer, object, object_if_any, ok};
+use crate::rest::tasks::policy::{Callback, Retry, dead_letters_to};
+use crate::rest::tasks::{next_of, page_limit};
+use crate::rest::times::{Instant, Span};
 
 /// What one client may ask for; what is absent is the node's own limit
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -55,7 +56,7 @@ impl Limits {
 
 /// Somebody who may register tasks
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Client {
+pub(crate) struct Client {
     name: String,
     /// Tells those apart who are or were called the same
     #[schema(example = "#17")]
@@ -92,7 +93,7 @@ impl From<ClientDetails> for Client {
 #[derive(Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Page {
+pub(crate) struct Page {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -106,7 +107,7 @@ pub(super) struct Page {
 
 /// A page of clients
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Clients {
+pub(crate) struct Clients {
     clients: Vec<Client>,
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
@@ -119,7 +120,7 @@ pub(super) struct Clients {
     get, path = "/v1/clients", tag = "access", operation_id = "list_clients", params(Page),
     responses((status = 200, description = "By name", body = Clients), Refusals)
 )]
-pub(super) async fn clients(asker: Asker, Query(page): Query<Page>) -> Result<Response, Failure> {
+pub(crate) async fn clients(asker: Asker, Query(page): Query<Page>) -> Result<Response, Failure> {
     let (limit, next_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
     let found = asker.ask(ListClientsRequest { limit, next_token }).await?;
     Ok(ok(&Clients { clients: found.clients.into_iter().map(Client::from).collect(), next: next_of(found.next_token) }))
@@ -129,7 +130,7 @@ pub(super) async fn clients(asker: Asker, Query(page): Query<Page>) -> Result<Re
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"password": "a long password", "roles": ["producer"]}))]
-pub(super) struct NewClient {
+pub(crate) struct NewClient {
     #[schema(min_length = 1, max_length = 1024)]
     password: String,
     /// Such as `producer`, `operator@shop` or `admin@*`; `producer` unless it is said
@@ -151,7 +152,7 @@ pub(super) struct NewClient {
     params(("name" = String, Path, description = "By which it comes in", example = "orders"), Where), request_body = NewClient,
     responses((status = 204, description = "It may come in"), Refusals)
 )]
-pub(super) async fn put_client(
+pub(crate) async fn put_client(
     asker: Asker,
     Path(name): Path<String>,
     Json(client): Json<NewClient>,
@@ -174,7 +175,7 @@ pub(super) async fn put_client(
 #[derive(Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Leaving {
+pub(crate) struct Leaving {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -194,7 +195,7 @@ enum TasksLeft {
 
 /// A client that was removed
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct ClientGone {
+pub(crate) struct ClientGone {
     /// How many tasks it had, or how many were cancelled
     tasks: u64,
     /// There are more than one request cancels: the client is still there, without any role. Ask again
@@ -207,7 +208,7 @@ pub(super) struct ClientGone {
     params(("name" = String, Path, description = "By which it came in", example = "orders"), Leaving),
     responses((status = 200, description = "It comes in no more", body = ClientGone), Refusals)
 )]
-pub(super) async fn remove_client(
+pub(crate) async fn remove_client(
     asker: Asker,
     Path(name): Path<String>,
     Query(leaving): Query<Leaving>,
@@ -223,7 +224,7 @@ pub(super) async fn remove_client(
 
 /// An API key, but for the key itself
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Key {
+pub(crate) struct Key {
     /// Its first part, by which it is revoked
     id: String,
     client: String,
@@ -258,7 +259,7 @@ impl From<ApiKeyDetails> for Key {
 #[derive(Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct KeyFilter {
+pub(crate) struct KeyFilter {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -273,7 +274,7 @@ pub(super) struct KeyFilter {
 
 /// A page of keys
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Keys {
+pub(crate) struct Keys {
     keys: Vec<Key>,
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
@@ -284,7 +285,7 @@ pub(super) struct Keys {
     get, path = "/v1/keys", tag = "access", operation_id = "list_keys", params(KeyFilter),
     responses((status = 200, description = "By their ids", body = Keys), Refusals)
 )]
-pub(super) async fn keys(asker: Asker, Query(filter): Query<KeyFilter>) -> Result<Response, Failure> {
+pub(crate) async fn keys(asker: Asker, Query(filter): Query<KeyFilter>) -> Result<Response, Failure> {
     let request = ListApiKeysRequest {
         client_id: filter.client.unwrap_or_default(),
         limit: page_limit(filter.limit)?,
@@ -298,7 +299,7 @@ pub(super) async fn keys(asker: Asker, Query(filter): Query<KeyFilter>) -> Resul
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"client": "orders", "valid_for": "90d"}))]
-pub(super) struct NewKey {
+pub(crate) struct NewKey {
     /// Whose it is; needed unless it takes the place of another
     client: Option<String>,
     /// For people
@@ -313,7 +314,7 @@ pub(super) struct NewKey {
 
 /// The only time that the key itself is shown
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct KeyMade {
+pub(crate) struct KeyMade {
     id: String,
     /// For `Authorization: Bearer`
     key: String,
@@ -326,7 +327,7 @@ pub(super) struct KeyMade {
     post, path = "/v1/keys", tag = "access", operation_id = "create_key", params(Where), request_body = NewKey,
     responses((status = 201, description = "Keep it: nobody can show it again", body = KeyMade), Refusals)
 )]
-pub(super) async fn create_key(asker: Asker, Json(key): Json<NewKey>) -> Result<Response, Failure> {
+pub(crate) async fn create_key(asker: Asker, Json(key): Json<NewKey>) -> Result<Response, Failure> {
     let ms = |span: Option<Span>| span.map_or(0, |span| span.0);
     let request = ApiKeyRequest {
         client_id: key.client.unwrap_or_default(),
@@ -346,14 +347,14 @@ pub(super) async fn create_key(asker: Asker, Json(key): Json<NewKey>) -> Result<
     params(("id" = String, Path, description = "The first part of the key", example = "5f0c2a9be41d7736"), Where),
     responses((status = 204, description = "It lets nobody in"), Refusals)
 )]
-pub(super) async fn revoke_key(asker: Asker, Path(id): Path<String>) -> Result<StatusCode, Failure> {
+pub(crate) async fn revoke_key(asker: Asker, Path(id): Path<String>) -> Result<StatusCode, Failure> {
     asker.ask(ApiKeyRevocation { key_id: id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// A part of the cluster with clients and tasks of its own
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Namespace {
+pub(crate) struct Namespace {
     name: String,
     note: String,
     since: Instant,
@@ -361,7 +362,7 @@ pub(super) struct Namespace {
     roles: Vec<String>,
     /// For its administrators
     #[serde(skip_serializing_if = "Option::is_none")]
-    notices: Option<Notices>,
+    notices: Option<Alerts>,
 }
 
 impl From<NamespaceDetails> for Namespace {
@@ -371,7 +372,7 @@ impl From<NamespaceDetails> for Namespace {
             note: namespace.note,
             since: Instant(namespace.since_ms),
             roles: namespace.roles,
-            notices: namespace.notices.map(|notices| Notices {
+            notices: namespace.notices.map(|notices| Alerts {
                 callback: notices.callback.as_ref().map(Callback::of),
                 retry: notices.retry.as_ref().map(Retry::of),
             }),
@@ -381,7 +382,7 @@ impl From<NamespaceDetails> for Namespace {
 
 /// All of them
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Namespaces {
+pub(crate) struct Namespaces {
     namespaces: Vec<Namespace>,
 }
 
@@ -392,7 +393,7 @@ pub(super) struct Namespaces {
     get, path = "/v1/namespaces", tag = "access", operation_id = "list_namespaces", params(Where),
     responses((status = 200, description = "By name", body = Namespaces), Refusals)
 )]
-pub(super) async fn namespaces(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn namespaces(asker: Asker) -> Result<Response, Failure> {
     let found = asker.ask(ListNamespacesRequest {}).await?;
     Ok(ok(&Namespaces { namespaces: found.namespaces.into_iter().map(Namespace::from).collect() }))
 }
@@ -400,26 +401,26 @@ pub(super) async fn namespaces(asker: Asker) -> Result<Response, Failure> {
 /// What is said about a namespace
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct NewNamespace {
+pub(crate) struct NewNamespace {
     /// For people
     #[serde(default)]
     note: String,
     /// Where its operators are told of dead letters and missed occurrences; absent leaves that as it is, `{}` is nowhere
     #[serde(default, deserialize_with = "object_if_any")]
-    notices: Option<Notices>,
+    notices: Option<Alerts>,
 }
 
 /// A callback of JSON, at most one a second, with how much has happened since and the first of it
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Notices {
+struct Alerts {
     #[serde(skip_serializing_if = "Option::is_none")]
     callback: Option<Callback>,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry: Option<Retry>,
 }
 
-impl Notices {
+impl Alerts {
     fn into_message(self) -> Result<proto::Notices, Failure> {
         Ok(proto::Notices {
             retry: self.retry.map(|retry| retry.into_message_for(self.callback.as_ref())).transpose()?,
@@ -434,7 +435,7 @@ impl Notices {
     params(("name" = String, Path, description = "By which it is known", example = "shop"), Where), request_body = NewNamespace,
     responses((status = 204, description = "It is there"), Refusals)
 )]
-pub(super) async fn put_namespace(
+pub(crate) async fn put_namespace(
     asker: Asker,
     Path(name): Path<String>,
     Json(namespace): Json<NewNamespace>,
@@ -445,7 +446,7 @@ pub(super) async fn put_namespace(
             note: namespace.note,
             notices: namespace
                 .notices
-                .map(Notices::into_message)
+                .map(Alerts::into_message)
                 .transpose()
                 .map_err(|failure| failure.within("notices"))?,
         })
@@ -455,7 +456,7 @@ pub(super) async fn put_namespace(
 
 /// What an administrator did, or a login that was refused
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     /// Counts all entries; a gap is what was forgotten
     number: u64,
     at: Instant,
@@ -489,7 +490,7 @@ impl From<AuditEntry> for Entry {
 
 /// A page of the audit log
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Audit {
+pub(crate) struct Audit {
     entries: Vec<Entry>,
     /// The `cursor` of the next page; absent on the last one
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -503,7 +504,7 @@ pub(super) struct Audit {
     get, path = "/v1/audit", tag = "access", operation_id = "list_audit", params(Page),
     responses((status = 200, description = "A page of it", body = Audit), Refusals)
 )]
-pub(super) async fn audit(asker: Asker, Query(page): Query<Page>) -> Result<Response, Failure> {
+pub(crate) async fn audit(asker: Asker, Query(page): Query<Page>) -> Result<Response, Failure> {
     let before = page.cursor.map_or(Ok(0), |cursor| cursor.parse());
     let before = before.map_err(|_| Failure::invalid("cursor: is not one that an earlier page answered with"))?;
     let found = asker.ask(ListAuditRequest { before, limit: page_limit(page.limit)? }).await?;

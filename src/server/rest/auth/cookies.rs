@@ -3,14 +3,14 @@
 use axum::http::HeaderName;
 use axum::http::header::{COOKIE, SET_COOKIE};
 use axum::http::request::Parts;
+use boomerang_service::Service;
+use boomerang_service::auth::logins::Signed;
+use boomerang_service::problem::Problem;
 
-use super::Rest;
-use crate::server::Service;
-use crate::server::access::logins::Signed;
-use crate::server::problem::Problem;
+use crate::rest::Rest;
 
 /// The cookies of one request.
-pub(super) struct Jar<'a> {
+pub(crate) struct Jar<'a> {
     service: &'a Service,
     parts: &'a Parts,
     /// Browsers come by TLS, to this node or to a proxy before it.
@@ -62,7 +62,7 @@ fn text<'a>(parts: &'a Parts, name: &str) -> Option<&'a str> {
 
 /// Refuses what another origin has sent, be it a sibling domain or one of `--cors-origins`, and any change that does not say where
 /// it comes from.
-pub(super) fn check_own_page(rest: &Rest, parts: &Parts) -> Result<(), Problem> {
+pub(crate) fn check_own_page(rest: &Rest, parts: &Parts) -> Result<(), Problem> {
     let host = parts.uri.authority().map(|authority| authority.as_str()).or_else(|| text(parts, "host"));
     let is_own = match (text(parts, "sec-fetch-site"), text(parts, "origin")) {
         (Some("same-origin"), _) => true,

@@ -1,17 +1,17 @@
 //! The roles that a client can be given, and what each may do.
 
 use axum::response::Response;
+use boomerang_task::Right;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::asker::{Asker, Where};
-use super::failure::Refusals;
-use super::json::ok;
-use crate::task::{self, Right};
+use super::caller::{Asker, Where};
+use crate::rest::error::Refusals;
+use crate::rest::json::ok;
 
 /// All roles
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Roles {
+pub(crate) struct Roles {
     roles: Vec<Role>,
 }
 
@@ -35,24 +35,24 @@ struct Role {
 /// Which tasks, jobs and dead letters: none, those of the client itself, or all in the namespace
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Extent {
+pub(crate) enum Extent {
     None,
     Own,
     All,
 }
 
-impl From<Option<task::Extent>> for Extent {
-    fn from(given: Option<task::Extent>) -> Self {
+impl From<Option<boomerang_task::Extent>> for Extent {
+    fn from(given: Option<boomerang_task::Extent>) -> Self {
         match given {
             None => Self::None,
-            Some(task::Extent::Own) => Self::Own,
-            Some(task::Extent::All) => Self::All,
+            Some(boomerang_task::Extent::Own) => Self::Own,
+            Some(boomerang_task::Extent::All) => Self::All,
         }
     }
 }
 
-impl From<task::Role> for Role {
-    fn from(role: task::Role) -> Self {
+impl From<boomerang_task::Role> for Role {
+    fn from(role: boomerang_task::Role) -> Self {
         let extent = |right| Extent::from(role.gives(right));
         Self {
             name: role.name().to_owned(),
@@ -73,6 +73,6 @@ impl From<task::Role> for Role {
     get, path = "/v1/roles", tag = "access", operation_id = "list_roles", params(Where),
     responses((status = 200, description = "Each with its rights", body = Roles), Refusals)
 )]
-pub(super) async fn list(_asker: Asker) -> Response {
-    ok(&Roles { roles: task::Role::ALL.into_iter().map(Role::from).collect() })
+pub(crate) async fn list(_asker: Asker) -> Response {
+    ok(&Roles { roles: boomerang_task::Role::ALL.into_iter().map(Role::from).collect() })
 }

@@ -4,26 +4,26 @@ use axum::extract::{Extension, FromRequest, Request, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
+use boomerang_schema::format::Format;
+use boomerang_service::auth::logins::{Login, Signed};
+use boomerang_service::auth::oidc::{Flow, Provider};
+use boomerang_service::auth::sessions;
+use boomerang_service::problem::Problem;
+use boomerang_service::tasks::since;
+use boomerang_task::Right;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{AuthHandshake, LogOutRequest};
 use serde::{Deserialize, Serialize};
 use url::Url;
 use utoipa::{IntoParams, ToSchema};
 
-use super::Rest;
-use super::asker::{Asker, Connected, Where};
+use super::caller::{Asker, Connected, Where};
 use super::cookies::{Jar, check_own_page};
-use super::failure::{Failure, Refusals};
-use super::json::{Json, Query, ok, whole};
 use super::roles::Extent;
-use super::times::Instant;
-use crate::server::access::logins::{Login, Signed};
-use crate::server::access::oidc::{Flow, Provider};
-use crate::server::access::sessions;
-use crate::server::api::tasks::since;
-use crate::server::problem::Problem;
-use crate::store::format::Format;
-use crate::task::Right;
-use crate::wire::problems::Code;
-use crate::wire::proto::{AuthHandshake, LogOutRequest};
+use crate::rest::Rest;
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Json, Query, ok, whole};
+use crate::rest::times::Instant;
 
 /// The body of a login, which any stranger may send.
 const CREDENTIALS_BYTES_MAX: usize = 16 * 1024;
@@ -32,7 +32,7 @@ const ROUTE_BYTES_MAX: usize = 1024;
 
 /// How to get in
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct LoginWays {
+pub(crate) struct LoginWays {
     /// The node lets everybody in, as `boomerang dev` does
     open: bool,
     /// People can log in at an identity provider
@@ -44,13 +44,13 @@ pub(super) struct LoginWays {
     get, path = "/v1/login", tag = "session", operation_id = "get_login_ways", security(()),
     responses((status = 200, description = "Besides passwords and keys", body = LoginWays))
 )]
-pub(super) async fn ways(State(rest): State<Rest>) -> Response {
+pub(crate) async fn ways(State(rest): State<Rest>) -> Response {
     ok(&LoginWays { open: rest.service.auth.is_open(), oidc: provider(&rest).is_ok() })
 }
 
 /// Who asks
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Session {
+pub(crate) struct Session {
     client: String,
     /// The one that `roles` and `rights` are about
     namespace: String,
@@ -105,7 +105,7 @@ fn shown(rest: &Rest, session: &sessions::Session, login: Option<&Login>) -> Res
     get, path = "/v1/session", tag = "session", operation_id = "get_session", params(Where),
     responses((status = 200, description = "Whatever it has shown itself by", body = Session), Refusals)
 )]
-pub(super) async fn show(State(rest): State<Rest>, asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn show(State(rest): State<Rest>, asker: Asker) -> Result<Response, Failure> {
     let asker = asker.of_many();
     Ok(shown(&rest, asker.session(), asker.login())?)
 }
@@ -114,7 +114,7 @@ pub(super) async fn show(State(rest): State<Rest>, asker: Asker) -> Result<Respo
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"client": "orders", "password": "a password"}))]
-pub(super) struct Credentials {
+pub(crate) struct Credentials {
     client: Option<String>,
     password: Option<String>,
     /// An API key or a JSON Web Token
@@ -136,7 +136,7 @@ fn check_takes_logins(rest: &Rest) -> Result<(), Problem> {
     post, path = "/v1/session", tag = "session", operation_id = "log_in", security(()), request_body = Credentials,
     responses((status = 200, description = "With the cookie", body = Session), Refusals)
 )]
-pub(super) async fn log_in(
+pub(crate) async fn log_in(
     State(rest): State<Rest>,
     Extension(connected): Extension<Connected>,
     request: Request,
@@ -164,7 +164,7 @@ pub(super) async fn log_in(
     post, path = "/v1/session/refresh", tag = "session", operation_id = "refresh_session", params(Where),
     responses((status = 200, description = "With a new cookie, if one was shown", body = Session), Refusals)
 )]
-pub(super) async fn refresh(
+pub(crate) async fn refresh(
     State(rest): State<Rest>,
     Extension(connected): Extension<Connected>,
     asker: Asker,
@@ -183,7 +183,7 @@ pub(super) async fn refresh(
     delete, path = "/v1/session", tag = "session", operation_id = "log_out", params(Where),
     responses((status = 204, description = "The login has ended, if there was one"), Refusals)
 )]
-pub(super) async fn log_out(
+pub(crate) async fn log_out(
     State(rest): State<Rest>,
     Extension(connected): Extension<Connected>,
     asker: Asker,
@@ -210,7 +210,7 @@ fn back_with_error(panel: &Url, error: &str) -> Response {
 /// Where a login ends
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Departure {
+pub(crate) struct Departure {
     /// The fragment of the panel's address to come back to; ignored beyond 1,024 bytes
     to: Option<String>,
 }
@@ -220,7 +220,7 @@ pub(super) struct Departure {
     get, path = "/v1/login/oidc", tag = "session", operation_id = "begin_oidc_login", security(()), params(Departure),
     responses((status = 303, description = "To the provider, or to the panel with `login_error=provider`"), Refusals)
 )]
-pub(super) async fn to_provider(
+pub(crate) async fn to_provider(
     State(rest): State<Rest>,
     Extension(connected): Extension<Connected>,
     Query(departure): Query<Departure>,
@@ -243,7 +243,7 @@ pub(super) async fn to_provider(
 /// What the provider sends back
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Arrival {
+pub(crate) struct Arrival {
     /// Absent if the provider has refused
     code: Option<String>,
     state: Option<String>,
@@ -254,7 +254,7 @@ pub(super) struct Arrival {
     get, path = "/v1/login/oidc/callback", tag = "session", operation_id = "finish_oidc_login", security(()), params(Arrival),
     responses((status = 303, description = "To the panel: with the cookie, or with a `login_error` of `expired`, `refused` or `provider`"), Refusals)
 )]
-pub(super) async fn from_provider(
+pub(crate) async fn from_provider(
     State(rest): State<Rest>,
     Extension(connected): Extension<Connected>,
     Query(arrival): Query<Arrival>,

@@ -1,29 +1,29 @@
 //! What a worker does with jobs: it claims them, extends their leases, and ends their runs.
 
 use axum::response::Response;
+use boomerang_wire::proto::finish_job_request::Outcome;
+use boomerang_wire::proto::{FinishJobRequest, HeartbeatRequest, PollRequest};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
-use super::job::{Job, JobPath, JobState};
-use super::json::{Json, Path, object_if_any, ok, text_or_base64};
-use super::new_job::Resources;
-use super::new_task::given;
 use super::queues::QueuePath;
-use super::times::{Instant, Span};
-use super::waiting;
+use super::request::Resources;
+use super::response::{Job, JobPath, JobState};
 use super::workers::{WorkerPath, WorkerState};
-use crate::wire::proto::finish_job_request::Outcome;
-use crate::wire::proto::{FinishJobRequest, HeartbeatRequest, PollRequest};
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Json, Path, object_if_any, ok, text_or_base64};
+use crate::rest::long_poll;
+use crate::rest::tasks::request::given;
+use crate::rest::times::{Instant, Span};
 
 /// A poll of one queue
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"worker_id": "worker-1", "wait": "30s"}))]
-pub(super) struct QueuePoll {
+pub(crate) struct QueuePoll {
     /// The worker need not be registered
     worker_id: String,
     /// Most jobs to claim; 1 unless given, 256 at most
@@ -40,7 +40,7 @@ pub(super) struct QueuePoll {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"queues": ["mail", "default"], "slots": 4, "wait": "30s"}))]
-pub(super) struct WorkerPoll {
+pub(crate) struct WorkerPoll {
     /// 1 to 32, in the order of preference; they need not exist yet
     queues: Vec<String>,
     /// Most jobs to claim; 1 unless given, 256 at most
@@ -55,7 +55,7 @@ pub(super) struct WorkerPoll {
 
 /// The jobs that a poll has claimed
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Leases {
+pub(crate) struct Leases {
     /// Empty if nothing came within the wait, and for a worker that is draining or taken for dead
     leases: Vec<Lease>,
     worker_state: WorkerState,
@@ -79,10 +79,10 @@ async fn claim(asker: Asker, worker_id: String, poll: WorkerPoll) -> Result<Resp
         queues: poll.queues,
         worker_id,
         slots: poll.slots.unwrap_or(1),
-        wait_ms: waiting::wait_ms(poll.wait)?,
+        wait_ms: long_poll::wait_ms(poll.wait)?,
         free: poll.free.map(Into::into),
     };
-    let claimed = waiting::poll(&asker.of_many(), request).await?;
+    let claimed = long_poll::poll(&asker.of_many(), request).await?;
     let worker_state = claimed.worker_state().into();
     let leases = claimed.leases.into_iter().filter_map(|lease| {
         Some(Lease { job: lease.job?.into(), token: lease.token, valid_for_ms: lease.valid_for_ms })
@@ -98,7 +98,7 @@ async fn claim(asker: Asker, worker_id: String, poll: WorkerPoll) -> Result<Resp
     params(QueuePath, Where), request_body = QueuePoll,
     responses((status = 200, description = "What was claimed, which may be nothing", body = Leases), Refusals)
 )]
-pub(super) async fn poll_queue(
+pub(crate) async fn poll_queue(
     asker: Asker,
     Path(queue): Path<QueuePath>,
     Json(poll): Json<QueuePoll>,
@@ -115,7 +115,7 @@ pub(super) async fn poll_queue(
     params(WorkerPath, Where), request_body = WorkerPoll,
     responses((status = 200, description = "What was claimed, which may be nothing", body = Leases), Refusals)
 )]
-pub(super) async fn poll_queues(
+pub(crate) async fn poll_queues(
     asker: Asker,
     Path(worker): Path<WorkerPath>,
     Json(poll): Json<WorkerPoll>,
@@ -127,7 +127,7 @@ pub(super) async fn poll_queues(
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"token": "1.17", "progress": {"percent": 40}}))]
-pub(super) struct Heartbeat {
+pub(crate) struct Heartbeat {
     token: String,
     /// Any JSON of up to 4 KiB; it is kept for later runs
     #[serde(default, deserialize_with = "given")]
@@ -140,7 +140,7 @@ pub(super) struct Heartbeat {
 
 /// A lease after a heartbeat
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Extended {
+pub(crate) struct Extended {
     /// The job is this worker's for at least so many milliseconds, counted from the moment it sent the heartbeat
     valid_for_ms: u64,
     /// The replicated end of the lease, by the cluster's clock
@@ -162,7 +162,7 @@ fn stored(field: &str, value: Option<Box<RawValue>>, base64: Option<String>) -> 
     params(JobPath, Where), request_body = Heartbeat,
     responses((status = 200, description = "The lease as it is replicated", body = Extended), Refusals)
 )]
-pub(super) async fn heartbeat(
+pub(crate) async fn heartbeat(
     asker: Asker,
     Path(job): Path<JobPath>,
     Json(beat): Json<Heartbeat>,
@@ -177,7 +177,7 @@ pub(super) async fn heartbeat(
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"token": "1.17", "result": {"sent": 3}}))]
-pub(super) struct RunEnd {
+pub(crate) struct RunEnd {
     token: String,
     /// Any JSON of up to 64 KiB
     #[serde(default, deserialize_with = "given")]
@@ -199,7 +199,7 @@ pub(super) struct RunEnd {
 
 /// Where a job stands after a run
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct RunEnded {
+pub(crate) struct RunEnded {
     state: JobState,
     /// When the next run is due
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -238,7 +238,7 @@ async fn finish(asker: &Asker, job_id: String, outcome: Outcome, end: RunEnd) ->
     params(JobPath, Where), request_body = RunEnd,
     responses((status = 200, description = "The run has ended", body = RunEnded), Refusals)
 )]
-pub(super) async fn complete(
+pub(crate) async fn complete(
     asker: Asker,
     Path(job): Path<JobPath>,
     Json(end): Json<RunEnd>,
@@ -254,7 +254,7 @@ pub(super) async fn complete(
     params(JobPath, Where), request_body = RunEnd,
     responses((status = 200, description = "The run has ended", body = RunEnded), Refusals)
 )]
-pub(super) async fn fail(asker: Asker, Path(job): Path<JobPath>, Json(end): Json<RunEnd>) -> Result<Response, Failure> {
+pub(crate) async fn fail(asker: Asker, Path(job): Path<JobPath>, Json(end): Json<RunEnd>) -> Result<Response, Failure> {
     finish(&asker, job.id, Outcome::Fail, end).await
 }
 
@@ -266,7 +266,7 @@ pub(super) async fn fail(asker: Asker, Path(job): Path<JobPath>, Json(end): Json
     params(JobPath, Where), request_body = RunEnd,
     responses((status = 200, description = "The run has ended", body = RunEnded), Refusals)
 )]
-pub(super) async fn release(
+pub(crate) async fn release(
     asker: Asker,
     Path(job): Path<JobPath>,
     Json(end): Json<RunEnd>,

@@ -9,23 +9,24 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_service::problem::Problem;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{AppendLogRequest, ReadLogRequest, ReadLogResponse};
 use futures::stream::{self, BoxStream, StreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::sleep;
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::{Asker, Where};
-use super::events::{LAST_EVENT_ID, STREAM};
-use super::failure::{Failure, ProblemShown, Refusals};
-use super::job::JobPath;
-use super::json::{Json, Path, Query, ok, text_or_base64};
-use super::tasks::header;
-use super::times::Span;
-use super::waiting::{read_log, wait_ms};
-use super::watchers::Watcher;
-use crate::server::problem::Problem;
-use crate::wire::proto::{self, AppendLogRequest, ReadLogRequest, ReadLogResponse};
+use super::response::JobPath;
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, ProblemShown, Refusals};
+use crate::rest::events::{LAST_EVENT_ID, STREAM};
+use crate::rest::json::{Json, Path, Query, ok, text_or_base64};
+use crate::rest::long_poll::{read_log, wait_ms};
+use crate::rest::stream_limiter::StreamPermit;
+use crate::rest::tasks::header;
+use crate::rest::times::Span;
 
 /// Longest silence of a stream, in milliseconds, so that nobody takes its connection for dead.
 const SILENT_MS_MAX: u64 = 15_000;
@@ -35,7 +36,7 @@ const READ_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// A stretch of a log
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct LogChunk {
+pub(crate) struct LogChunk {
     /// Always there in an answer, with U+FFFD for bytes that are not UTF-8
     text: Option<String>,
     /// The exact bytes: in a request instead of `text`, in an answer only if they are not UTF-8
@@ -58,7 +59,7 @@ impl From<proto::LogChunk> for LogChunk {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"token": "1.17", "offset": 0, "chunks": [{"text": "hello\n"}]}))]
-pub(super) struct LogAppend {
+pub(crate) struct LogAppend {
     token: String,
     /// Bytes of this run's log before the first chunk
     #[schema(format = "uint64")]
@@ -75,7 +76,7 @@ pub(super) struct LogAppend {
     params(JobPath, Where), request_body = LogAppend,
     responses((status = 204, description = "It is stored"), Refusals)
 )]
-pub(super) async fn append(
+pub(crate) async fn append(
     asker: Asker,
     Path(job): Path<JobPath>,
     Json(more): Json<LogAppend>,
@@ -93,7 +94,7 @@ pub(super) async fn append(
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct LogRange {
+pub(crate) struct LogRange {
     /// Where to work; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -113,7 +114,7 @@ pub(super) struct LogRange {
 
 /// A part of the log of a run
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Log {
+pub(crate) struct Log {
     /// 0 if the run has not begun
     run: u32,
     /// Of the first chunk; larger than what was asked for if the bytes in between are no longer kept
@@ -148,7 +149,7 @@ impl From<ReadLogResponse> for Log {
         Refusals,
     )
 )]
-pub(super) async fn read(
+pub(crate) async fn read(
     asker: Asker,
     Path(job): Path<JobPath>,
     headers: HeaderMap,
@@ -192,17 +193,17 @@ fn event(part: Result<ReadLogResponse, Failure>) -> String {
 }
 
 /// Whether a part brings neither bytes nor the end.
-pub(super) fn is_silence(part: &ReadLogResponse) -> bool {
+pub(crate) fn is_silence(part: &ReadLogResponse) -> bool {
     part.chunks.is_empty() && !part.ended
 }
 
 /// The parts of one run's log, up to its end or a failure; silences are among them. Each is read only when the one before was taken,
 /// so a slow reader costs no memory. What is wrong with the request is told before the stream begins.
-pub(super) async fn follow(
+pub(crate) async fn follow(
     asker: Asker,
     request: ReadLogRequest,
 ) -> Result<BoxStream<'static, Result<ReadLogResponse, Failure>>, Failure> {
-    let _watcher = Watcher::enter(asker.watchers(), asker.client())?;
+    let _watcher = StreamPermit::enter(asker.watchers(), asker.client())?;
     let first = asker.ask(ReadLogRequest { wait_ms: 0, ..request.clone() }).await?;
     let follower = Follower { asker, request: ReadLogRequest { wait_ms: SILENT_MS_MAX, ..request }, _watcher };
     let rest = stream::unfold(follower.behind(&first), |follower| async move {
@@ -218,7 +219,7 @@ pub(super) async fn follow(
 struct Follower {
     asker: Asker,
     request: ReadLogRequest,
-    _watcher: Watcher,
+    _watcher: StreamPermit,
 }
 
 impl Follower {

@@ -1,24 +1,32 @@
-//! Jobs: submitted, shown, listed, cancelled, retried. What a worker does with one is in [`leases`](super::leases).
+//! Jobs: submitted, shown, listed, cancelled, retried. What a worker does with one is in [`leases`](leases).
+
+pub(crate) mod leases;
+pub(crate) mod logs;
+pub(crate) mod queues;
+pub(crate) mod request;
+mod response;
+pub(crate) mod workers;
 
 use std::collections::HashMap;
 
 use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use boomerang_service::problem::Problem;
+use boomerang_task::QueueName;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{CancelJobRequest, GetJobRequest, ListJobsRequest, RetryJobRequest, SubmitJobsRequest};
+use request::NewJob;
+use response::{Job, JobPath, JobState, Run, RunReport, RunStatus};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, ProblemShown, Refusals};
-use super::job::{Job, JobPath, JobState, Run, RunReport, RunStatus};
+use super::auth::caller::{Asker, Where};
+use super::error::{Failure, ProblemShown, Refusals};
 use super::json::{Json, Path, Query, answer, ok};
-use super::new_job::NewJob;
+use super::long_poll::{get_job, wait_ms};
 use super::tasks::{IDEMPOTENCY_KEY, next_of, page_limit, take_idempotency_key};
 use super::times::{Instant, Span};
-use super::waiting::{get_job, wait_ms};
-use crate::server::problem::Problem;
-use crate::task::QueueName;
-use crate::wire::proto::{self, CancelJobRequest, GetJobRequest, ListJobsRequest, RetryJobRequest, SubmitJobsRequest};
 
 /// A job, or the task of a job with a schedule, that is stored by a majority
 #[derive(Debug, Serialize, ToSchema)]
@@ -46,7 +54,7 @@ fn queue_name(given: Option<&str>) -> Result<QueueName, Failure> {
 }
 
 /// Submits a batch of one job; a refusal of that job is the failure.
-pub(super) async fn submit_one(asker: &Asker, queue: &str, job: proto::NewJob) -> Result<proto::SubmittedJob, Failure> {
+pub(crate) async fn submit_one(asker: &Asker, queue: &str, job: proto::NewJob) -> Result<proto::SubmittedJob, Failure> {
     let request = SubmitJobsRequest { queue: queue.to_owned(), jobs: vec![job] };
     let mut stored = asker.ask(request).await.map_err(|failure| failure.outside("jobs[0]"))?;
     Ok(Problem::unless_done(stored.jobs.pop().ok_or_else(Failure::incomplete)?)?)

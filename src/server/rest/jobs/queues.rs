@@ -1,20 +1,21 @@
 //! Queues: made, changed, shown, paused, purged.
 
 use axum::response::Response;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{ListQueuesRequest, PurgeQueueRequest, PutQueueRequest};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
-use super::json::{Json, Path, Query, object_if_any, ok};
-use super::policy::Retry;
-use super::times::{Instant, Span};
-use crate::wire::proto::{self, ListQueuesRequest, PurgeQueueRequest, PutQueueRequest};
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Json, Path, Query, object_if_any, ok};
+use crate::rest::tasks::policy::Retry;
+use crate::rest::times::{Instant, Span};
 
 /// The queue that a path names.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
-pub(super) struct QueuePath {
+pub(crate) struct QueuePath {
     /// Name of the queue
     #[param(pattern = "^[A-Za-z0-9_][A-Za-z0-9_.:@-]{0,127}$", example = "mail")]
     pub name: String,
@@ -24,7 +25,7 @@ pub(super) struct QueuePath {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"lease": "1m", "retry": {"attempts": 5}, "rate_limit": 100}))]
-pub(super) struct QueueSettings {
+pub(crate) struct QueueSettings {
     /// 1 by default, which keeps strict order; fixed once the queue exists
     #[schema(minimum = 1, maximum = 64)]
     partitions: Option<u32>,
@@ -97,7 +98,7 @@ impl QueueSettings {
 
 /// A queue as it stands now
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Queue {
+pub(crate) struct Queue {
     name: String,
     settings: QueueSettings,
     counts: QueueCounts,
@@ -130,7 +131,7 @@ impl From<proto::Queue> for Queue {
 
 /// All queues of a namespace, in the order of their names
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Queues {
+pub(crate) struct Queues {
     queues: Vec<Queue>,
 }
 
@@ -139,7 +140,7 @@ pub(super) struct Queues {
     get, path = "/v1/queues", tag = "queues", operation_id = "list_queues", params(Where),
     responses((status = 200, description = "All of them", body = Queues), Refusals)
 )]
-pub(super) async fn list(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: Asker) -> Result<Response, Failure> {
     let found = asker.of_many().ask(ListQueuesRequest::default()).await?;
     Ok(ok(&Queues { queues: found.queues.into_iter().map(Queue::from).collect() }))
 }
@@ -149,7 +150,7 @@ pub(super) async fn list(asker: Asker) -> Result<Response, Failure> {
     get, path = "/v1/queues/{name}", tag = "queues", operation_id = "get_queue", params(QueuePath, Where),
     responses((status = 200, description = "As it stands now", body = Queue), Refusals)
 )]
-pub(super) async fn show(asker: Asker, Path(queue): Path<QueuePath>) -> Result<Response, Failure> {
+pub(crate) async fn show(asker: Asker, Path(queue): Path<QueuePath>) -> Result<Response, Failure> {
     let mut found = asker.of_many().ask(ListQueuesRequest { name: queue.name }).await?;
     Ok(ok(&Queue::from(found.queues.pop().ok_or_else(Failure::incomplete)?)))
 }
@@ -166,7 +167,7 @@ async fn store(asker: &Asker, name: String, settings: proto::QueueSettings) -> R
     params(QueuePath, Where), request_body = QueueSettings,
     responses((status = 200, description = "All its partitions go by these settings", body = Queue), Refusals)
 )]
-pub(super) async fn put(
+pub(crate) async fn put(
     asker: Asker,
     Path(queue): Path<QueuePath>,
     Json(settings): Json<QueueSettings>,
@@ -187,7 +188,7 @@ async fn set_paused(asker: &Asker, name: String, paused: bool) -> Result<Respons
     post, path = "/v1/queues/{name}/pause", tag = "queues", operation_id = "pause_queue", params(QueuePath, Where),
     responses((status = 200, description = "It hands nothing out", body = Queue), Refusals)
 )]
-pub(super) async fn pause(asker: Asker, Path(queue): Path<QueuePath>) -> Result<Response, Failure> {
+pub(crate) async fn pause(asker: Asker, Path(queue): Path<QueuePath>) -> Result<Response, Failure> {
     set_paused(&asker.of_many(), queue.name, true).await
 }
 
@@ -196,7 +197,7 @@ pub(super) async fn pause(asker: Asker, Path(queue): Path<QueuePath>) -> Result<
     post, path = "/v1/queues/{name}/resume", tag = "queues", operation_id = "resume_queue", params(QueuePath, Where),
     responses((status = 200, description = "It hands jobs out", body = Queue), Refusals)
 )]
-pub(super) async fn resume(asker: Asker, Path(queue): Path<QueuePath>) -> Result<Response, Failure> {
+pub(crate) async fn resume(asker: Asker, Path(queue): Path<QueuePath>) -> Result<Response, Failure> {
     set_paused(&asker.of_many(), queue.name, false).await
 }
 
@@ -204,7 +205,7 @@ pub(super) async fn resume(asker: Asker, Path(queue): Path<QueuePath>) -> Result
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Purge {
+pub(crate) struct Purge {
     /// Where to work; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -215,7 +216,7 @@ pub(super) struct Purge {
 
 /// What a purge has done
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct QueuePurged {
+pub(crate) struct QueuePurged {
     purged: u64,
     /// A few seconds were not enough: ask again
     more: bool,
@@ -226,7 +227,7 @@ pub(super) struct QueuePurged {
     post, path = "/v1/queues/{name}/purge", tag = "queues", operation_id = "purge_queue", params(QueuePath, Purge),
     responses((status = 200, description = "How many are gone", body = QueuePurged), Refusals)
 )]
-pub(super) async fn purge(
+pub(crate) async fn purge(
     asker: Asker,
     Path(queue): Path<QueuePath>,
     Query(query): Query<Purge>,

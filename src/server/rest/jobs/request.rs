@@ -3,28 +3,29 @@
 use std::collections::BTreeMap;
 
 use axum::http::HeaderMap;
+use boomerang_task::QueueName;
+use boomerang_wire::convert::task_of_job;
+use boomerang_wire::proto;
+use boomerang_wire::proto::container;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use super::failure::Failure;
-use super::json::object_if_any;
-use super::new_task::{NewTask, given, payload};
-use super::policy::Retry;
-use super::tasks::{header, traceparent};
-use super::times::{Instant, Span};
-use super::timetable::{Missed, Timetable};
-use crate::task::QueueName;
-use crate::wire::convert::task_of_job;
-use crate::wire::proto::{self, container};
+use crate::rest::error::Failure;
+use crate::rest::json::object_if_any;
+use crate::rest::schedules::spec::{Missed, Timetable};
+use crate::rest::tasks::policy::Retry;
+use crate::rest::tasks::request::{NewTask, given, payload};
+use crate::rest::tasks::{header, traceparent};
+use crate::rest::times::{Instant, Span};
 
-pub(super) const CORRELATION_ID: &str = "x-correlation-id";
+pub(crate) const CORRELATION_ID: &str = "x-correlation-id";
 
 /// Work for a worker: a command, a container, a handler, or only a payload
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"name": "greeting", "command": "echo hello", "timeout": "1m"}))]
-pub(super) struct NewJob {
+pub(crate) struct NewJob {
     /// Made on first use; `default` unless given. A batch names it once for all its jobs
     pub queue: Option<String>,
     /// For people, and to find it again; need not be unique
@@ -80,7 +81,7 @@ pub(super) struct NewJob {
 /// A line for `sh -c`, or a program and its arguments
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(untagged, expecting = "must be a line for the shell, or a list of program and arguments")]
-pub(super) enum Command {
+pub(crate) enum Command {
     Shell(String),
     Argv(Vec<String>),
 }
@@ -88,7 +89,7 @@ pub(super) enum Command {
 /// The container that a job runs in
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Container {
+pub(crate) struct Container {
     image: String,
     #[serde(default)]
     pull: Pull,
@@ -129,7 +130,7 @@ impl From<proto::Container> for Container {
 /// What a job needs, or a worker has. A job fits if the worker has at least as much, and each of these labels
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Resources {
+pub(crate) struct Resources {
     /// Thousandths of a core
     #[serde(default)]
     #[schema(format = "uint32")]
@@ -158,7 +159,7 @@ impl From<proto::Resources> for Resources {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = JobSchedule)]
-pub(super) struct Schedule {
+pub(crate) struct Schedule {
     every: Option<Span>,
     /// A cron line of five fields, or six with seconds first, instead of `delay`, `due` and `every`
     #[schema(max_length = 512)]

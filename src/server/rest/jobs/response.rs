@@ -4,19 +4,20 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{job, run};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use utoipa::{IntoParams, ToSchema};
 
-use super::new_job::{Command, Container, Resources};
-use super::task::Payload;
-use super::times::{Instant, Span};
-use crate::wire::proto::{self, job, run};
+use super::request::{Command, Container, Resources};
+use crate::rest::tasks::response::Payload;
+use crate::rest::times::{Instant, Span};
 
 /// The job that a path names.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
-pub(super) struct JobPath {
+pub(crate) struct JobPath {
     /// As it was answered
     #[param(
         pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$",
@@ -27,7 +28,7 @@ pub(super) struct JobPath {
 
 /// A job as it stands now
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Job {
+pub(crate) struct Job {
     id: String,
     queue: String,
     partition: u32,
@@ -91,7 +92,7 @@ pub(super) struct Job {
 /// Where a job stands
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum JobState {
+pub(crate) enum JobState {
     /// For its due instant, and from then on for a worker
     Waiting,
     Running,
@@ -172,7 +173,7 @@ impl From<proto::Job> for Job {
 
 /// The time in which one worker had a job
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Run {
+pub(crate) struct Run {
     /// Counted from 1
     number: u32,
     /// Counted from 1; a run that is released uses up none
@@ -193,7 +194,7 @@ pub(super) struct Run {
 /// How a run stands, or has ended
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum RunStatus {
+pub(crate) enum RunStatus {
     Running,
     Succeeded,
     Failed,
@@ -231,7 +232,7 @@ impl From<proto::Run> for Run {
 
 /// What a run has left behind
 #[derive(Debug, Default, Serialize, ToSchema)]
-pub(super) struct RunReport {
+pub(crate) struct RunReport {
     #[schema(value_type = Option<Value>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     result: Option<Box<RawValue>>,

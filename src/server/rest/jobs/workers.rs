@@ -2,21 +2,22 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{DrainWorkerRequest, ListWorkersRequest, WorkerBeatRequest, worker};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
-use super::json::{Json, Path, Query, object_if_any, ok};
-use super::new_job::Resources;
-use super::tasks::{next_of, page_limit};
-use super::times::{Instant, Span};
-use crate::wire::proto::{self, DrainWorkerRequest, ListWorkersRequest, WorkerBeatRequest, worker};
+use super::request::Resources;
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Json, Path, Query, object_if_any, ok};
+use crate::rest::tasks::{next_of, page_limit};
+use crate::rest::times::{Instant, Span};
 
 /// The worker that a path names.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
-pub(super) struct WorkerPath {
+pub(crate) struct WorkerPath {
     /// The name that the worker has given itself
     #[param(pattern = "^[A-Za-z0-9_][A-Za-z0-9_.:@-]{0,127}$", example = "worker-1")]
     pub id: String,
@@ -25,7 +26,7 @@ pub(super) struct WorkerPath {
 /// Where a worker stands
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum WorkerState {
+pub(crate) enum WorkerState {
     Active,
     /// It finishes what it has, and gets nothing new
     Draining,
@@ -47,7 +48,7 @@ impl From<worker::State> for WorkerState {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"capacity": {"cpu_millis": 4000, "labels": {"gpu": "a100"}}, "slots": 4, "queues": ["mail"]}))]
-pub(super) struct WorkerProfile {
+pub(crate) struct WorkerProfile {
     #[serde(default, deserialize_with = "object_if_any")]
     capacity: Option<Resources>,
     /// Jobs that it can run at a time
@@ -69,7 +70,7 @@ pub(super) struct WorkerProfile {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"cpu_millis": 1500}))]
-pub(super) struct WorkerLoad {
+pub(crate) struct WorkerLoad {
     /// Thousandths of a core
     #[serde(default)]
     #[schema(format = "uint32")]
@@ -84,7 +85,7 @@ pub(super) struct WorkerLoad {
 
 /// A worker as it stands now
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Worker {
+pub(crate) struct Worker {
     id: String,
     /// Whose credentials it has
     client: String,
@@ -125,7 +126,7 @@ impl From<proto::Worker> for Worker {
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Paging {
+pub(crate) struct Paging {
     /// Where to work; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -139,7 +140,7 @@ pub(super) struct Paging {
 
 /// A page of workers, in the order of their ids
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Workers {
+pub(crate) struct Workers {
     workers: Vec<Worker>,
     /// The `cursor` of the next page; absent on the last one
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -151,7 +152,7 @@ pub(super) struct Workers {
     get, path = "/v1/workers", tag = "workers", operation_id = "list_workers", params(Paging),
     responses((status = 200, description = "A page of them", body = Workers), Refusals)
 )]
-pub(super) async fn list(asker: Asker, Query(paging): Query<Paging>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: Asker, Query(paging): Query<Paging>) -> Result<Response, Failure> {
     let (limit, next_token) = (page_limit(paging.limit)?, paging.cursor.unwrap_or_default());
     let page = asker.ask_for_page(ListWorkersRequest { worker_id: String::new(), limit, next_token }).await?;
     Ok(ok(&Workers { workers: page.workers.into_iter().map(Worker::from).collect(), next: next_of(page.next_token) }))
@@ -162,14 +163,14 @@ pub(super) async fn list(asker: Asker, Query(paging): Query<Paging>) -> Result<R
     get, path = "/v1/workers/{id}", tag = "workers", operation_id = "get_worker", params(WorkerPath, Where),
     responses((status = 200, description = "As it stands now", body = Worker), Refusals)
 )]
-pub(super) async fn show(asker: Asker, Path(worker): Path<WorkerPath>) -> Result<Response, Failure> {
+pub(crate) async fn show(asker: Asker, Path(worker): Path<WorkerPath>) -> Result<Response, Failure> {
     let mut found = asker.ask(ListWorkersRequest { worker_id: worker.id, ..Default::default() }).await?;
     Ok(ok(&Worker::from(found.workers.pop().ok_or_else(Failure::incomplete)?)))
 }
 
 /// What a worker is to do
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct WorkerOrders {
+pub(crate) struct WorkerOrders {
     state: WorkerState,
     /// It is asked to exit when it is drained
     terminate: bool,
@@ -188,7 +189,7 @@ async fn beat(asker: &Asker, request: WorkerBeatRequest) -> Result<Response, Fai
     params(WorkerPath, Where), request_body = WorkerProfile,
     responses((status = 200, description = "It is registered", body = WorkerOrders), Refusals)
 )]
-pub(super) async fn register(
+pub(crate) async fn register(
     asker: Asker,
     Path(worker): Path<WorkerPath>,
     Json(profile): Json<WorkerProfile>,
@@ -207,7 +208,7 @@ pub(super) async fn register(
     params(WorkerPath, Where), request_body = WorkerLoad,
     responses((status = 200, description = "Whether it is to go on", body = WorkerOrders), Refusals)
 )]
-pub(super) async fn heartbeat(
+pub(crate) async fn heartbeat(
     asker: Asker,
     Path(worker): Path<WorkerPath>,
     Json(load): Json<WorkerLoad>,
@@ -224,7 +225,7 @@ pub(super) async fn heartbeat(
     post, path = "/v1/workers/{id}/leave", tag = "workers", operation_id = "leave_worker", params(WorkerPath, Where),
     responses((status = 204, description = "It is forgotten"), Refusals)
 )]
-pub(super) async fn leave(asker: Asker, Path(worker): Path<WorkerPath>) -> Result<StatusCode, Failure> {
+pub(crate) async fn leave(asker: Asker, Path(worker): Path<WorkerPath>) -> Result<StatusCode, Failure> {
     asker.ask(WorkerBeatRequest { worker_id: worker.id, leave: true, ..Default::default() }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -233,7 +234,7 @@ pub(super) async fn leave(asker: Asker, Path(worker): Path<WorkerPath>) -> Resul
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Drain {
+pub(crate) struct Drain {
     /// Where to work; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -247,7 +248,7 @@ pub(super) struct Drain {
     post, path = "/v1/workers/{id}/drain", tag = "workers", operation_id = "drain_worker", params(WorkerPath, Drain),
     responses((status = 204, description = "It finishes what it has, and gets nothing new"), Refusals)
 )]
-pub(super) async fn drain(
+pub(crate) async fn drain(
     asker: Asker,
     Path(worker): Path<WorkerPath>,
     Query(query): Query<Drain>,
@@ -262,7 +263,7 @@ pub(super) async fn drain(
     post, path = "/v1/workers/{id}/resume", tag = "workers", operation_id = "resume_worker", params(WorkerPath, Where),
     responses((status = 204, description = "It gets jobs again"), Refusals)
 )]
-pub(super) async fn resume(asker: Asker, Path(worker): Path<WorkerPath>) -> Result<StatusCode, Failure> {
+pub(crate) async fn resume(asker: Asker, Path(worker): Path<WorkerPath>) -> Result<StatusCode, Failure> {
     asker.ask(DrainWorkerRequest { worker_id: worker.id, resume: true, terminate: false }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

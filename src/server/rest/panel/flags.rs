@@ -2,11 +2,10 @@
 
 use std::path::PathBuf;
 
+use boomerang_base::flags::{WrongFlag, wrong};
+use boomerang_service::auth::jwt::TokenSettings;
+use boomerang_service::auth::oidc::{OidcSettings, safe_url};
 use url::Url;
-
-use crate::flags::{WrongFlag, wrong};
-use crate::server::access::oidc::{OidcSettings, safe_url};
-use crate::server::access::tokens::TokenSettings;
 
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Panel")]

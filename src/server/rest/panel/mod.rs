@@ -1,6 +1,8 @@
 //! The files of the panel, at `/` and `/assets`. Its routes are in the fragment and its URLs are relative, so it works under any prefix
 //! that a proxy strips.
 
+pub mod flags;
+
 use std::collections::HashMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -14,10 +16,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use flags::PanelSettings;
 use flate2::read::GzDecoder;
 use sha2::{Digest, Sha256};
-
-use super::panel_flags::PanelSettings;
 
 const INDEX: &str = "index.html";
 const POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; object-src 'none'; \

@@ -2,19 +2,20 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{DeleteDateListRequest, ListDateListsRequest, PutDateListRequest};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
-use super::json::{Json, Path, Query, ok};
-use super::tasks::next_of;
-use super::times::Instant;
-use crate::wire::proto::{self, DeleteDateListRequest, ListDateListsRequest, PutDateListRequest};
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Json, Path, Query, ok};
+use crate::rest::tasks::next_of;
+use crate::rest::times::Instant;
 
 /// Dates of a namespace, such as its holidays
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct DateList {
+pub(crate) struct DateList {
     name: String,
     /// Like `2030-12-25`, sorted
     dates: Vec<String>,
@@ -32,7 +33,7 @@ impl From<proto::DateList> for DateList {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"dates": ["2030-12-25", "2031-01-01"], "note": "The office is closed"}))]
-pub(super) struct NewDateList {
+pub(crate) struct NewDateList {
     /// Like `2030-12-25`; each timetable reads them in its own zone
     #[schema(max_items = 4_000)]
     dates: Vec<String>,
@@ -48,7 +49,7 @@ pub(super) struct NewDateList {
     params(("name" = String, Path, pattern = "^[A-Za-z0-9._-]{1,64}$", example = "holidays"), Where),
     responses((status = 200, description = "It is stored", body = DateList), Refusals)
 )]
-pub(super) async fn put(
+pub(crate) async fn put(
     asker: Asker,
     Path(name): Path<String>,
     Json(given): Json<NewDateList>,
@@ -63,7 +64,7 @@ pub(super) async fn put(
     params(("name" = String, Path, pattern = "^[A-Za-z0-9._-]{1,64}$", example = "holidays"), Where),
     responses((status = 200, description = "As it stands now", body = DateList), Refusals)
 )]
-pub(super) async fn show(asker: Asker, Path(name): Path<String>) -> Result<Response, Failure> {
+pub(crate) async fn show(asker: Asker, Path(name): Path<String>) -> Result<Response, Failure> {
     let found = asker.ask(ListDateListsRequest { name, ..Default::default() }).await?.lists.pop();
     Ok(ok(&DateList::from(found.ok_or_else(Failure::incomplete)?)))
 }
@@ -76,7 +77,7 @@ pub(super) async fn show(asker: Asker, Path(name): Path<String>) -> Result<Respo
     params(("name" = String, Path, pattern = "^[A-Za-z0-9._-]{1,64}$", example = "holidays"), Where),
     responses((status = 204, description = "It is gone"), Refusals)
 )]
-pub(super) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<StatusCode, Failure> {
+pub(crate) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<StatusCode, Failure> {
     asker.ask(DeleteDateListRequest { name }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -85,7 +86,7 @@ pub(super) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<Sta
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Filter {
+pub(crate) struct Filter {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -96,7 +97,7 @@ pub(super) struct Filter {
 
 /// A page of date lists
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct DateLists {
+pub(crate) struct DateLists {
     lists: Vec<DateList>,
     /// The `cursor` of the next page; absent on the last one
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -108,7 +109,7 @@ pub(super) struct DateLists {
     get, path = "/v1/date-lists", tag = "schedules", operation_id = "list_date_lists", params(Filter),
     responses((status = 200, description = "A page of them, by name", body = DateLists), Refusals)
 )]
-pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
     let request = ListDateListsRequest { next_token: filter.cursor.unwrap_or_default(), ..Default::default() };
     let page = asker.ask(request).await?;
     Ok(ok(&DateLists { lists: page.lists.into_iter().map(DateList::from).collect(), next: next_of(page.next_token) }))

@@ -1,22 +1,28 @@
 //! Schedules: tasks that their client knows by a name, of which there is one.
 
+pub(crate) mod date_lists;
+pub(crate) mod preview;
+pub(crate) mod spec;
+pub(crate) mod zones;
+
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use boomerang_wire::proto;
+use boomerang_wire::proto::CancellationRequest;
+use preview::NextTimes;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
+use super::auth::caller::{Asker, Where};
+use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, answer};
-use super::new_task::NewTask;
-use super::occurrences::{
+use super::tasks::occurrences::{
     Backfilled, History, HowMany, Past, Triggered, WhichPage, backfill_of, history_of, next_times_of, trigger_now,
 };
-use super::preview::NextTimes;
-use super::task::Task;
+use super::tasks::request::NewTask;
+use super::tasks::response::Task;
 use super::tasks::{Filter, Paused, Tasks, Why, page, set_paused, shown, traceparent};
 use super::times::{Instant, Span};
-use crate::wire::proto::{self, CancellationRequest};
 
 /// As tasks are named whose id is not known.
 fn by_name(name: &str) -> String {

@@ -1,21 +1,23 @@
 //! The next due instants of a timetable, with local times and exclusions.
 
 use axum::response::Response;
+use boomerang_wire::proto;
+use boomerang_wire::proto::previewed_instant::Dst;
+use boomerang_wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
-use super::json::{Json, object_if_any, ok};
-use super::times::{Instant, Span};
-use super::timetable::{Timetable, short_or_full};
-use crate::wire::proto::{self, PreviewScheduleRequest, PreviewScheduleResponse, previewed_instant::Dst};
+use super::spec::{Timetable, short_or_full};
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Json, object_if_any, ok};
+use crate::rest::times::{Instant, Span};
 
 /// A timetable that is not stored, as `cron` and `zone` or in full
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"cron": "30 2 * * *", "zone": "America/New_York", "from": "2030-03-09T00:00:00Z", "count": 3}))]
-pub(super) struct PreviewRequest {
+pub(crate) struct PreviewRequest {
     #[schema(max_length = 512)]
     cron: Option<String>,
     #[schema(max_length = 64)]
@@ -35,7 +37,7 @@ pub(super) struct PreviewRequest {
 
 /// When a task is due. Of one without a timetable there are only `times`
 #[derive(Debug, Default, Serialize, ToSchema)]
-pub(super) struct NextTimes {
+pub(crate) struct NextTimes {
     /// In their order and before any spread, as far as they are known now; none while the task is paused
     pub times: Vec<Instant>,
     /// The same in detail, also while it is paused, and among them up to as many that are excluded
@@ -126,7 +128,7 @@ impl From<PreviewScheduleResponse> for NextTimes {
     params(Where), request_body = PreviewRequest,
     responses((status = 200, description = "Its next due instants", body = NextTimes), Refusals)
 )]
-pub(super) async fn preview(asker: Asker, Json(given): Json<PreviewRequest>) -> Result<Response, Failure> {
+pub(crate) async fn preview(asker: Asker, Json(given): Json<PreviewRequest>) -> Result<Response, Failure> {
     let timetable = short_or_full(given.cron, given.zone, given.timetable)?;
     if timetable.is_none() {
         return Err(Failure::invalid("cron, timetable: one of them must be given"));

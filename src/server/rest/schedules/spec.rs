@@ -1,18 +1,19 @@
 //! A timetable as it is given and shown.
 
+use boomerang_wire::proto;
+use boomerang_wire::proto::{recurrence, timetable};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
-use super::failure::Failure;
-use super::json::Object;
-use super::times::{Instant, Span};
-use crate::wire::proto::{self, recurrence, timetable};
+use crate::rest::error::Failure;
+use crate::rest::json::Object;
+use crate::rest::times::{Instant, Span};
 
 /// When a task is due: at every instant that `cron`, `every` or `at` names and no exclusion does
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"cron": ["0 9 * * MON-FRI"], "zone": "Europe/Berlin", "except_cron": ["* * 24-26 DEC *"]}))]
-pub(super) struct Timetable {
+pub(crate) struct Timetable {
     #[serde(skip_serializing_if = "Option::is_none")]
     cron: Option<CronLines>,
     /// At most 16 intervals and cron lines together
@@ -121,7 +122,7 @@ enum Overlap {
 /// What becomes of due instants at which a task could not start: the node was down, or the one before still out
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Missed {
+pub(crate) enum Missed {
     /// They are run as one, at once
     Once,
     /// They are left out
@@ -154,7 +155,7 @@ same!(Overlap, timetable::Overlap:
     BufferOne = BufferOne, Skip = Skip, BufferAll = BufferAll, Allow = Allow, CancelPrevious = CancelPrevious);
 
 /// The timetable of a body that has either `cron` and perhaps `zone`, or `timetable`, or neither.
-pub(super) fn short_or_full(
+pub(crate) fn short_or_full(
     cron: Option<String>,
     zone: Option<String>,
     full: Option<Box<Timetable>>,

@@ -5,20 +5,21 @@ use std::collections::BTreeMap;
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{ListZoneChangesRequest, UpdateZonesRequest, ZoneData, ZoneStatusRequest};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
-use super::json::{Json, Query, ok};
-use super::occurrences::WhichPage;
-use super::tasks::{next_of, page_limit};
-use super::times::Instant;
-use crate::wire::proto::{self, ListZoneChangesRequest, UpdateZonesRequest, ZoneData, ZoneStatusRequest};
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Json, Query, ok};
+use crate::rest::tasks::occurrences::WhichPage;
+use crate::rest::tasks::{next_of, page_limit};
+use crate::rest::times::Instant;
 
 /// The zone data of the cluster
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Zones {
+pub(crate) struct Zones {
     /// Like `2026f`; empty while the cluster has stored none
     version: String,
     /// Grows with each update that changes something
@@ -38,7 +39,7 @@ pub(super) struct Zones {
     get, path = "/v1/zones", tag = "schedules", operation_id = "get_zones", params(Where),
     responses((status = 200, description = "Their version and names", body = Zones), Refusals)
 )]
-pub(super) async fn status(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn status(asker: Asker) -> Result<Response, Failure> {
     let proto::ZoneStatusResponse { version, revision, updated_ms, bundled_version, zones, changed_zones, .. } =
         asker.ask(ZoneStatusRequest {}).await?;
     let updated = Instant::unless_zero(updated_ms);
@@ -49,7 +50,7 @@ pub(super) async fn status(asker: Asker) -> Result<Response, Failure> {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"dry_run": true}))]
-pub(super) struct ZoneUpdate {
+pub(crate) struct ZoneUpdate {
     /// TZif files in base64, by the names of their zones; other zones stay. By default all that the node's release has
     #[serde(default)]
     zones: BTreeMap<String, String>,
@@ -62,7 +63,7 @@ pub(super) struct ZoneUpdate {
 
 /// The zone data after an update
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct ZonesUpdated {
+pub(crate) struct ZonesUpdated {
     version: String,
     revision: u64,
     changed_zones: Vec<String>,
@@ -75,7 +76,7 @@ pub(super) struct ZonesUpdated {
     post, path = "/v1/zones/update", tag = "schedules", operation_id = "update_zones", params(Where), request_body = ZoneUpdate,
     responses((status = 200, description = "What has changed", body = ZonesUpdated), Refusals)
 )]
-pub(super) async fn update(asker: Asker, Json(given): Json<ZoneUpdate>) -> Result<Response, Failure> {
+pub(crate) async fn update(asker: Asker, Json(given): Json<ZoneUpdate>) -> Result<Response, Failure> {
     let decoded = |(name, text): (String, String)| match BASE64.decode(text) {
         Ok(tzif) => Ok(ZoneData { name, tzif: tzif.into() }),
         Err(error) => Err(Failure::invalid(format!("zones: '{name:.64}': {error}"))),
@@ -103,7 +104,7 @@ struct ZoneChange {
 
 /// A page of moved tasks
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct ZoneChanges {
+pub(crate) struct ZoneChanges {
     changes: Vec<ZoneChange>,
     /// The `cursor` of the next page; absent on the last one
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -115,7 +116,7 @@ pub(super) struct ZoneChanges {
     get, path = "/v1/zones/changes", tag = "schedules", operation_id = "list_zone_changes", params(WhichPage),
     responses((status = 200, description = "A page of them", body = ZoneChanges), Refusals)
 )]
-pub(super) async fn list_changes(asker: Asker, Query(page): Query<WhichPage>) -> Result<Response, Failure> {
+pub(crate) async fn list_changes(asker: Asker, Query(page): Query<WhichPage>) -> Result<Response, Failure> {
     let request =
         ListZoneChangesRequest { limit: page_limit(page.limit)?, next_token: page.cursor.unwrap_or_default() };
     let page = asker.ask(request).await?;

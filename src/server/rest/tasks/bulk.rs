@@ -5,17 +5,18 @@ use std::time::Duration;
 use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use boomerang_wire::proto;
+use boomerang_wire::proto::bulk_change::Action;
+use boomerang_wire::proto::{ListBulkRequest, ListTasksRequest, StartBulkRequest, StopBulkRequest, bulk_change};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, IntoResponses, ToSchema};
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
-use super::json::{Json, Path, Query, answer, object, ok};
-use super::task::State;
-use super::tasks::{IDEMPOTENCY_KEY, due_before, header, next_of};
-use super::times::Instant;
-use crate::wire::proto::bulk_change::{self, Action};
-use crate::wire::proto::{self, ListBulkRequest, ListTasksRequest, StartBulkRequest, StopBulkRequest};
+use super::response::State;
+use super::{IDEMPOTENCY_KEY, due_before, header, next_of};
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Json, Path, Query, answer, object, ok};
+use crate::rest::times::Instant;
 
 /// Pauses between looks at a change that was just started, a second in all, so that a small one takes a single request. Another node
 /// may carry it out, so there is no event to wait for.
@@ -49,7 +50,7 @@ struct Chosen {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"filter": {"labels": ["team=blue"]}, "dry_run": true}))]
-pub(super) struct Bulk {
+pub(crate) struct Bulk {
     #[serde(deserialize_with = "object")]
     filter: Chosen,
     /// Only count them, as `found`, and change nothing
@@ -59,7 +60,7 @@ pub(super) struct Bulk {
 
 /// One action on all tasks that a filter names, and how far it has come
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct BulkChange {
+pub(crate) struct BulkChange {
     id: String,
     /// The client that started it
     client: String,
@@ -166,7 +167,7 @@ async fn start(
     params(Where, ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same bulk change")),
     responses(Started, Refusals)
 )]
-pub(super) async fn cancel(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+pub(crate) async fn cancel(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
     start(asker, &headers, wanted, Action::Cancel).await
 }
 
@@ -176,7 +177,7 @@ pub(super) async fn cancel(asker: Asker, headers: HeaderMap, Json(wanted): Json<
     params(Where, ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same bulk change")),
     responses(Started, Refusals)
 )]
-pub(super) async fn pause(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+pub(crate) async fn pause(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
     start(asker, &headers, wanted, Action::Pause).await
 }
 
@@ -186,7 +187,7 @@ pub(super) async fn pause(asker: Asker, headers: HeaderMap, Json(wanted): Json<B
     params(Where, ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same bulk change")),
     responses(Started, Refusals)
 )]
-pub(super) async fn resume(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+pub(crate) async fn resume(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
     start(asker, &headers, wanted, Action::Resume).await
 }
 
@@ -198,7 +199,7 @@ pub(super) async fn resume(asker: Asker, headers: HeaderMap, Json(wanted): Json<
     params(Where, ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same bulk change")),
     responses(Started, Refusals)
 )]
-pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+pub(crate) async fn trigger(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
     start(asker, &headers, wanted, Action::Trigger).await
 }
 
@@ -206,7 +207,7 @@ pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Json(wanted): Json
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Page {
+pub(crate) struct Page {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -231,7 +232,7 @@ struct BulkChanges {
     get, path = "/v1/bulk", tag = "bulk", operation_id = "list_bulk_changes", params(Page),
     responses((status = 200, description = "A page of them", body = BulkChanges), Refusals)
 )]
-pub(super) async fn list(asker: Asker, Query(page): Query<Page>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: Asker, Query(page): Query<Page>) -> Result<Response, Failure> {
     let page = asker.ask(ListBulkRequest { id: String::new(), next_token: page.cursor.unwrap_or_default() }).await?;
     Ok(ok(&BulkChanges {
         changes: page.changes.into_iter().map(BulkChange::from).collect(),
@@ -245,7 +246,7 @@ pub(super) async fn list(asker: Asker, Query(page): Query<Page>) -> Result<Respo
     params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{1,16}-[0-9a-f]{16}$", example = "1-5f0c2a9be41d7736"), Where),
     responses((status = 200, description = "As it stands now", body = BulkChange), Refusals)
 )]
-pub(super) async fn show(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
+pub(crate) async fn show(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
     Ok(ok(&BulkChange::from(look_at(&asker, id).await?)))
 }
 
@@ -261,6 +262,6 @@ async fn look_at(asker: &Asker, id: String) -> Result<proto::BulkChange, Failure
     params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{1,16}-[0-9a-f]{16}$", example = "1-5f0c2a9be41d7736"), Where),
     responses((status = 200, description = "As it stands now", body = BulkChange), Refusals)
 )]
-pub(super) async fn stop(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
+pub(crate) async fn stop(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
     Ok(ok(&BulkChange::from(asker.ask(StopBulkRequest { id }).await?.change.unwrap_or_default())))
 }

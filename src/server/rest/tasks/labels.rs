@@ -1,20 +1,20 @@
 //! Which labels tasks have.
 
 use axum::response::Response;
+use boomerang_wire::proto::{LabelCount, ListLabelsRequest};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::Asker;
-use super::failure::{Failure, Refusals};
-use super::json::{Query, ok};
-use super::tasks::{next_of, page_limit};
-use crate::wire::proto::{LabelCount, ListLabelsRequest};
+use super::{next_of, page_limit};
+use crate::rest::auth::caller::Asker;
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Query, ok};
 
 /// Which labels are listed
 #[derive(Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Filter {
+pub(crate) struct Filter {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -51,7 +51,7 @@ impl From<LabelCount> for Label {
 
 /// A page of labels
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Labels {
+pub(crate) struct Labels {
     labels: Vec<Label>,
     /// The `cursor` of the next page; absent on the last one
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -65,7 +65,7 @@ pub(super) struct Labels {
     get, path = "/v1/labels", tag = "tasks", operation_id = "list_labels", params(Filter),
     responses((status = 200, description = "A page of them, in the order of their texts", body = Labels), Refusals)
 )]
-pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
     let request = ListLabelsRequest {
         client_id: filter.client.unwrap_or_default(),
         prefix: filter.prefix.unwrap_or_default(),

@@ -1,26 +1,34 @@
 //! Tasks: registered, shown, listed, changed, paused, cancelled.
 
+pub(crate) mod bulk;
+pub(crate) mod labels;
+pub(crate) mod occurrences;
+pub(crate) mod policy;
+pub(crate) mod publish;
+pub(crate) mod request;
+pub(crate) mod response;
+
 use axum::http::header::{ETAG, IF_MATCH, LOCATION};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use boomerang_service::problem::Problem;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{
+    CancellationRequest, GetTaskRequest, Headers, ListTasksRequest, PauseTaskRequest, RegistrationBatch,
+    RegistrationResponse, UpdateTaskRequest,
+};
+use policy::{Callback, Retry, dead_letters_to};
+use request::{NewTask, given};
+use response::{State, Task};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, ProblemShown, Refusals};
+use super::auth::caller::{Asker, Where};
+use super::error::{Failure, ProblemShown, Refusals};
 use super::json::{Json, Path, Query, answer, ok};
-use super::new_task::{NewTask, given};
-use super::policy::{Callback, Retry, dead_letters_to};
-use super::task::{State, Task};
 use super::times::{Instant, Span};
-use crate::server::problem::Problem;
-use crate::task;
-use crate::wire::problems::Code;
-use crate::wire::proto::{
-    self, CancellationRequest, GetTaskRequest, Headers, ListTasksRequest, PauseTaskRequest, RegistrationBatch,
-    RegistrationResponse, UpdateTaskRequest,
-};
 
 pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const TRACEPARENT: &str = "traceparent";
@@ -42,15 +50,15 @@ impl From<RegistrationResponse> for Registered {
 }
 
 /// Text of a header; empty when there is none.
-pub(super) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, Failure> {
+pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, Failure> {
     let value = headers.get(name).map_or(Ok(""), |value| value.to_str());
     value.map_err(|_| Failure::invalid(format!("{name}: must be visible ASCII")))
 }
 
 /// The trace that a request belongs to; empty when there is none. One that is wrong says nothing of the task.
-pub(super) fn traceparent(headers: &HeaderMap) -> String {
+pub(crate) fn traceparent(headers: &HeaderMap) -> String {
     let said = header(headers, TRACEPARENT).unwrap_or_default();
-    if task::Headers::new("", "", said).is_ok() { said.to_owned() } else { String::new() }
+    if boomerang_task::Headers::new("", "", said).is_ok() { said.to_owned() } else { String::new() }
 }
 
 /// Puts the header `Idempotency-Key` into the body's field, which must not say otherwise.
@@ -339,7 +347,7 @@ pub(super) async fn change(
     };
     let has_payload = change.payload.is_some() || change.payload_base64.is_some();
     let (payload, content_type) =
-        super::new_task::payload(change.payload, change.payload_base64, change.content_type.as_deref())?;
+        request::payload(change.payload, change.payload_base64, change.content_type.as_deref())?;
     if change.content_type.is_some() && !has_payload {
         return Err(Failure::invalid("content_type: says more about a new payload, which is missing"));
     }

@@ -2,25 +2,27 @@
 
 use axum::http::HeaderMap;
 use axum::response::Response;
+use boomerang_service::problem::Problem;
+use boomerang_task::Recurrence;
+use boomerang_wire::convert::recurrence_from;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{
+    BackfillTaskRequest, GetTaskRequest, PreviewScheduleRequest, TaskState, TriggerTaskRequest,
+};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
-use super::json::{Json, Path, Query, ok};
-use super::preview::NextTimes;
-use super::task::Occurrence;
-use super::tasks::{IDEMPOTENCY_KEY, header, next_of, page_limit};
-use super::times::Instant;
-use crate::server::problem::Problem;
-use crate::task::Recurrence;
-use crate::wire::convert::recurrence_from;
-use crate::wire::problems::Code;
-use crate::wire::proto::{BackfillTaskRequest, GetTaskRequest, PreviewScheduleRequest, TaskState, TriggerTaskRequest};
+use super::response::Occurrence;
+use super::{IDEMPOTENCY_KEY, header, next_of, page_limit};
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Json, Path, Query, ok};
+use crate::rest::schedules::preview::NextTimes;
+use crate::rest::times::Instant;
 
 /// What became of a task
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct History {
+pub(crate) struct History {
     /// The latest first
     occurrences: Vec<Occurrence>,
     /// The `cursor` of the next, older page; absent on the last one
@@ -32,7 +34,7 @@ pub(super) struct History {
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct WhichPage {
+pub(crate) struct WhichPage {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -52,7 +54,7 @@ pub(super) struct WhichPage {
     params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), WhichPage),
     responses((status = 200, description = "Its occurrences that have ended", body = History), Refusals)
 )]
-pub(super) async fn history(
+pub(crate) async fn history(
     asker: Asker,
     Path(id): Path<String>,
     Query(page): Query<WhichPage>,
@@ -60,7 +62,7 @@ pub(super) async fn history(
     history_of(&asker, id, page).await
 }
 
-pub(super) async fn history_of(asker: &Asker, task_id: String, page: WhichPage) -> Result<Response, Failure> {
+pub(crate) async fn history_of(asker: &Asker, task_id: String, page: WhichPage) -> Result<Response, Failure> {
     let (history_limit, history_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
     let found = asker.ask(GetTaskRequest { task_id, history: true, history_limit, history_token }).await?;
     let occurrences = found.history.into_iter().map(Occurrence::from).collect();
@@ -71,7 +73,7 @@ pub(super) async fn history_of(asker: &Asker, task_id: String, page: WhichPage) 
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct HowMany {
+pub(crate) struct HowMany {
     /// Where to look; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -92,7 +94,7 @@ pub(super) struct HowMany {
     params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), HowMany),
     responses((status = 200, description = "Its next due instants", body = NextTimes), Refusals)
 )]
-pub(super) async fn next_times(
+pub(crate) async fn next_times(
     asker: Asker,
     Path(id): Path<String>,
     Query(wanted): Query<HowMany>,
@@ -100,7 +102,7 @@ pub(super) async fn next_times(
     next_times_of(&asker, id, wanted).await
 }
 
-pub(super) async fn next_times_of(asker: &Asker, id: String, wanted: HowMany) -> Result<Response, Failure> {
+pub(crate) async fn next_times_of(asker: &Asker, id: String, wanted: HowMany) -> Result<Response, Failure> {
     let limit = match page_limit(wanted.limit)? {
         0 => 10,
         limit => limit as usize,
@@ -135,13 +137,13 @@ pub(super) async fn next_times_of(asker: &Asker, id: String, wanted: HowMany) ->
 
 /// What is due now
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Triggered {
+pub(crate) struct Triggered {
     /// The task itself, or another one that carries the same
     id: String,
     due: Instant,
 }
 
-pub(super) async fn trigger_now(asker: &Asker, headers: &HeaderMap, id: String) -> Result<Response, Failure> {
+pub(crate) async fn trigger_now(asker: &Asker, headers: &HeaderMap, id: String) -> Result<Response, Failure> {
     let dedup_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
     let now = asker.ask(TriggerTaskRequest { task_id: id, dedup_key }).await?;
     Ok(ok(&Triggered { id: now.task_id, due: Instant(now.scheduled_time_ms) }))
@@ -156,7 +158,7 @@ pub(super) async fn trigger_now(asker: &Asker, headers: &HeaderMap, id: String) 
         ("Idempotency-Key" = Option<String>, Header, description = "For a day, the same key gives the same copy of a recurring task")),
     responses((status = 200, description = "What is due now", body = Triggered), Refusals)
 )]
-pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Path(id): Path<String>) -> Result<Response, Failure> {
+pub(crate) async fn trigger(asker: Asker, headers: HeaderMap, Path(id): Path<String>) -> Result<Response, Failure> {
     trigger_now(&asker, &headers, id).await
 }
 
@@ -164,7 +166,7 @@ pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Path(id): Path<Str
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"from": "2026-01-01T00:00:00Z", "until": "2026-01-02T00:00:00Z"}))]
-pub(super) struct Past {
+pub(crate) struct Past {
     /// Those that were due from here on
     from: Instant,
     /// And not later than this
@@ -173,7 +175,7 @@ pub(super) struct Past {
 
 /// What goes out again
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Backfilled {
+pub(crate) struct Backfilled {
     /// How many occurrences
     occurrences: u32,
 }
@@ -188,7 +190,7 @@ pub(super) struct Backfilled {
     request_body = Past,
     responses((status = 200, description = "They are due now", body = Backfilled), Refusals)
 )]
-pub(super) async fn backfill(
+pub(crate) async fn backfill(
     asker: Asker,
     Path(id): Path<String>,
     Json(past): Json<Past>,
@@ -196,7 +198,7 @@ pub(super) async fn backfill(
     backfill_of(&asker, id, past).await
 }
 
-pub(super) async fn backfill_of(asker: &Asker, id: String, Past { from, until }: Past) -> Result<Response, Failure> {
+pub(crate) async fn backfill_of(asker: &Asker, id: String, Past { from, until }: Past) -> Result<Response, Failure> {
     let done = asker.ask(BackfillTaskRequest { task_id: id, from_ms: from.0, until_ms: until.0 }).await?;
     Ok(ok(&Backfilled { occurrences: done.occurrences }))
 }

@@ -1,19 +1,19 @@
 //! Where a task goes, and how often it is tried, in JSON and in messages.
 
+use boomerang_wire::proto;
+use boomerang_wire::proto::callback_config::Protocol;
+use boomerang_wire::proto::retry_policy::Strategy;
+use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::failure::Failure;
-use super::times::Span;
-use crate::task;
-use crate::wire::proto::callback_config::Protocol;
-use crate::wire::proto::retry_policy::Strategy;
-use crate::wire::proto::{self, CallbackConfig, DlqPolicy, RetryPolicy};
+use crate::rest::error::Failure;
+use crate::rest::times::Span;
 
 /// Where a task goes when it is due
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Callback {
+pub(crate) struct Callback {
     /// `http://`, `https://`, `grpc://`, `tcp://`, `udp://` or `queue://`
     #[schema(example = "http://127.0.0.1:9000/due")]
     pub url: String,
@@ -35,14 +35,14 @@ pub(super) struct Callback {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
-pub(super) fn is_false(value: &bool) -> bool {
+pub(crate) fn is_false(value: &bool) -> bool {
     !value
 }
 
 /// How often a delivery is tried, and when again
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Retry {
+pub(crate) struct Retry {
     /// In all; the last one that fails makes a dead letter
     #[schema(minimum = 1, maximum = 1000)]
     pub attempts: u32,
@@ -67,7 +67,7 @@ fn a_second() -> Span {
 /// How pauses grow
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Backoff {
+pub(crate) enum Backoff {
     Fixed,
     #[default]
     Exponential,
@@ -79,7 +79,7 @@ impl Callback {
     }
 
     pub fn into_message(self) -> Result<CallbackConfig, Failure> {
-        let parsed = task::Callback::from_url(&self.url);
+        let parsed = boomerang_task::Callback::from_url(&self.url);
         let parsed = parsed.ok_or_else(|| {
             Failure::invalid("callback.url: must begin with http://, https://, grpc://, tcp://, udp:// or queue://")
         })?;
@@ -90,7 +90,7 @@ impl Callback {
             acknowledge: self.acknowledge,
             http2: self.http2,
             follow_redirects: self.follow_redirects,
-            ..crate::wire::convert::callback_to(&parsed)
+            ..boomerang_wire::convert::callback_to(&parsed)
         })
     }
 
@@ -125,9 +125,9 @@ impl Retry {
     /// Like [`Retry::into_message`], with the default jitter of callbacks unless `target` is a
     /// queue or a workflow.
     pub fn into_message_for(mut self, target: Option<&Callback>) -> Result<RetryPolicy, Failure> {
-        let target = target.and_then(|target| task::Callback::from_url(&target.url)?.ok());
+        let target = target.and_then(|target| boomerang_task::Callback::from_url(&target.url)?.ok());
         if matches!(self.backoff, Backoff::Exponential) && target.is_none_or(|target| !target.is_long()) {
-            self.jitter_percent.get_or_insert(task::Retry::CALLBACK.jitter_percent.into());
+            self.jitter_percent.get_or_insert(boomerang_task::Retry::CALLBACK.jitter_percent.into());
         }
         self.into_message()
     }
@@ -168,21 +168,21 @@ impl Retry {
 }
 
 /// Where copies of dead letters go.
-pub(super) fn dead_letters_to(destination: Option<String>) -> Option<DlqPolicy> {
+pub(crate) fn dead_letters_to(destination: Option<String>) -> Option<DlqPolicy> {
     destination.map(|destination| DlqPolicy { destination })
 }
 
 /// Why an attempt failed
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = AttemptFailure)]
-pub(super) struct FailureShown {
+pub(crate) struct FailureShown {
     /// Such as `refused`, `timeout` or `bad_status`
     pub class: String,
     /// What a person reads to mend it
     pub text: String,
     /// When the attempt ended
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub at: Option<super::times::Instant>,
+    pub at: Option<crate::rest::times::Instant>,
 }
 
 impl From<proto::Failure> for FailureShown {
@@ -190,7 +190,7 @@ impl From<proto::Failure> for FailureShown {
         Self {
             class: failure.class().as_str_name().to_ascii_lowercase(),
             text: failure.text,
-            at: (failure.at_ms > 0).then_some(super::times::Instant(failure.at_ms)),
+            at: (failure.at_ms > 0).then_some(crate::rest::times::Instant(failure.at_ms)),
         }
     }
 }

@@ -8,12 +8,12 @@ use serde::Deserialize;
 use serde::de::IntoDeserializer;
 use serde::de::value::Error;
 
-use super::asker::{Asker, BEFORE_URL, NAMESPACE};
-use super::failure::{Failure, Refusals};
-use super::json::Raw;
-use super::new_task::NewTask;
 use super::policy::{Callback, Retry};
-use super::tasks::{IDEMPOTENCY_KEY, Registered, header, register, traceparent};
+use super::request::NewTask;
+use super::{IDEMPOTENCY_KEY, Registered, header, register, traceparent};
+use crate::rest::auth::caller::{Asker, BEFORE_URL, NAMESPACE};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::Raw;
 
 /// All that headers of ours can say; they say nothing to the receiver.
 const HEADERS: [&str; 7] = [
@@ -61,7 +61,7 @@ fn said<T: for<'de> Deserialize<'de>>(headers: &HeaderMap, name: &str) -> Result
         Refusals,
     )
 )]
-pub(super) async fn publish(asker: Asker, uri: Uri, headers: HeaderMap, Raw(body): Raw) -> Result<Response, Failure> {
+pub(crate) async fn publish(asker: Asker, uri: Uri, headers: HeaderMap, Raw(body): Raw) -> Result<Response, Failure> {
     let behind = uri.path_and_query().and_then(|whole| whole.as_str().strip_prefix(BEFORE_URL)).unwrap_or_default();
     let path = uri.path().strip_prefix(BEFORE_URL).unwrap_or_default();
     let unknown =

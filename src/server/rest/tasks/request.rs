@@ -4,17 +4,19 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_wire::proto;
+use boomerang_wire::proto::timetable::Overlap;
+use boomerang_wire::proto::{Headers, Task};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use super::failure::Failure;
-use super::json::object_if_any;
 use super::policy::{Callback, Retry, dead_letters_to};
-use super::times::{Instant, Span};
-use super::timetable::{Missed, Timetable, short_or_full};
-use crate::wire::proto::{self, Headers, Task, timetable::Overlap};
+use crate::rest::error::Failure;
+use crate::rest::json::object_if_any;
+use crate::rest::schedules::spec::{Missed, Timetable, short_or_full};
+use crate::rest::times::{Instant, Span};
 
 /// A payload, when it is due, and where it goes
 #[derive(Debug, Default, Deserialize, ToSchema)]
@@ -24,7 +26,7 @@ use crate::wire::proto::{self, Headers, Task, timetable::Overlap};
     "delay": "1s",
     "callback": {"url": "http://127.0.0.1:9000/due", "secret": "whsec_c2VjcmV0IG9mIHRoZSBzaG9w"}
 }))]
-pub(super) struct NewTask {
+pub(crate) struct NewTask {
     /// What comes back: a text as it is, anything else as JSON. With a `content_type` of JSON, a text is JSON, too
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<Value>)]
@@ -91,18 +93,18 @@ const JSON: &str = "application/json";
 const OCTETS: &str = "application/octet-stream";
 
 /// `application/json`, or what is made of it, such as `application/cloudevents+json`.
-pub(super) fn is_json(content_type: &str) -> bool {
+pub(crate) fn is_json(content_type: &str) -> bool {
     let full = content_type.split(';').next().unwrap_or_default().trim();
     full.eq_ignore_ascii_case(JSON) || full.to_ascii_lowercase().ends_with("+json")
 }
 
 /// Also `null`, which is something in JSON.
-pub(super) fn given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<RawValue>>, D::Error> {
+pub(crate) fn given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<RawValue>>, D::Error> {
     Box::<RawValue>::deserialize(deserializer).map(Some)
 }
 
 /// The bytes of a payload, and of which type it is by how it is given.
-pub(super) fn payload(
+pub(crate) fn payload(
     value: Option<Box<RawValue>>,
     base64: Option<String>,
     content_type: Option<&str>,

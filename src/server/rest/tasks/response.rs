@@ -4,19 +4,20 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{Headers, TaskDetails, TaskState, occurrence};
 use serde::Serialize;
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use super::new_task::is_json;
 use super::policy::{Callback, FailureShown, Retry, is_false};
-use super::times::{Instant, Span};
-use super::timetable::{Missed, Timetable};
-use crate::wire::proto::{self, Headers, TaskDetails, TaskState, occurrence};
+use super::request::is_json;
+use crate::rest::schedules::spec::{Missed, Timetable};
+use crate::rest::times::{Instant, Span};
 
 /// A payload as it can be given again: as `payload`, or as `payload_base64` where that cannot hold it.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Payload {
+pub(crate) struct Payload {
     /// Anything that JSON can say
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
@@ -51,7 +52,7 @@ impl Payload {
 
 /// A task as it stands now
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Task {
+pub(crate) struct Task {
     pub id: String,
     /// Whose it is
     client: String,
@@ -106,7 +107,7 @@ pub(super) struct Task {
 /// What a task waits for
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, serde::Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum State {
+pub(crate) enum State {
     /// Its first attempt
     Scheduled,
     /// An attempt has failed; the next one
@@ -166,7 +167,7 @@ impl From<TaskDetails> for Task {
 
 /// What became of a due instant, or of several in a row
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Occurrence {
+pub(crate) struct Occurrence {
     /// Counted from 0
     occurrence: u64,
     /// So many due instants from that one on

@@ -4,19 +4,19 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use axum::routing::{get, post};
+use boomerang_dispatch::propose::Ask;
+use boomerang_schema::format::Format;
+use boomerang_service::auth::audit_buffer::done_by_node;
+use boomerang_service::auth::flags::TokenFlags;
+use boomerang_service::auth::jwt::Tokens;
+use boomerang_service::auth::test_issuer::{Issuer, Signer, encoded};
+use boomerang_shard::{Act, Administer, PutClient};
+use boomerang_task::{Grants, GroupId};
 use sha2::{Digest, Sha256};
 use url::{Url, form_urlencoded};
 
 use super::*;
-use crate::propose::Ask;
-use crate::server::access::flags::TokenFlags;
-use crate::server::access::issuer::{Issuer, Signer, encoded};
-use crate::server::access::sightings::done_by_node;
-use crate::server::access::tokens::Tokens;
-use crate::server::rest::panel_flags::PanelFlags;
-use crate::shard::{self, Act, Administer, PutClient};
-use crate::store::format::Format;
-use crate::task::{Grants, GroupId};
+use crate::rest::panel::flags::PanelFlags;
 
 const OWN: (&str, &str) = ("origin", "http://node:1");
 
@@ -24,7 +24,7 @@ impl World {
     /// For tests in real time, which a provider's socket needs. Only the start, which waits for long, is in paused time.
     async fn trusting(tokens: Tokens, panel: PanelSettings) -> Self {
         tokio::time::pause();
-        let rig = Rig::start_with_tokens(Format::NEWEST, Default::default(), Some(tokens)).await;
+        let rig = TestNode::start_with_tokens(Format::NEWEST, Default::default(), Some(tokens)).await;
         let world = Self::on(rig, panel).await.founded().await;
         tokio::time::resume();
         world
@@ -40,8 +40,11 @@ impl World {
             limits: Default::default(),
             first: Some(vec![7; 32]),
         });
-        let request =
-            shard::Request::Administer(Box::new(Administer { act, entry: done_by_node("", "", ""), within: None }));
+        let request = boomerang_shard::Request::Administer(Box::new(Administer {
+            act,
+            entry: done_by_node("", "", ""),
+            within: None,
+        }));
         self.rig.service.proposer.ask(GroupId::CLUSTER, Ask::Plain(request)).await.unwrap();
         self
     }
@@ -145,7 +148,9 @@ async fn whoever_guesses_has_to_wait() {
     let world = World::start().await.founded().await;
     let mut statuses = Vec::new();
     for _ in 0..30 {
-        statuses.push(world.log_in(json!({"key": crate::server::access::auth::new_key().key})).await.problem().0);
+        statuses.push(
+            world.log_in(json!({"key": boomerang_service::auth::authenticator::new_key().key})).await.problem().0,
+        );
     }
     assert_eq!((statuses[0], statuses[29]), (401, 503), "{statuses:?}");
 }

@@ -9,21 +9,21 @@ use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_service::auth::Origin;
+use boomerang_service::test_util::TestNode;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{ClientRegistrationRequest, GetTaskRequest};
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::asker::Connected;
-use super::failure::page;
-use super::layers::numbered;
-use super::panel_flags::PanelSettings;
+use super::auth::caller::Connected;
+use super::error::page;
+use super::middleware::numbered;
+use super::panel::flags::PanelSettings;
 use super::{RestSettings, description, routes};
-use crate::server::access::Origin;
-use crate::server::api::rig::Rig;
-use crate::wire::problems::Code;
-use crate::wire::proto::{ClientRegistrationRequest, GetTaskRequest};
 
 const UPDATE: &str = "UPDATE_OPENAPI";
 const PASSWORD: &str = "a password";
@@ -49,7 +49,7 @@ impl Answer {
 
 /// A node with three clients, and whoever asks it.
 struct World {
-    rig: Rig,
+    rig: TestNode,
     routes: TowerToHyperService<axum::Router>,
     /// Of the connection that all of them come by.
     closing: CancellationToken,
@@ -57,10 +57,10 @@ struct World {
 
 impl World {
     async fn start() -> Self {
-        Self::on(Rig::start().await, PanelSettings::default()).await
+        Self::on(TestNode::start().await, PanelSettings::default()).await
     }
 
-    async fn on(rig: Rig, panel: PanelSettings) -> Self {
+    async fn on(rig: TestNode, panel: PanelSettings) -> Self {
         let rig = rig.with_all_shards().await;
         for (name, role) in [("keeper", "admin@*"), ("shop", "producer"), ("visitor", "viewer")] {
             let request = ClientRegistrationRequest {
@@ -132,7 +132,7 @@ fn with(mut task: Value, more: Value) -> Value {
 
 #[test]
 fn the_description_is_the_one_that_is_committed() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/openapi.json");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/openapi.json");
     let made = description();
     if std::env::var_os(UPDATE).is_some() {
         std::fs::write(&path, &made).unwrap();
@@ -530,7 +530,7 @@ async fn a_cursor_goes_with_its_own_filter_only() {
 #[tokio::test(start_paused = true)]
 async fn many_tasks_are_changed_by_a_filter() {
     let world = World::start().await;
-    tokio::spawn(crate::server::bulk::run(world.rig.service.clone()));
+    tokio::spawn(boomerang_service::bulk::runner::run(world.rig.service.clone()));
     let outcome = |change: &Value| json!([change["state"], change["found"], change["done"]]);
     let of = |team: &str| with(task(), json!({"labels": {"team": team}}));
     world.post("/v1/tasks/batch", json!({"tasks": [of("blue"), of("blue"), of("red")]})).await;

@@ -3,11 +3,12 @@
 use std::io::Read;
 use std::time::Duration;
 
+use boomerang_schema::format::Format;
+use boomerang_service::operation::Operation;
+use boomerang_service::test_util::Receivers;
+use boomerang_wire::proto::{DeadLetterFilter, ListDeadLettersRequest, ListTasksRequest, LogOutRequest};
+
 use super::*;
-use crate::server::api::operation::Operation;
-use crate::server::api::rig::Receivers;
-use crate::store::format::Format;
-use crate::wire::proto::{DeadLetterFilter, ListDeadLettersRequest, ListTasksRequest, LogOutRequest};
 
 impl World {
     /// The body of an answer that must be a success: to a `GET`, or with a body to a `POST`.
@@ -78,7 +79,7 @@ async fn counts_and_rates_end_at_the_reach_of_the_caller() {
 
 #[tokio::test(start_paused = true)]
 async fn dead_letters_raise_an_alarm_are_grouped_and_replayed_dry_or_edited() {
-    let rig = Rig::start().await;
+    let rig = TestNode::start().await;
     let letters = [rig.bury().await, rig.bury().await];
     let world = World::on(rig, PanelSettings::default()).await;
     let alarms = world.as_keeper("/v1/alarms", Value::Null).await;
@@ -126,7 +127,7 @@ async fn files_come_packed_or_plain_and_only_from_their_folder() {
     let packed: &'static [u8] = packed.leak();
     let built_in =
         PanelSettings { files: vec![("index.html", packed), ("assets/a.js", packed)].leak(), ..Default::default() };
-    let rig = Rig::start().await;
+    let rig = TestNode::start().await;
     let get = async |panel: &PanelSettings, path: &str, name: &str, value: &str| {
         let served = routes(rig.service.clone(), RestSettings { panel: panel.clone(), ..Default::default() });
         let request = Request::get(path).header(name, value).body(Body::empty()).unwrap();

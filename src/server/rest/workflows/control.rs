@@ -2,17 +2,17 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
-use super::json::{Json, Path, ok};
-use super::new_task::given;
-use super::workflow_run::{WorkflowRun, text_of};
-use super::workflow_runs::{RunPath, shown};
-use crate::wire::proto;
+use super::response::{WorkflowRun, text_of};
+use super::runs::{RunPath, shown};
+use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Json, Path, ok};
+use crate::rest::tasks::request::given;
 
 /// The text of a field whose absence means something else, as an empty text does in a message.
 fn not_empty(field: &str, text: Option<String>) -> Result<String, Failure> {
@@ -26,7 +26,7 @@ fn not_empty(field: &str, text: Option<String>) -> Result<String, Failure> {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"reason": "the order was withdrawn"}))]
-pub(super) struct WorkflowCancellation {
+pub(crate) struct WorkflowCancellation {
     /// Only this step with its children; the whole run unless given
     step: Option<String>,
     /// At most 1,024 bytes
@@ -35,7 +35,7 @@ pub(super) struct WorkflowCancellation {
 
 /// The steps that were cancelled. The lists may be cut short; the counts are of all
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct WorkflowCancelled {
+pub(crate) struct WorkflowCancelled {
     /// They have not left, and never will
     not_begun: Vec<String>,
     /// An attempt may have reached its receiver or worker
@@ -52,7 +52,7 @@ pub(super) struct WorkflowCancelled {
     request_body = WorkflowCancellation,
     responses((status = 200, description = "It is cancelled", body = WorkflowCancelled), Refusals)
 )]
-pub(super) async fn cancel(
+pub(crate) async fn cancel(
     asker: Asker,
     Path(run): Path<RunPath>,
     Json(body): Json<WorkflowCancellation>,
@@ -70,7 +70,7 @@ pub(super) async fn cancel(
     post, path = "/v1/runs/{id}/pause", tag = "runs", operation_id = "pause_workflow_run", params(RunPath, Where),
     responses((status = 200, description = "It is paused", body = WorkflowRun), Refusals)
 )]
-pub(super) async fn pause(asker: Asker, Path(run): Path<RunPath>) -> Result<Response, Failure> {
+pub(crate) async fn pause(asker: Asker, Path(run): Path<RunPath>) -> Result<Response, Failure> {
     shown(asker.ask(proto::PauseWorkflowRunRequest { run_id: run.id, paused: true }).await?.run)
 }
 
@@ -79,7 +79,7 @@ pub(super) async fn pause(asker: Asker, Path(run): Path<RunPath>) -> Result<Resp
     post, path = "/v1/runs/{id}/resume", tag = "runs", operation_id = "resume_workflow_run", params(RunPath, Where),
     responses((status = 200, description = "It goes on", body = WorkflowRun), Refusals)
 )]
-pub(super) async fn resume(asker: Asker, Path(run): Path<RunPath>) -> Result<Response, Failure> {
+pub(crate) async fn resume(asker: Asker, Path(run): Path<RunPath>) -> Result<Response, Failure> {
     shown(asker.ask(proto::PauseWorkflowRunRequest { run_id: run.id, paused: false }).await?.run)
 }
 
@@ -87,7 +87,7 @@ pub(super) async fn resume(asker: Asker, Path(run): Path<RunPath>) -> Result<Res
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"step": "doze"}))]
-pub(super) struct WorkflowRetry {
+pub(crate) struct WorkflowRetry {
     /// This step and all that follows it run again as well, even if they have succeeded
     step: Option<String>,
 }
@@ -100,7 +100,7 @@ pub(super) struct WorkflowRetry {
     request_body = WorkflowRetry,
     responses((status = 200, description = "It goes on", body = WorkflowRun), Refusals)
 )]
-pub(super) async fn retry(
+pub(crate) async fn retry(
     asker: Asker,
     Path(run): Path<RunPath>,
     Json(body): Json<WorkflowRetry>,
@@ -113,7 +113,7 @@ pub(super) async fn retry(
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"payload": {"parcel": 7}}))]
-pub(super) struct WorkflowSignal {
+pub(crate) struct WorkflowSignal {
     /// The output of the step that waits for it; at most 64 KiB
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<Value>)]
@@ -129,7 +129,7 @@ pub(super) struct WorkflowSignal {
     request_body = WorkflowSignal,
     responses((status = 204, description = "The run has it"), Refusals)
 )]
-pub(super) async fn signal(
+pub(crate) async fn signal(
     asker: Asker,
     Path((run_id, signal)): Path<(String, String)>,
     Json(body): Json<WorkflowSignal>,
@@ -142,7 +142,7 @@ pub(super) async fn signal(
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"comment": "checked by phone"}))]
-pub(super) struct StepDecision {
+pub(crate) struct StepDecision {
     /// At most 1,024 bytes
     comment: Option<String>,
 }
@@ -156,7 +156,7 @@ pub(super) struct StepDecision {
     request_body = StepDecision,
     responses((status = 204, description = "The step has succeeded"), Refusals)
 )]
-pub(super) async fn approve(
+pub(crate) async fn approve(
     asker: Asker,
     Path((run_id, step)): Path<(String, String)>,
     Json(body): Json<StepDecision>,
@@ -175,7 +175,7 @@ pub(super) async fn approve(
     request_body = StepDecision,
     responses((status = 204, description = "The step has failed"), Refusals)
 )]
-pub(super) async fn reject(
+pub(crate) async fn reject(
     asker: Asker,
     Path((run_id, step)): Path<(String, String)>,
     Json(body): Json<StepDecision>,
@@ -189,7 +189,7 @@ pub(super) async fn reject(
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"token": "01a1fcdf-d301-7000-838b-2ee828ed8c5d.0.0", "output": {"paid": true}}))]
-pub(super) struct StepCompletion {
+pub(crate) struct StepCompletion {
     /// As another step has handed it out. It is not part of the path, which proxies log
     token: String,
     /// At most 64 KiB
@@ -208,7 +208,7 @@ pub(super) struct StepCompletion {
     request_body = StepCompletion,
     responses((status = 204, description = "The run has it"), Refusals)
 )]
-pub(super) async fn complete(asker: Asker, Json(body): Json<StepCompletion>) -> Result<StatusCode, Failure> {
+pub(crate) async fn complete(asker: Asker, Json(body): Json<StepCompletion>) -> Result<StatusCode, Failure> {
     let (output, error) = (text_of(body.output), not_empty("error", body.error)?);
     asker.ask(proto::CompleteStepRequest { token: body.token, output, error }).await?;
     Ok(StatusCode::NO_CONTENT)

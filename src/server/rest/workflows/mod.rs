@@ -1,23 +1,27 @@
 //! The definitions of workflows, and the ways to start a run.
 
+pub(crate) mod control;
+mod response;
+pub(crate) mod runs;
+
 use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use boomerang_wire::proto;
+use response::{text_of, value_of};
+use runs::Page;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::openapi::schema::{AdditionalProperties, ObjectBuilder};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
-use super::asker::{Asker, Where};
-use super::failure::{Failure, Refusals};
+use super::auth::caller::{Asker, Where};
+use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, Raw, answer, ok};
-use super::new_task::given;
+use super::tasks::request::given;
 use super::tasks::{header, next_of, page_limit, take_idempotency_key};
 use super::times::Instant;
-use super::workflow_run::{text_of, value_of};
-use super::workflow_runs::Page;
-use crate::wire::proto;
 
 /// The workflow that a path names.
 #[derive(Debug, Deserialize, IntoParams)]

@@ -1,26 +1,27 @@
 //! A run of a workflow, its steps and its history as they are shown.
 
+use boomerang_wire::proto;
+use boomerang_wire::proto::{workflow_history_response, workflow_run, workflow_step};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use super::times::Instant;
-use crate::wire::proto::{self, workflow_history_response, workflow_run, workflow_step};
+use crate::rest::times::Instant;
 
 /// The value in a message's field, which is empty if there is none.
-pub(super) fn value_of(text: String) -> Option<Box<RawValue>> {
+pub(crate) fn value_of(text: String) -> Option<Box<RawValue>> {
     RawValue::from_string(text).ok()
 }
 
 /// The field of a message for a value.
-pub(super) fn text_of(value: Option<Box<RawValue>>) -> String {
+pub(crate) fn text_of(value: Option<Box<RawValue>>) -> String {
     value.map(|value| value.get().to_owned()).unwrap_or_default()
 }
 
 /// Where a run stands; `queued` is behind other runs with its concurrency key
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum WorkflowRunState {
+pub(crate) enum WorkflowRunState {
     Queued,
     Running,
     Paused,
@@ -32,7 +33,7 @@ pub(super) enum WorkflowRunState {
 /// Where a step stands. `ready`: held back by a pause or a limit; `skipped`: by its `if`; `omitted`: by its `when`
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum WorkflowStepState {
+pub(crate) enum WorkflowStepState {
     Waiting,
     Ready,
     Running,
@@ -71,7 +72,7 @@ same_states!(WorkflowStepState, workflow_step: Waiting, Ready, Running, Succeede
 
 /// A run of a workflow as it stands now
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct WorkflowRun {
+pub(crate) struct WorkflowRun {
     id: String,
     workflow: String,
     version: u64,
@@ -139,7 +140,7 @@ impl From<proto::WorkflowRun> for WorkflowRun {
 
 /// A step of a run, or a child of one
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct WorkflowStep {
+pub(crate) struct WorkflowStep {
     /// That of a child is like `resize[3]`
     id: String,
     kind: String,
@@ -197,7 +198,7 @@ impl From<proto::WorkflowStep> for WorkflowStep {
 
 /// Something that has happened to a run
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct WorkflowHistoryEntry {
+pub(crate) struct WorkflowHistoryEntry {
     at: Instant,
     /// Absent if it is about the run itself
     #[serde(skip_serializing_if = "String::is_empty")]

@@ -1,22 +1,22 @@
-//! Questions about the runs of workflows. What changes one is in [`workflow_verbs`](super::workflow_verbs).
+//! Questions about the runs of workflows. What changes one is in [`workflow_verbs`](super::control).
 
 use axum::response::Response;
+use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::asker::Asker;
-use super::failure::{Failure, Refusals};
-use super::json::{Path, Query, ok};
-use super::tasks::{next_of, page_limit};
-use super::times::Span;
-use super::waiting::{get_workflow_run, wait_ms};
-use super::workflow_run::{WorkflowHistoryEntry, WorkflowRun, WorkflowRunState, WorkflowStep, WorkflowStepState};
-use crate::wire::proto;
+use super::response::{WorkflowHistoryEntry, WorkflowRun, WorkflowRunState, WorkflowStep, WorkflowStepState};
+use crate::rest::auth::caller::Asker;
+use crate::rest::error::{Failure, Refusals};
+use crate::rest::json::{Path, Query, ok};
+use crate::rest::long_poll::{get_workflow_run, wait_ms};
+use crate::rest::tasks::{next_of, page_limit};
+use crate::rest::times::Span;
 
 /// The run that a path names.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
-pub(super) struct RunPath {
+pub(crate) struct RunPath {
     /// As it was answered
     #[param(
         pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$",
@@ -25,7 +25,7 @@ pub(super) struct RunPath {
     pub id: String,
 }
 
-pub(super) fn shown(run: Option<proto::WorkflowRun>) -> Result<Response, Failure> {
+pub(crate) fn shown(run: Option<proto::WorkflowRun>) -> Result<Response, Failure> {
     Ok(ok(&WorkflowRun::from(run.ok_or_else(Failure::incomplete)?)))
 }
 
@@ -33,7 +33,7 @@ pub(super) fn shown(run: Option<proto::WorkflowRun>) -> Result<Response, Failure
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Wait {
+pub(crate) struct Wait {
     /// Where to work; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -47,7 +47,7 @@ pub(super) struct Wait {
     get, path = "/v1/runs/{id}", tag = "runs", operation_id = "get_workflow_run", params(RunPath, Wait),
     responses((status = 200, description = "As it stands now", body = WorkflowRun), Refusals)
 )]
-pub(super) async fn show(
+pub(crate) async fn show(
     asker: Asker,
     Path(run): Path<RunPath>,
     Query(query): Query<Wait>,
@@ -60,7 +60,7 @@ pub(super) async fn show(
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct RunFilter {
+pub(crate) struct RunFilter {
     /// Where to work; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -76,7 +76,7 @@ pub(super) struct RunFilter {
 
 /// A page of runs
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct WorkflowRuns {
+pub(crate) struct WorkflowRuns {
     runs: Vec<WorkflowRun>,
     /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -90,7 +90,7 @@ pub(super) struct WorkflowRuns {
     get, path = "/v1/runs", tag = "runs", operation_id = "list_workflow_runs", params(RunFilter),
     responses((status = 200, description = "A page of them", body = WorkflowRuns), Refusals)
 )]
-pub(super) async fn list(asker: Asker, Query(filter): Query<RunFilter>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: Asker, Query(filter): Query<RunFilter>) -> Result<Response, Failure> {
     let request = proto::ListWorkflowRunsRequest {
         workflow: filter.workflow.unwrap_or_default(),
         state: filter.state.map_or(0, WorkflowRunState::number),
@@ -105,7 +105,7 @@ pub(super) async fn list(asker: Asker, Query(filter): Query<RunFilter>) -> Resul
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct StepFilter {
+pub(crate) struct StepFilter {
     /// Where to work; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -124,7 +124,7 @@ pub(super) struct StepFilter {
 
 /// A page of a run's steps
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct WorkflowSteps {
+pub(crate) struct WorkflowSteps {
     steps: Vec<WorkflowStep>,
     /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -138,7 +138,7 @@ pub(super) struct WorkflowSteps {
     get, path = "/v1/runs/{id}/steps", tag = "runs", operation_id = "list_workflow_steps", params(RunPath, StepFilter),
     responses((status = 200, description = "A page of them", body = WorkflowSteps), Refusals)
 )]
-pub(super) async fn steps(
+pub(crate) async fn steps(
     asker: Asker,
     Path(run): Path<RunPath>,
     Query(filter): Query<StepFilter>,
@@ -159,7 +159,7 @@ pub(super) async fn steps(
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Page {
+pub(crate) struct Page {
     /// Where to work; by itself, where the client has a role
     #[serde(rename = "namespace")]
     #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
@@ -173,7 +173,7 @@ pub(super) struct Page {
 
 /// A page of a run's history
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct WorkflowHistory {
+pub(crate) struct WorkflowHistory {
     entries: Vec<WorkflowHistoryEntry>,
     /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -187,7 +187,7 @@ pub(super) struct WorkflowHistory {
     get, path = "/v1/runs/{id}/history", tag = "runs", operation_id = "get_workflow_history", params(RunPath, Page),
     responses((status = 200, description = "A page of it", body = WorkflowHistory), Refusals)
 )]
-pub(super) async fn history(
+pub(crate) async fn history(
     asker: Asker,
     Path(run): Path<RunPath>,
     Query(page): Query<Page>,

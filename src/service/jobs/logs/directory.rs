@@ -9,10 +9,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use boomerang_task::{InstantMs, NamespaceId, QueueSettings, TaskId};
+use boomerang_wire::peer::LogPiece;
+use boomerang_wire::proto::LogChunk;
+
 use super::{LogId, QueueId, segment};
-use crate::task::{InstantMs, NamespaceId, QueueSettings, TaskId};
-use crate::wire::peer::LogPiece;
-use crate::wire::proto::LogChunk;
 
 const SEGMENT_BYTES_MAX: u64 = 1 << 20;
 /// Files count in whole blocks, as they do on a disk.
@@ -177,14 +178,14 @@ fn entries<T>(path: &Path, parse: impl Fn(&str) -> Option<T>) -> io::Result<Vec<
     Ok(found)
 }
 
-pub(super) struct Folder {
+pub(super) struct LogDirectory {
     path: PathBuf,
     queues: BTreeMap<QueueId, Queue>,
     bytes_max: u64,
     files_max: usize,
 }
 
-impl Folder {
+impl LogDirectory {
     /// Lists what is there, without reading it. The folder is made by the first append.
     pub fn open(path: PathBuf, bytes_max: u64) -> io::Result<Self> {
         let mut queues = BTreeMap::new();
@@ -290,16 +291,16 @@ impl Folder {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::Slot;
     use tempfile::TempDir;
 
     use super::*;
-    use crate::task::Slot;
 
     const NOW_MS: InstantMs = 1_800_000_000_000;
 
     struct Disk {
         temp: TempDir,
-        folder: Folder,
+        folder: LogDirectory,
         settings: QueueSettings,
         now_ms: InstantMs,
     }
@@ -311,12 +312,12 @@ mod tests {
     impl Disk {
         fn new(node_bytes: u64, log_bytes: u64) -> Self {
             let temp = tempfile::tempdir().unwrap();
-            let folder = Folder::open(temp.path().into(), node_bytes).unwrap();
+            let folder = LogDirectory::open(temp.path().into(), node_bytes).unwrap();
             Self { temp, folder, settings: QueueSettings { log_bytes, ..Default::default() }, now_ms: NOW_MS }
         }
 
         fn restart(&mut self) {
-            self.folder = Folder::open(self.temp.path().into(), self.folder.bytes_max).unwrap();
+            self.folder = LogDirectory::open(self.temp.path().into(), self.folder.bytes_max).unwrap();
         }
 
         fn append(&mut self, log: &LogId, offset: u64, text: &str) {

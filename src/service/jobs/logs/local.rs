@@ -9,24 +9,24 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_dispatch::propose::DiskState;
+use boomerang_schema::StoreError;
+use boomerang_store::data_dir::job_logs_in;
+use boomerang_store::space::DiskSpace;
+use boomerang_task::locks::Mutex;
+use boomerang_task::{NamespaceId, QueueSettings, TaskId};
+use boomerang_wire::peer::{LogPiece, LogRequest};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::LogChunk;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::folder::Folder;
+use super::directory::LogDirectory;
 use super::{BYTES_MAX, LogId, LogSettings, QueueId, length};
-use crate::blocking;
-use crate::propose::DiskState;
-use crate::server::Service;
-use crate::server::problem::Problem;
-use crate::server::work::queues;
-use crate::store::StoreError;
-use crate::store::folder::job_logs_in;
-use crate::store::space::DiskSpace;
-use crate::task::locks::Mutex;
-use crate::task::{NamespaceId, QueueSettings, TaskId};
-use crate::wire::peer::{LogPiece, LogRequest};
-use crate::wire::problems::Code;
-use crate::wire::proto::LogChunk;
+use crate::Service;
+use crate::jobs::queues;
+use crate::problem::Problem;
 
 /// Of all logs of a node, unless a tenth of its disk is less.
 const NODE_BYTES_DEFAULT: u64 = 10 << 30;
@@ -36,11 +36,11 @@ const APPENDING_BYTES_MAX: usize = 64 << 20;
 const WAITING_MAX: usize = 2_048;
 const ROTATE_EVERY: Duration = Duration::from_secs(10);
 /// Told to a client when the nodes cannot serve a log now.
-pub(in crate::server) const RETRY_AFTER: Duration = Duration::from_millis(500);
+pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// What a node keeps for the logs of jobs.
 pub struct Logs {
-    folder: Arc<tokio::sync::Mutex<Folder>>,
+    folder: Arc<tokio::sync::Mutex<LogDirectory>>,
     disk: watch::Receiver<DiskState>,
     /// Signalled by appends, by the last byte of the job's id.
     grown: Vec<watch::Sender<()>>,
@@ -50,7 +50,7 @@ pub struct Logs {
     /// See [`WAITING_MAX`].
     pub(super) waiting: Semaphore,
     /// See [`APPENDING_BYTES_MAX`].
-    pub(in crate::server) appending: Arc<Semaphore>,
+    pub(crate) appending: Arc<Semaphore>,
 }
 
 impl Logs {
@@ -59,7 +59,7 @@ impl Logs {
         let disk_bytes = DiskSpace { path: data_dir.to_owned() }.total_bytes().unwrap_or(u64::MAX);
         let bytes_max = settings.bytes_max.unwrap_or(NODE_BYTES_DEFAULT.min(disk_bytes / 10));
         let path = job_logs_in(data_dir);
-        let folder = blocking::in_place(|| Folder::open(path.clone(), bytes_max));
+        let folder = blocking::in_place(|| LogDirectory::open(path.clone(), bytes_max));
         Ok(Self {
             folder: Arc::new(tokio::sync::Mutex::new(folder.map_err(StoreError::file("list", &path))?)),
             disk,
@@ -77,7 +77,7 @@ impl Logs {
 
     async fn with_folder<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Folder) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&mut LogDirectory) -> io::Result<T> + Send + 'static,
     ) -> Result<T, Problem> {
         let mut folder = self.folder.clone().lock_owned().await;
         let done = blocking::aside(move || work(&mut folder)).await;
@@ -89,7 +89,7 @@ impl Logs {
 }
 
 /// Refuses an append that is out of bounds.
-pub(in crate::server) fn check(offset: u64, chunks: &[LogChunk]) -> Result<(), Problem> {
+pub(crate) fn check(offset: u64, chunks: &[LogChunk]) -> Result<(), Problem> {
     if length(chunks) > BYTES_MAX {
         return Err(Problem::invalid(format!("chunks: must together have at most {BYTES_MAX} bytes")));
     }
@@ -105,7 +105,7 @@ fn settings(service: &Service, (namespace, name): &QueueId) -> Result<QueueSetti
 }
 
 /// Appends or reads on this node.
-pub(in crate::server) async fn serve(service: &Service, request: LogRequest) -> Result<LogPiece, Problem> {
+pub async fn serve(service: &Service, request: LogRequest) -> Result<LogPiece, Problem> {
     let LogRequest { namespace, queue, job_id, run, offset, append, limit_bytes, wait_ms, .. } = request;
     let log = LogId { queue: (NamespaceId(namespace), queue.parse()?), job: job_id.parse()?, run };
     if append.is_empty() {

@@ -5,16 +5,16 @@
 //! - [`segment`]: one file; [`folder`]: all files of this node, and which are removed first
 //! - [`local`]: requests for this node's files; [`replicas`]: which nodes are asked
 
-mod folder;
+mod directory;
 pub mod local;
-pub(super) mod replicas;
+pub(crate) mod replicas;
 mod segment;
 
-use crate::task::{NamespaceId, QueueName, TaskId};
-use crate::wire::proto::LogChunk;
+use boomerang_task::{NamespaceId, QueueName, TaskId};
+use boomerang_wire::proto::LogChunk;
 
 /// Most bytes of a log in one request or answer.
-pub(super) const BYTES_MAX: usize = 256 * 1024;
+pub(crate) const BYTES_MAX: usize = 256 * 1024;
 
 /// What the logs of a node are kept by.
 #[derive(Debug, Clone, Copy)]
@@ -35,13 +35,13 @@ type QueueId = (NamespaceId, QueueName);
 
 /// The log of one run.
 #[derive(Debug, Clone)]
-pub(super) struct LogId {
+pub(crate) struct LogId {
     pub queue: QueueId,
     pub job: TaskId,
     pub run: u32,
 }
 
 /// Bytes of a log in these chunks.
-pub(super) fn length(chunks: &[LogChunk]) -> usize {
+pub(crate) fn length(chunks: &[LogChunk]) -> usize {
     chunks.iter().map(|chunk| chunk.data.len()).sum()
 }

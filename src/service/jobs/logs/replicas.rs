@@ -5,19 +5,18 @@
 
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use futures::future::join_all;
+use boomerang_task::TaskId;
+use boomerang_wire::peer::{LogPiece, LogRequest};
+use boomerang_wire::proto::LogChunk;
+use futures::future::{BoxFuture, join_all};
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::LogId;
 use super::local::{self, RETRY_AFTER};
-use crate::server::Service;
-use crate::server::problem::Problem;
-use crate::server::routing::forward;
-use crate::task::TaskId;
-use crate::wire::peer::{LogPiece, LogRequest};
-use crate::wire::proto::LogChunk;
+use crate::Service;
+use crate::problem::Problem;
+use crate::routing::forward;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// A node that did not answer is passed over until it is heard of this much later.
@@ -80,12 +79,7 @@ fn ask(service: &Service, node: u64, request: LogRequest) -> BoxFuture<'_, Resul
 }
 
 /// Stores bytes on as many nodes as are wanted. Fails only if no node takes them.
-pub(in crate::server) async fn append(
-    service: &Service,
-    log: &LogId,
-    offset: u64,
-    chunks: Vec<LogChunk>,
-) -> Result<(), Problem> {
+pub(crate) async fn append(service: &Service, log: &LogId, offset: u64, chunks: Vec<LogChunk>) -> Result<(), Problem> {
     let request = LogRequest { append: chunks, ..request(service, log, offset) };
     let mut nodes = ranked(service, log.job).into_iter();
     let (mut stored, mut refusal) = (0, None);
@@ -105,12 +99,7 @@ pub(in crate::server) async fn append(
 }
 
 /// The first bytes that any node has at or behind `offset`, at most `limit`.
-pub(in crate::server) async fn read(
-    service: &Service,
-    log: &LogId,
-    offset: u64,
-    limit: usize,
-) -> Result<LogPiece, Problem> {
+pub(crate) async fn read(service: &Service, log: &LogId, offset: u64, limit: usize) -> Result<LogPiece, Problem> {
     let request = LogRequest { limit_bytes: limit as u32, ..request(service, log, offset) };
     let piece = search(service, log.job, &request).await?;
     // What looks like a gap may have reached a node just after that node was asked.
@@ -140,7 +129,7 @@ async fn search(service: &Service, job: TaskId, request: &LogRequest) -> Result<
 }
 
 /// Returns when the node that appends go to has bytes at or behind `offset`, or after `at_most`.
-pub(in crate::server) async fn wait(service: &Service, log: &LogId, offset: u64, at_most: Duration) {
+pub(crate) async fn wait(service: &Service, log: &LogId, offset: u64, at_most: Duration) {
     let until = Instant::now() + at_most;
     let first = ranked(service, log.job).into_iter().find(|node| !is_passed_over(service, *node));
     if let Some(node) = first

@@ -11,8 +11,9 @@ use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::Path;
 
+use boomerang_wire::proto::LogChunk;
+
 use super::BYTES_MAX;
-use crate::wire::proto::LogChunk;
 
 pub const HEADER_BYTES: u64 = 8;
 const STDERR: u32 = 1 << 31;

@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use super::tasks::since;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::logs::local::{RETRY_AFTER, check};
-use crate::server::logs::{LogId, length, replicas};
-use crate::server::problem::Problem;
-use crate::server::routing::leader::spawn_holding;
-use crate::server::work::jobs;
-use crate::store::format::Format;
-use crate::task::{Fence, Role, Roles};
-use crate::wire::problems::Code;
-use crate::wire::proto::{AppendLogRequest, AppendLogResponse, GetJobRequest, LogChunk, run};
+use boomerang_schema::format::Format;
+use boomerang_task::{Fence, Role, Roles};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{AppendLogRequest, AppendLogResponse, GetJobRequest, LogChunk, run};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::logs::local::{RETRY_AFTER, check};
+use crate::jobs::logs::{LogId, length, replicas};
+use crate::jobs::read;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::spawn_holding;
+use crate::tasks::since;
 
 /// Memory of an append under way, besides its chunks.
 const REQUEST_BYTES: usize = 16 * 1024;
@@ -41,13 +42,13 @@ async fn append(
 ) -> Result<AppendLogResponse, Problem> {
     since(&service, Format::QUEUES)?;
     let AppendLogRequest { job_id, token, offset, chunks } = request;
-    let (id, token) = (jobs::job_id(&job_id)?, token.parse::<Fence>()?.to_string());
+    let (id, token) = (read::job_id(&job_id)?, token.parse::<Fence>()?.to_string());
     let stale = || Problem::stale_lease("the token is not that of a lease that this client has on the job");
     // Without its other roles: whoever may see all jobs can see their tokens.
     let (client, owner) = (session.caller.client.clone(), session.caller.owner);
     let worker = Arc::new(Session::of_client(client, owner, Roles::of(Role::Worker), session.limits));
     let log = {
-        let job = Box::pin(jobs::get(&service, &worker, GetJobRequest { job_id, ..Default::default() })).await;
+        let job = Box::pin(read::get(&service, &worker, GetJobRequest { job_id, ..Default::default() })).await;
         let job = job.map_err(|problem| if problem.code == Code::NotFound { stale() } else { problem })?;
         let run = job.runs.first().filter(|run| run.state() == run::State::Running && run.token == token);
         LogId { queue: (owner.namespace, job.queue.parse()?), job: id, run: run.ok_or_else(stale)?.number }

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use super::tasks::since;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::work::jobs::{change_job, job_id, shown_state};
-use crate::shard::work::WorkRequest;
-use crate::store::format::Format;
-use crate::task::Right;
-use crate::wire::problems::Code;
-use crate::wire::proto::{CancelJobRequest, CancelJobResponse};
+use boomerang_schema::format::Format;
+use boomerang_shard::jobs::WorkRequest;
+use boomerang_task::Right;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{CancelJobRequest, CancelJobResponse};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::read::{change_job, job_id, shown_state};
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::tasks::since;
 
 impl Operation for CancelJobRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::work::state::propose;
-use crate::shard::work::{WorkRequest, WorkerStep};
-use crate::store::work_rows::Drain;
-use crate::task::GroupId;
-use crate::wire::proto::{DrainWorkerRequest, DrainWorkerResponse};
+use boomerang_schema::rows::jobs::Drain;
+use boomerang_shard::jobs::{WorkRequest, WorkerStep};
+use boomerang_task::GroupId;
+use boomerang_wire::proto::{DrainWorkerRequest, DrainWorkerResponse};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::state::propose;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 impl Operation for DrainWorkerRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

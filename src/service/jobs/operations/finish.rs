@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::work::jobs::{change_job, lease, shown_state};
-use crate::server::work::{at_most, cut};
-use crate::shard::work::{Finish, WorkRequest};
-use crate::store::work_rows::{JobRow, OutputRow, Report};
-use crate::task::JobState;
-use crate::wire::proto::finish_job_request::Outcome;
-use crate::wire::proto::{FinishJobRequest, FinishJobResponse};
+use boomerang_schema::rows::jobs::{JobRow, OutputRow, Report};
+use boomerang_shard::jobs::{Finish, WorkRequest};
+use boomerang_task::JobState;
+use boomerang_wire::proto::finish_job_request::Outcome;
+use boomerang_wire::proto::{FinishJobRequest, FinishJobResponse};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::read::{change_job, lease, shown_state};
+use crate::jobs::{at_most, cut};
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 const RESULT_BYTES_MAX: usize = 64 * 1024;
 const ERROR_BYTES_KEPT: usize = 2 * 1024;

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use super::operation::{Attended, Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::work::jobs::{get, get_here};
-use crate::wire::proto::{GetJobRequest, GetJobResponse, Job};
+use boomerang_wire::proto::{GetJobRequest, GetJobResponse, Job};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::read::{get, get_here};
+use crate::operation::{Attended, Operation, Respond};
 
 impl Operation for GetJobRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::work::at_most;
-use crate::server::work::jobs::lease;
-use crate::server::work::state::propose;
-use crate::shard::work::{WorkReply, WorkRequest};
-use crate::wire::proto::{HeartbeatRequest, HeartbeatResponse};
+use boomerang_shard::jobs::{WorkReply, WorkRequest};
+use boomerang_wire::proto::{HeartbeatRequest, HeartbeatResponse};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::at_most;
+use crate::jobs::read::lease;
+use crate::jobs::state::propose;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 const PROGRESS_BYTES_MAX: usize = 4 * 1024;
 

@@ -3,25 +3,26 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix, inverted};
+use boomerang_schema::rows::jobs::{HolderRow, JobRow, KeyKind, PartitionRow};
+use boomerang_task::{GroupId, JobState, Partition, QueueName, Right, TaskId};
+use boomerang_wire::proto::{Job, ListJobsRequest, ListJobsResponse, job};
 use prost::Message;
 
-use super::operation::{Operation, PartRead, Respond};
-use super::tasks::{since, whose};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::in_the_background;
-use crate::server::routing::pages::{self, ITEM_BYTES, InParts, gather, page_bytes, read_all};
-use crate::server::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
-use crate::server::work::jobs::{correlation_id, is_visible, shown, shown_state, work_of};
-use crate::server::work::page_limit;
-use crate::server::work::state::{read, scan};
-use crate::store::format::Format;
-use crate::store::keys::Key;
-use crate::store::work_keys::{WorkKey, WorkPrefix, inverted};
-use crate::store::work_rows::{HolderRow, JobRow, KeyKind, PartitionRow};
-use crate::task::{GroupId, JobState, Partition, QueueName, Right, TaskId};
-use crate::wire::proto::{Job, ListJobsRequest, ListJobsResponse, job};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::page_limit;
+use crate::jobs::read::{correlation_id, is_visible, shown, shown_state, work_of};
+use crate::jobs::state::{read, scan};
+use crate::operation::{Operation, PartRead, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::in_the_background;
+use crate::routing::pages;
+use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
+use crate::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
+use crate::tasks::{since, whose};
 
 /// Of the cursors.
 const INDEX: char = 'j';

@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::rows::jobs::QueueRow;
+use boomerang_task::{GroupId, NamespaceId};
+use boomerang_wire::proto::{ListQueuesRequest, ListQueuesResponse};
 use futures::future::try_join_all;
 
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::in_the_background;
-use crate::server::work::queues::{Queue, refresh};
-use crate::server::work::state::scan;
-use crate::store::keys::Key;
-use crate::store::work_keys::{WorkKey, WorkPrefix};
-use crate::store::work_rows::QueueRow;
-use crate::task::{GroupId, NamespaceId};
-use crate::wire::proto::{ListQueuesRequest, ListQueuesResponse};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::queues::{Queue, refresh};
+use crate::jobs::state::scan;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::in_the_background;
 
 /// Queues whose partitions are asked at the same time.
 const AT_ONCE: usize = 8;

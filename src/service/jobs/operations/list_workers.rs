@@ -2,22 +2,23 @@
 
 use std::sync::Arc;
 
+use boomerang_schema::keys::Key;
+use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::rows::jobs::{Drain, WorkerRow};
+use boomerang_task::{GroupId, WorkerId};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::{ListWorkersRequest, ListWorkersResponse};
 use prost::Message;
 
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::pages::{ITEM_BYTES, page_bytes};
-use crate::server::work::page_limit;
-use crate::server::work::state::scan;
-use crate::server::work::workers::{registered, resources_to, state};
-use crate::store::keys::Key;
-use crate::store::work_keys::{WorkKey, WorkPrefix};
-use crate::store::work_rows::{Drain, WorkerRow};
-use crate::task::{GroupId, WorkerId};
-use crate::wire::problems::Code;
-use crate::wire::proto::{self, ListWorkersRequest, ListWorkersResponse};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::page_limit;
+use crate::jobs::state::scan;
+use crate::jobs::workers::{registered, resources_to, state};
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::routing::pages::{ITEM_BYTES, page_bytes};
 
 impl Operation for ListWorkersRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

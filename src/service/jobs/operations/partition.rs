@@ -3,23 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::blocking;
+use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::jobs::PartitionRow;
+use boomerang_shard::jobs::{WorkReply, WorkRequest};
+use boomerang_task::{GroupId, JobState, Partition};
+use boomerang_wire::proto::partition_request::Ask;
+use boomerang_wire::proto::{PartitionRequest, PartitionResponse, QueueCounts};
 use tokio::time::Instant;
 
-use super::operation::{Operation, Respond};
-use crate::blocking;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::work::queues::{self, Queue};
-use crate::server::work::state::{behind, change, read, scan};
-use crate::server::work::{matcher, pointers, submit};
-use crate::shard::work::{WorkReply, WorkRequest};
-use crate::store::keys::{Key, Parsed, parse_state};
-use crate::store::work_keys::{WorkKey, WorkPrefix};
-use crate::store::work_rows::PartitionRow;
-use crate::task::{GroupId, JobState, Partition};
-use crate::wire::proto::partition_request::Ask;
-use crate::wire::proto::{PartitionRequest, PartitionResponse, QueueCounts};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::queues::Queue;
+use crate::jobs::state::{behind, change, read, scan};
+use crate::jobs::{matcher, pointers, queues, submit};
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 const PURGE_FOR: Duration = Duration::from_secs(3);
 const PURGED_AT_ONCE: usize = 512;

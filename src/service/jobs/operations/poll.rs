@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use super::operation::{Attended, Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::work::poll::poll;
-use crate::wire::proto::PollRequest;
+use boomerang_wire::proto::PollRequest;
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::poll::poll;
+use crate::operation::{Attended, Operation, Respond};
 
 impl Operation for PollRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

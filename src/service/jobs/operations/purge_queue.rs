@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::in_the_background;
-use crate::server::work::queues::{Queue, refresh};
-use crate::wire::proto::partition_request::Ask;
-use crate::wire::proto::{PurgeQueueRequest, PurgeQueueResponse};
+use boomerang_wire::proto::partition_request::Ask;
+use boomerang_wire::proto::{PurgeQueueRequest, PurgeQueueResponse};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::queues::{Queue, refresh};
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::in_the_background;
 
 impl Operation for PurgeQueueRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

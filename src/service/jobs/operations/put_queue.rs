@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::routing::leader::in_the_background;
-use crate::server::work::queues::Queue;
-use crate::wire::proto::{PutQueueRequest, PutQueueResponse};
+use boomerang_wire::proto::{PutQueueRequest, PutQueueResponse};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::queues::Queue;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::routing::leader::in_the_background;
 
 impl Operation for PutQueueRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_schema::format::Format;
+use boomerang_wire::proto::{GetJobRequest, Job, LogChunk, ReadLogRequest, ReadLogResponse, run};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::operation::{Attended, Operation, Respond};
-use super::tasks::since;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::logs::{BYTES_MAX, LogId, length, replicas};
-use crate::server::problem::Problem;
-use crate::server::routing::pages::page_bytes;
-use crate::server::work::{self, jobs};
-use crate::store::format::Format;
-use crate::wire::proto::{GetJobRequest, Job, LogChunk, ReadLogRequest, ReadLogResponse, run};
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::logs::{BYTES_MAX, LogId, length, replicas};
+use crate::jobs::read;
+use crate::operation::{Attended, Operation, Respond};
+use crate::problem::Problem;
+use crate::routing::pages::page_bytes;
+use crate::tasks::since;
 
 /// How late a reader that waits learns that a run has begun or ended. New bytes wake it at once.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ async fn read(
     mut request: ReadLogRequest,
 ) -> Result<ReadLogResponse, Problem> {
     since(&service, Format::QUEUES)?;
-    work::wait(request.wait_ms)?;
+    crate::jobs::wait(request.wait_ms)?;
     // Any node answers this, so nobody is redirected to the leader of the job.
     let session = Arc::new(Session::of_node(session.caller.clone(), None, session.limits));
     let until = Instant::now() + Duration::from_millis(request.wait_ms);
@@ -66,9 +66,9 @@ async fn read(
 /// The job, with the run that is asked for if that is still kept.
 async fn job_of(service: &Arc<Service>, session: &Arc<Session>, request: &ReadLogRequest) -> Result<Job, Problem> {
     let get = |all_runs| GetJobRequest { job_id: request.job_id.clone(), all_runs, ..Default::default() };
-    let job = Box::pin(jobs::get(service, session, get(false))).await?;
+    let job = Box::pin(read::get(service, session, get(false))).await?;
     if job.runs.first().is_some_and(|last| (1..last.number).contains(&request.run)) {
-        return Box::pin(jobs::get(service, session, get(true))).await;
+        return Box::pin(read::get(service, session, get(true))).await;
     }
     Ok(job)
 }
@@ -79,7 +79,7 @@ async fn look(
     session: &Arc<Session>,
     request: &ReadLogRequest,
 ) -> Result<(ReadLogResponse, Option<LogId>), Problem> {
-    let id = jobs::job_id(&request.job_id)?;
+    let id = read::job_id(&request.job_id)?;
     // Before the bytes: if the run has ended by now, all of them are stored.
     let Job { queue, runs, headers, ended_ms, .. } = job_of(service, session, request).await?;
     let mut answer = ReadLogResponse {
@@ -138,17 +138,19 @@ async fn fill(
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::Role;
+    use boomerang_wire::problems::Code;
+    use boomerang_wire::proto;
+    use boomerang_wire::proto::AppendLogRequest;
+    use boomerang_wire::proto::finish_job_request::Outcome;
     use prost::Message;
 
     use super::*;
-    use crate::server::api::rig::{DISK, Rig, check};
-    use crate::task::Role;
-    use crate::wire::problems::Code;
-    use crate::wire::proto::{self, AppendLogRequest, finish_job_request::Outcome};
+    use crate::test_util::{DISK, TestNode, check};
 
     /// A node with one job that runs.
     struct Running {
-        rig: Rig,
+        rig: TestNode,
         worker: Arc<Session>,
         queue: String,
         job_id: String,
@@ -157,7 +159,7 @@ mod tests {
 
     impl Running {
         async fn start() -> Self {
-            let rig = Rig::start().await;
+            let rig = TestNode::start().await;
             let (queue, worker) = (rig.queue_here(), rig.with_role(Role::Worker));
             let work = Some(proto::Work { handler: "talk".into(), ..Default::default() });
             let jobs = vec![proto::NewJob { work, ..Default::default() }];

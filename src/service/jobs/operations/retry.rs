@@ -2,18 +2,19 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::quotas::Room;
-use crate::server::work::jobs::{change_job, job_id};
-use crate::server::work::state::read;
-use crate::shard::work::WorkRequest;
-use crate::store::work_keys::WorkKey;
-use crate::store::work_rows::JobRow;
-use crate::task::{Reach, Right, TaskId};
-use crate::wire::proto::{RetryJobRequest, RetryJobResponse};
+use boomerang_schema::keys::jobs::WorkKey;
+use boomerang_schema::rows::jobs::JobRow;
+use boomerang_shard::jobs::WorkRequest;
+use boomerang_task::{Reach, Right, TaskId};
+use boomerang_wire::proto::{RetryJobRequest, RetryJobResponse};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::read::{change_job, job_id};
+use crate::jobs::state::read;
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
+use crate::quotas::Room;
 
 impl Operation for RetryJobRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

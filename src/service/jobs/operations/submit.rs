@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::routing::leader::in_the_background;
-use crate::server::work::submit::submit;
-use crate::wire::proto::{SubmitJobsRequest, SubmitJobsResponse};
+use boomerang_wire::proto::{SubmitJobsRequest, SubmitJobsResponse};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::submit::submit;
+use crate::operation::{Operation, Respond};
+use crate::routing::leader::in_the_background;
 
 impl Operation for SubmitJobsRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

@@ -2,19 +2,21 @@
 
 use std::sync::Arc;
 
-use super::operation::{Operation, Respond};
-use crate::events::What;
-use crate::server::Service;
-use crate::server::access::sessions::Session;
-use crate::server::problem::Problem;
-use crate::server::work::at_most;
-use crate::server::work::jobs::job_id;
-use crate::server::work::state::propose;
-use crate::server::work::workers::{QUEUES_MAX, resources_from};
-use crate::shard::work::{WorkReply, WorkRequest, WorkerStep};
-use crate::store::work_rows::{Drain, WorkerLoad, WorkerProfile};
-use crate::task::{GroupId, WorkerId};
-use crate::wire::proto::{self, WorkerBeatRequest, WorkerBeatResponse, worker};
+use boomerang_base::events::What;
+use boomerang_schema::rows::jobs::{Drain, WorkerLoad, WorkerProfile};
+use boomerang_shard::jobs::{WorkReply, WorkRequest, WorkerStep};
+use boomerang_task::{GroupId, WorkerId};
+use boomerang_wire::proto;
+use boomerang_wire::proto::{WorkerBeatRequest, WorkerBeatResponse, worker};
+
+use crate::Service;
+use crate::auth::sessions::Session;
+use crate::jobs::at_most;
+use crate::jobs::read::job_id;
+use crate::jobs::state::propose;
+use crate::jobs::workers::{QUEUES_MAX, resources_from};
+use crate::operation::{Operation, Respond};
+use crate::problem::Problem;
 
 const TEXT_BYTES_MAX: usize = 128;
 const JOBS_KEPT: usize = 256;

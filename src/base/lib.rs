@@ -1,0 +1,12 @@
+//! Utilities shared by the server crates: clock, metrics, events, threads and certificates.
+
+pub mod blocking;
+pub mod certs;
+pub mod clock;
+pub mod critical;
+pub mod dial;
+pub mod events;
+pub mod flags;
+pub mod metrics;
+pub mod random;
+pub mod threads;

@@ -1,0 +1,11 @@
+//! Keys, rows and their encoding. Performs no I/O.
+
+pub mod codec;
+mod error;
+pub mod format;
+pub mod keys;
+pub mod overlay;
+pub mod rows;
+pub mod sealing;
+
+pub use error::StoreError;

@@ -1,0 +1,5 @@
+//! Protocols of other systems, for their unmodified clients.
+
+pub mod faktory;
+pub(crate) mod jobs;
+pub(crate) mod original;

@@ -1,0 +1,4 @@
+//! Compatibility with the clients and the panel of the original Boomerang.
+
+pub(crate) mod tcp;
+pub(crate) mod web;

@@ -1,0 +1,11 @@
+//! Transports. Each decodes a request, calls the service and encodes the response.
+
+pub mod compat;
+pub mod connection_limiter;
+pub mod flags;
+mod grpc;
+pub mod http;
+pub mod peer;
+pub mod rest;
+pub mod tcp;
+pub mod tls;
