@@ -1,22 +1,17 @@
-//! What goes out: one attempt to its receiver, and what came of it.
+//! Outbound callbacks over [`tcp`], [`grpc`], [`http`] and [`udp`].
 //!
-//! This room knows connections, not tasks: it changes no state, tries once, and says how it ended. Every failure has a
-//! class and a text a person can act on. Destinations are independent of each other: each has its own connections, its
-//! own limit on the attempts that are out, its own line of those who wait, and a breaker that spares one that is down.
+//! This crate makes one delivery attempt and reports its outcome. It neither retries nor changes
+//! stored state. Each destination has its own connections, concurrency limit, wait queue and circuit
+//! breaker ([`gate`]). [`shares`] limits the attempts in flight per client.
 //!
 //! ```text
-//!   firing -- admit --> [destination: limit, line, breaker] -- permit --> deliver --> tcp | grpc | http | udp
-//!     ^                    |    ^                                            |
-//!     +---- go, down ------+    +--------- the permit is dropped ------------+
+//!   dispatcher -- admit --> [destination: limit, queue, breaker] -- permit --> deliver
+//!       ^                      |    ^                                            |
+//!       +------ go, down ------+    +------------ permit dropped ----------------+
 //! ```
 //!
-//! - [`destinations`]: all of them, each with its [`gate`]: who may go now, as a function; [`shares`]: how many attempts each
-//!   client may have out
-//! - [`tcp`], [`grpc`], [`http`], [`udp`]: one attempt each; [`Queues`]: the same for a queue, supplied by a room above
-//! - [`connect`]: the one way out; [`names`]: from host names to addresses; [`guard`]: which of them may be reached;
-//!   [`socket`]: how many there may be
-//! - [`trust`]: whose certificates are believed; [`failures`]: what the errors
-//!   of libraries mean; [`flags`]: the room's settings
+//! Every connection goes through [`connect`], which checks resolved addresses against [`guard`].
+//! The service crate implements [`Queues`] for tasks whose target is a queue or a workflow.
 
 mod connect;
 mod destinations;

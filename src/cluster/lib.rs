@@ -1,20 +1,14 @@
-//! Who hosts which group: from the nodes there are to the replicas each of them holds.
+//! Replica placement, membership changes and rebalancing.
 //!
-//! A [`Table`] says which replicas every group is to have. It comes from the settings (one node alone, or a fixed list
-//! of peers) or from etcd, where a controller writes it. Each node then does its own part of it: it hosts what it is
-//! named for, releases what it is not, and, where it leads, moves the membership of the group towards the row.
+//! A [`Table`] lists the desired replicas of each Raft group. It comes from a [`fixed`] peer list or
+//! from [`etcd`], where an elected controller writes the output of [`plan`]. Each node hosts the
+//! replicas assigned to it ([`agent`]), and each leader moves its group's membership toward the
+//! table ([`converge`]). [`rebalance`] migrates slots between shards.
 //!
-//! This room decides where replicas are and never what they hold. It is not on the way of any request: while etcd is
-//! away nothing moves, and everything else goes on.
+//! etcd is not on the request path. While it is unavailable, replicas stay where they are and the
+//! cluster keeps serving.
 //!
-//! - [`cluster`]: what this node knows of the others: addresses, the table, who leads
-//! - [`nodes`]: what nodes ask of each other
-//! - [`fixed`]: the table of a fixed list of peers; [`etcd`]: the table in etcd, and the controller that writes it
-//! - [`plan`]: from nodes and rows to better rows, a function
-//! - [`agent`]: what this node holds; [`converge`]: the members of the groups that it leads
-//! - [`files`]: what is kept of it in the data folder
-//! - [`clock_guard`]: a node whose clock is wrong leads nothing
-//! - [`verify`]: whether replicas are equal; [`flags`]: its settings
+//! [`assembly`] wires this crate to the layers below, for both real and simulated nodes.
 
 pub mod agent;
 pub mod assembly;

@@ -1,32 +1,23 @@
-//! What only the leader of a shard does: loads the window, drives the wheel, dispatches, settles.
+//! The work of a shard leader: [`propose`] requests, fire due tasks and record the outcomes.
 //!
 //! ```text
-//!   apply --Scheduled/Ended--> [ledger: wheel, in flight, held, armed] <--window-- timeline on disk
-//!                                       |
-//!                              driver thread: due and armed
-//!                                       v
-//!                     dispatcher: lease? still due? payload  --> callback --> settle --> propose
+//!   apply --effects--> [leader_state: wheel, in flight, held] <--window-- due-time index
+//!                                   |
+//!                         driver: due and armed
+//!                                   v
+//!         dispatcher: check lease, read payload --> callback --> propose the outcome
 //! ```
 //!
-//! Everything here is a cache of the shard's state and dies with the term: a new leader reads the timeline from
-//! its start, so what was overdue goes out first, each client's in due order, while the rest of the window is still loading. Whether
-//! an attempt may go out is decided by replicated state, the armed watermark; that this node may still lead is checked
-//! before every batch, which keeps duplicates rare and is not what correctness rests on (the fence is). While it may not
-//! be sure, and the term goes on, all of this stands still and stays: within a term no attempt leaves twice.
+//! [`leader_state`] caches replicated state and is discarded when the term ends. A new leader reads
+//! the due-time index from the start, so overdue tasks fire first, in due order per client.
 //!
-//! None of these tasks ends before the node does. A panic in one of them would leave a leader that does nothing, so it is
-//! the node's end ([`Alarm`](boomerang_raft::groups::Alarm)).
+//! The replicated armed watermark decides whether an attempt may be sent. The leader also checks its
+//! lease before each batch. That keeps duplicates rare, but correctness rests on the fencing token.
+//! If the lease lapses within a term, dispatch pauses and keeps its state, so no attempt is sent
+//! twice in one term.
 //!
-//! - [`ledger`]: what this node knows as leader, shard by shard; it hears what is applied. [`held`]: what is held back
-//! - [`ids`]: tables by task id; [`rows`]: what was read of tasks that wait for their destination
-//! - [`lines`]: whose turn it is when more is due than there is room for
-//! - [`driver`]: what sleeps to the next busy slot
-//! - [`window`]: follows leadership, and reads the timeline ahead
-//! - [`dispatch`]: from a due id to a delivery and its outcome; [`steps`]: what of it needs no waiting; [`answers`]: one wait
-//!   for many settles
-//! - [`forget`]: what has been kept long enough; [`dead_letters`]: those that are too old or too many
-//! - [`review`]: plans of timetables, when zones or date lists have changed
-//! - [`hand_over`]: when another replica is to lead; [`flags`]: its settings
+//! A panic in any of these tasks stops the node ([`Alarm`](boomerang_raft::groups::Alarm)), because
+//! it would otherwise remain leader without firing.
 
 mod calendar_review;
 pub mod dead_letters;

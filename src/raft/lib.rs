@@ -1,29 +1,18 @@
-//! Consensus: every group is an openraft group over this node's store.
+//! Consensus: one openraft group per shard, all sharing the node's store.
 //!
-//! This room moves bytes between disks and peers and never decides what they mean: a log entry holds an encoded
-//! [`boomerang_shard::Batch`], which [`boomerang_shard::apply`] understands. It gives the rooms above three things: a
-//! [`Group`] to propose to, the replies, and an [`Observer`] that hears what was applied.
+//! A log entry holds an encoded [`boomerang_shard::Batch`], which [`state_machine`] passes to
+//! [`boomerang_shard::apply`]. Higher layers propose to a [`Group`] and learn of applied entries
+//! through an [`Observer`]. One [`ticker`] drives the heartbeats and elections of all groups, and
+//! [`lease`] bounds how long a leader may act without hearing from a quorum. [`inspect`] decodes a
+//! replica's log and state.
 //!
-//! - [`types`]: openraft's type parameters and the stored form of an entry
-//! - [`log_store`]: entries and votes in the `log` family, durable through the node's one writer; [`log_kept`]: for how long
-//!   entries stay
-//! - [`state_machine`]: from committed entries to `apply` to one batch in the `state` family
-//! - [`groups`]: the groups of this node: start, marker of durable state, stop; [`room`]: on whose disks there is some
-//! - [`pacer`]: heartbeats and elections of all groups, by one clock; [`lease`]: what followers have promised a leader; both on
-//!   [threads](boomerang_base::threads) of their own
-//! - [`heartbeats`]: what is sent to one node at one moment, in one message
-//! - [`network`]: what a replica sends to those on other nodes; [`peer_service`]: what it hears from them;
-//!   [`peer_messages`]: openraft's messages as those of `proto/peer.proto`, and back
-//! - [`peer_credentials`]: by what nodes know each other, certificates ([`peer_tls`]) or a secret ([`peer_secret`]);
-//!   [`dial`]: who makes connections; [`flags`]: the room's settings
+//! The Raft log is also the write-ahead log of the state, which requires these invariants:
 //!
-//! What must hold for the log to be the write-ahead log of the state (the tests named keep it):
-//!
-//! - Entries are removed only below the durable applied index (`purge_never_outruns_durable_state`).
-//! - Rows and `last applied` are stored in one batch (`state_machine`, one call of `write_state`).
-//! - Vote and entries lie in one WAL, in order (`log_store`, one family, one writer).
-//! - A restarted leader begins a new term (`enable_leader_restore` is off), so its fences grow.
-//! - A replica id is used once in a group: it is stored with the log and goes with it.
+//! - Entries are purged only below the durable applied index (`purge_never_outruns_durable_state`).
+//! - Rows and the last applied index are written in one batch.
+//! - Votes and entries share one WAL, in order ([`log_store`]).
+//! - A restarted leader starts a new term (`enable_leader_restore` is off), so fencing tokens grow.
+//! - A replica id is never reused within a group. It is stored and deleted with the log.
 
 pub mod dial;
 mod disk_space;

@@ -26,7 +26,7 @@
 //! becomes a task of its own, a stand-in, and the task goes on to the next; a dead letter that is played again is a
 //! stand-in too.
 //!
-//! Jobs have states of their own: see [`work`]. So have workflows: see [`runs`].
+//! [`jobs`] and [`workflows`] have their own state diagrams.
 //!
 //! A storage error inside `apply` is the node's end. A request that cannot be understood does not decode, which is
 //! one: skipping it would let replicas differ.

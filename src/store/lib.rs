@@ -1,31 +1,16 @@
-//! What is on disk: one RocksDB per node, two column families, one encoding.
+//! Storage: one RocksDB per node, with two column families. No other crate uses RocksDB.
 //!
 //! ```text
-//!   log    group | kind | index            with WAL      the Raft log: what was promised
-//!   state  group | tag  | fields           without WAL   what the log amounts to, a little behind on disk
+//!   log    group | kind | index     with WAL      Raft entries and votes
+//!   state  group | tag  | fields    without WAL   the result of applying the log
 //! ```
 //!
-//! `log` is the write-ahead log of `state`: after a crash `state` reopens at an older consistent point (a flush takes
-//! whole batches, in order, and each batch carries `last applied`) and the Raft log replays the rest. That rests on
-//! three duties, kept by `raft` with what is here: log entries are removed only below what [`Store::durable_applied`]
-//! says, rows and `last applied` travel in one batch, and the vote lies in the same WAL as the entries.
+//! `log` is the write-ahead log of `state`. After a crash, `state` reopens at an older consistent
+//! point, because a flush takes whole batches in order and each batch includes the last applied
+//! index. Raft then replays the rest, so it may purge entries only below [`Store::durable_applied`].
 //!
-//! This room holds no scheduling rules: it knows keys and rows, not what they mean.
-//!
-//! - [`engine`]: what keeps the rows, as a contract; kept in files by `rocks`, in a simulation by [`memory`]
-//! - [`keys`]: the order of everything stored; [`rows`]: what the values hold; [`codec`]: their bytes
-//! - [`work_keys`], [`work_rows`]: the same for queues, jobs and workers
-//! - [`calendar_keys`], [`timetable_rows`]: the same for timetables, zones and date lists
-//! - [`logouts`]: the row that says which logins of a client have ended
-//! - [`overlay`]: the writes of one `apply`, readable before they are stored
-//! - `neighbours`: many rows that lie close together, read in one walk; `traffic`: what RocksDB is tuned for at the moment
-//! - [`writer`]: all writes of a node's groups, by one thread; [`syncer`]: one fsync for all of them
-//! - [`format`](mod@format): in which formats a node reads and writes, so that a cluster can be upgraded
-//! - [`folder`]: who may open a data folder; [`space`]: room on the disk; `tombstones`, `freeing`: how it is given back
-//! - [`wal`]: damage that RocksDB would not get past; `synced`: damage that it would not notice
-//! - [`export`]: a shard's rows as a stream, and back
-//! - `directory`: who has rows in the indexes of a shard; `remembered`: rows that are often read and seldom written
-//! - [`flags`]: its settings
+//! [`engine`] is the contract that RocksDB and the simulated disk implement. All groups share one
+//! [`writer`] and one fsync ([`syncer`]). Keys and rows are defined in [`boomerang_schema`].
 
 pub mod data_dir;
 pub mod engine;

@@ -62,7 +62,7 @@ pub fn check(name: &str) {
     }
     panic!(
         "{file}: something else came of it than is recorded:\n{difference}\nIf all of this is as it should be:\n  \
-         {UPDATE}=1 cargo test --lib -- --exact shard::tests::{name}\n"
+         {UPDATE}=1 cargo test -p boomerang-shard -- --exact tests::{name}\n"
     );
 }
 
