@@ -139,7 +139,7 @@ fn simulated_schedules_and_workflows_keep_invariants() {
         assert!(outcomes.iter().any(|outcome| count(outcome, checker, name) > 0), "{checker} counts no {name}");
     }
 
-    assert_eq!(run(FLOWS_SEED, &Plan::of(FLOWS_SEED)).hash(), outcomes[0].hash(), "a seed repeats its history");
+    assert_repeats(&outcomes[0]);
 }
 
 #[test]

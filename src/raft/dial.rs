@@ -7,6 +7,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
@@ -33,6 +34,11 @@ impl Wire {
 pub trait Dial: Send + Sync + 'static {
     /// Node and `address` as they were given to [`crate::PeerNetwork::set`].
     fn dial(&self, node_id: u64, address: &str) -> BoxFuture<'static, io::Result<Wire>>;
+
+    /// How long HTTP/2 remembers a cancelled stream, in real time. The default matches h2's.
+    fn reset_stream_duration(&self) -> Duration {
+        Duration::from_secs(1)
+    }
 }
 
 /// A [`Dial`] to one node, as tonic takes it.

@@ -30,6 +30,7 @@ pub mod peer_secret;
 pub mod peer_service;
 mod peer_tls;
 mod rebuilds;
+mod runtime;
 pub mod state_machine;
 mod ticker;
 pub mod types;

@@ -311,6 +311,7 @@ impl Remote {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address))
             .map_err(|error| unreachable(format!("'{}' is not an address: {error}", self.address)))?
             .connect_timeout(CONNECT_WITHIN)
+            .http2_reset_stream_duration(dialer.dial.reset_stream_duration())
             .http2_keep_alive_interval(KEEPALIVE_EVERY)
             .keep_alive_timeout(KEEPALIVE_WITHIN)
             .keep_alive_while_idle(true);

@@ -42,10 +42,12 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::body::Body;
+use tonic::codegen::http;
 use tonic::service::Routes;
 use tonic::transport::Server;
-use tonic::transport::server::Router;
 use tonic::{Request, Response, Status, Streaming};
+use tower::util::MapResponseLayer;
 
 use crate::dial::Wire;
 use crate::groups::{Group, Groups};
@@ -111,7 +113,7 @@ pub async fn serve(
     };
     let mut wires = incoming(listener, credentials);
     let wires = futures::stream::poll_fn(move |context| wires.poll_recv(context)).map(Ok::<Wire, std::io::Error>);
-    let server = server(service, others).serve_with_incoming_shutdown(wires, stop);
+    let server = server().add_routes(routes(service, others)).serve_with_incoming_shutdown(wires, stop);
     let late = async {
         stopping.cancelled().await;
         tokio::time::sleep(STOP_WITHIN).await;
@@ -122,24 +124,33 @@ pub async fn serve(
     }
 }
 
-/// The same on connections that come another way, until it is dropped.
+/// Serves peers on simulated connections until the future is dropped.
 pub async fn serve_wires(
     wires: impl Stream<Item = Wire> + Send + 'static,
     service: PeerService,
     others: Routes,
 ) -> Result<(), tonic::transport::Error> {
-    server(service, others).serve_with_incoming(wires.map(Ok::<Wire, std::io::Error>)).await
+    // Otherwise hyper adds the real date, and the size of a response depends on the real clock.
+    let fixed_date = MapResponseLayer::new(|mut response: http::Response<Body>| {
+        let epoch = http::HeaderValue::from_static("Thu, 01 Jan 1970 00:00:00 GMT");
+        response.headers_mut().insert(http::header::DATE, epoch);
+        response
+    });
+    let router = server().layer(fixed_date).add_routes(routes(service, others));
+    router.serve_with_incoming(wires.map(Ok::<Wire, std::io::Error>)).await
 }
 
-fn server(service: PeerService, others: Routes) -> Router {
+fn server() -> Server {
     Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
         .http2_keepalive_timeout(Some(KEEPALIVE_WITHIN))
-        .add_routes(others)
-        .add_service(PeerServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX))
+}
+
+fn routes(service: PeerService, others: Routes) -> Routes {
+    others.add_service(PeerServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 fn stopped() -> Status {

@@ -25,7 +25,7 @@ openraft::declare_raft_types!(
         NodeId = ReplicaId,
         Node = Member,
         LeaderId = leader_id_std::LeaderId<u64, u64>,
-        AsyncRuntime = openraft_rt_tokio::TokioRuntime
+        AsyncRuntime = crate::runtime::SeedableRuntime
 );
 
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;

@@ -19,14 +19,20 @@
 //! Then everything is mended, clients go on for a while, and what is left must come to its end: everything due has fired,
 //! every replica is where it is to be and nothing of its state is left elsewhere, and all are equal.
 //!
-//! # What repeats
+//! # Determinism
 //!
-//! Everything that is drawn by chance comes from the seed, there is one thread, and time moves only when nobody has anything
-//! left to do. So the same program gives the same history for the same seed; a test compares two runs. Another build
-//! may give another history for a seed, as may another version of a library. What does not come from the seed: how maps
-//! of the standard library are ordered, and dates in HTTP headers; neither was seen to make a difference. The machine's
-//! clock did, through HTTP/2: [`frames`] keeps that out. So did the order in which tokio wakes several that wait for one
-//! watch channel: it has the seed, too, if it is built with `--cfg tokio_unstable`, as `.cargo/config.toml` says.
+//! There is one thread, time advances only when all tasks are idle, and our code, openraft and
+//! tokio draw random numbers from the seed. (tokio needs `--cfg tokio_unstable`, which
+//! `.cargo/config.toml` sets.) So one build gives the same history for the same seed, and tests
+//! compare two runs. Another build may give another history.
+//!
+//! Two inputs do not come from the seed:
+//!
+//! - Hash map iteration order. Simulated code must not depend on it.
+//! - The real clock, by which h2 expires streams that it has reset. [`net`] disables the expiry for
+//!   clients. Servers have no such setting, so [`frames`] and [`net`] hide the extra frames and
+//!   polls. The order in which a server's streams end on a broken connection can still vary; this
+//!   has not been seen to change a history.
 
 mod clients;
 mod door;

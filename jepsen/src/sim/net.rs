@@ -266,6 +266,12 @@ struct Dialer {
 }
 
 impl Dial for Dialer {
+    /// Never expires. Expiry reorders h2's stream table, and with it the order in which in-flight
+    /// requests fail when a connection breaks.
+    fn reset_stream_duration(&self) -> Duration {
+        Duration::MAX
+    }
+
     fn dial(&self, to: NodeId, _: &str) -> BoxFuture<'static, io::Result<Wire>> {
         let (net, from) = (self.net.clone(), self.from);
         async move {
@@ -319,6 +325,9 @@ impl AsyncRead for Socket {
                         if bytes.is_empty() {
                             pipe.queue.pop_front();
                         }
+                        // h2 wakes its own task when it queues a reset that `Frames` drops. Always
+                        // waking it keeps the number of polls independent of real time.
+                        context.waker().wake_by_ref();
                         return Poll::Ready(Ok(()));
                     }
                     Some((at, _)) => *at,
