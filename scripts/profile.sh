@@ -1,5 +1,5 @@
 #!/bin/bash
-# Flame graphs of a node and its load, as OUT/NAME.svg (default: docs/perf), each under 150 KB and with names of functions only.
+# Flame graphs of a node and its load, as OUT/NAME.svg (default: target/perf).
 #
 #   scripts/profile.sh [single|bulk|drain|fire|workflow]...     # default: all
 #
@@ -9,8 +9,7 @@
 set -euo pipefail
 
 BIN=$(realpath "${BIN:-${CARGO_TARGET_DIR:-target}/release}")
-: "${OUT:=$(dirname "$0")/../docs/perf}" "${PERCENT:=100}" "${HZ:=99}" "${NODES:=1}" "${FLAMEGRAPH:=/usr/share/perl5/Devel/NYTProf/flamegraph.pl}"
-BYTES_MAX=150000
+: "${OUT:=${CARGO_TARGET_DIR:-target}/perf}" "${PERCENT:=100}" "${HZ:=99}" "${NODES:=1}" "${FLAMEGRAPH:=/usr/share/perl5/Devel/NYTProf/flamegraph.pl}"
 fail() { echo "error: $*" >&2 && exit 1; }
 command -v perf >/dev/null || fail "no perf: install linux-perf"
 [ -f "$FLAMEGRAPH" ] || fail "no $FLAMEGRAPH: install libdevel-nytprof-perl, or set FLAMEGRAPH"
@@ -55,14 +54,6 @@ for name; do
     perf record --quiet --no-buildid-cache --freq "$HZ" --call-graph dwarf,32768 --output "$WORK/samples" -- \
         sh -c 'echo $$ >"$0" && exec "$@"' "$WORK/tool" "$BIN/boomtool" bench "${load[@]}" --quiet >&2
     perf script --input "$WORK/samples" --no-inline --fields comm,pid,ip,sym | fold_stacks >"$WORK/stacks"
-    # Narrow frames are dropped until it fits.
-    for pixels in 1 2 3 4 6 9 14 20 40; do
-        perl "$FLAMEGRAPH" --hash --minwidth "$pixels" --title "boomtool bench ${load[*]}" <"$WORK/stacks" >"$WORK/graph"
-        if [ "$(wc -c <"$WORK/graph")" -lt "$BYTES_MAX" ]; then
-            cp "$WORK/graph" "$OUT/$name.svg"
-            echo "$OUT/$name.svg"
-            continue 2
-        fi
-    done
-    fail "the graph of $name does not fit into $BYTES_MAX bytes"
+    perl "$FLAMEGRAPH" --hash --minwidth 1 --title "boomtool bench ${load[*]}" <"$WORK/stacks" >"$OUT/$name.svg"
+    echo "$OUT/$name.svg"
 done
