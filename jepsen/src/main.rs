@@ -1,9 +1,9 @@
-//! `jepsen`: runs, simulates, checks and exports. Parses and calls; the code is in the library.
+//! `jepsen`: runs, simulates and checks. Parses and calls; the code is in the library.
 //!
-//! Exit codes: 0 every promise was kept, or all was exported; 1 one was broken, or something failed; 2 wrong usage.
+//! Exit codes: 0 every promise was kept; 1 one was broken, or something failed; 2 wrong usage.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufWriter, Write as _};
+use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use clap::{Args, Parser, Subcommand, value_parser};
 use jepsen::check::{self, Limits, Verdict};
 use jepsen::cluster::{ClusterSettings, find_binaries};
 use jepsen::fault::Kind;
-use jepsen::history::{Meta, edn, stored};
+use jepsen::history::{Meta, stored};
 use jepsen::load::{self, LoadSettings};
 use jepsen::report;
 use jepsen::run::{self, RunSettings};
@@ -33,8 +33,7 @@ Examples:
   jepsen run --time 5m
   jepsen run --time 1h --seed 7 --faults kill,partition,clock
   jepsen sim --schedules 10000 --seed 1
-  jepsen check jepsen-report/history.jsonl
-  jepsen export jepsen-report/history.jsonl > history.edn"
+  jepsen check jepsen-report/history.jsonl"
 )]
 struct Cli {
     #[command(subcommand)]
@@ -66,22 +65,6 @@ enum Command {
                       is odd, which wants --early 300ms here."
     )]
     Check(Check),
-    /// Print a history that was written before as EDN, for other checkers, such as Jepsen's own
-    #[command(after_help = "\
-One line for each event, as Jepsen has them, for example:
-  {:index 0, :time 1200000, :type :invoke, :process 3, :f :cancel, :value {:token 9, :task \"t\"}}
-  {:index 1, :time 1900000, :type :ok, :process 3, :f :cancel, :value {:answer :cancelled}}
-
-Operations begin with :invoke and end with :ok, :fail or, when nobody knows whether they happened, :info. What \
-receivers saw, what was broken, and what the cluster said of itself is :info of the processes :receiver, :nemesis and \
-:observer.
-
-:time is nanoseconds since the run began, and instants in :value, such as :due-ms, are milliseconds since 1970. When \
-the run began, its seed and its settings are in the first line of FILE alone.
-
-Example:
-  jepsen export jepsen-report/history.jsonl > history.edn")]
-    Export(Export),
 }
 
 #[derive(Args)]
@@ -98,13 +81,6 @@ struct Check {
     /// Where a report goes; without it, verdicts are only shown
     #[arg(long, value_name = "FOLDER")]
     out: Option<PathBuf>,
-}
-
-#[derive(Args)]
-struct Export {
-    /// The file history.jsonl of a report
-    #[arg(value_name = "FILE")]
-    file: PathBuf,
 }
 
 /// All faults.
@@ -193,7 +169,6 @@ fn main() -> ExitCode {
         Command::Run(run) => start(run),
         Command::Sim(sim) => simulate(sim),
         Command::Check(check) => judge(check),
-        Command::Export(export) => print_edn(&export),
     }
 }
 
@@ -346,16 +321,4 @@ fn judge(asked: Check) -> ExitCode {
         tell(&format!("{}", out.join("index.html").display()));
     }
     if verdicts.iter().all(Verdict::holds) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-fn print_edn(asked: &Export) -> ExitCode {
-    let history = match stored::read_file(&asked.file) {
-        Ok((history, _)) => history,
-        Err(error) => return failed(&format!("{}: {error}", asked.file.display())),
-    };
-    match edn::write(&history, BufWriter::new(io::stdout().lock())) {
-        // Whoever reads it may have seen enough.
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => failed(&format!("cannot write: {error}")),
-        _ => ExitCode::SUCCESS,
-    }
 }

@@ -45,8 +45,8 @@ fn processes_that_are_broken_on_purpose_are_found_out() {
     }
 }
 
-fn stored(subcommand: &str, file: &Path, more: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_jepsen")).arg(subcommand).arg(file).args(more).output().unwrap()
+fn check(file: &Path, more: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_jepsen")).arg("check").arg(file).args(more).output().unwrap()
 }
 
 const STORED: &str = r#"{"version":1,"began_ms":1000000,"seed":7,"settings":{"late":"2s"},"events":2}
@@ -55,30 +55,22 @@ const STORED: &str = r#"{"version":1,"began_ms":1000000,"seed":7,"settings":{"la
 "#;
 
 #[test]
-fn a_stored_history_is_judged_and_exported() {
+fn stored_history_is_checked() {
     let folder = tempfile::tempdir().unwrap();
     let (file, report) = (folder.path().join("history.jsonl"), folder.path().join("report"));
     fs::write(&file, STORED).unwrap();
-    let judged = stored("check", &file, &["--out", report.to_str().unwrap()]);
+    let judged = check(&file, &["--out", report.to_str().unwrap()]);
     assert!(judged.status.success() && told(&judged).contains("holds   reads"), "{}", told(&judged));
     assert_eq!(fs::read_to_string(report.join("history.jsonl")).unwrap(), STORED);
-    let exported = stored("export", &file, &[]);
-    let edn = r#"{:index 0, :time 1000000, :type :invoke, :process 1, :f :get, :value {:token 1, :task "t1"}}
-{:index 1, :time 2000000, :type :ok, :process 1, :f :get, :value {:answer :not-found}}
-"#;
-    assert_eq!(String::from_utf8_lossy(&exported.stdout), edn);
-    assert!(exported.status.success(), "{}", told(&exported));
 }
 
 #[test]
-fn a_history_that_is_cut_short_is_neither_judged_nor_exported() {
+fn truncated_history_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("history.jsonl");
     fs::write(&file, &STORED[..STORED.len() - 10]).unwrap();
-    for subcommand in ["check", "export"] {
-        let refused = stored(subcommand, &file, &[]);
-        assert_eq!((refused.status.code(), refused.stdout.len()), (Some(1), 0), "{subcommand}: {}", told(&refused));
-        let expected = format!("error: {}: line 3 of the history: it is cut off", file.display());
-        assert!(told(&refused).starts_with(&expected), "{subcommand}: {}", told(&refused));
-    }
+    let refused = check(&file, &[]);
+    assert_eq!((refused.status.code(), refused.stdout.len()), (Some(1), 0), "{}", told(&refused));
+    let expected = format!("error: {}: line 3 of the history: it is cut off", file.display());
+    assert!(told(&refused).starts_with(&expected), "{}", told(&refused));
 }

@@ -52,7 +52,7 @@ pub enum Ask {
 }
 
 impl Ask {
-    /// Name of the operation in reports and exports.
+    /// Name of the operation in reports.
     pub fn name(&self) -> &'static str {
         match self {
             Ask::PutTimetable { .. } => "put-timetable",

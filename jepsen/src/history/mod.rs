@@ -3,7 +3,7 @@
 //! One clock stamps all of it: that of the process that runs clients, receivers and faults. An operation is two events,
 //! its call and its end; what has no end, or an unknown one, may or may not have happened. Nothing here judges.
 //!
-//! A history is stored as lines of JSON ([`stored`]), and can be exported for outside checkers ([`edn`]).
+//! A history is stored as lines of JSON ([`stored`]).
 //!
 //! Every task carries a [`Token`] in its payload, so that a delivery can be told from others even if the answer to its
 //! registration was lost.
@@ -17,7 +17,6 @@ use boomerang_task::{Fence, Missed};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-pub mod edn;
 pub mod flows;
 pub mod stored;
 pub mod work;
