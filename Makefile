@@ -9,8 +9,10 @@ RELEASE := $(TARGET)/$(PROFILE)
 # and `make test` share their build of the server. It also builds the `cluster` launcher.
 BUILD := cargo build --test make_cluster
 PROGRAMS := --bin boomerang --bin boomtool --bin boomerang-worker
+# Excludes jepsen, which would enable tokio's test-util feature in the server.
+BUILD_RELEASE := cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker --bins --features boomerang/jemalloc
 
-.PHONY: help setup build run cluster cluster-down test lint fix nightly release bench clean-data
+.PHONY: help setup build run cluster cluster-down test lint fix nightly release bench-build bench clean-data
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -18,7 +20,7 @@ help: ## List the targets
 setup: ## Install missing system packages: C++ compiler, libclang, protoc, etcd
 	@scripts/setup.sh
 
-build: setup ## Build all programs for development, including the fault tester
+build: setup ## Build all programs for development, including benchmarks and the fault tester
 	$(BUILD) --bins
 
 run: setup ## Build and run one development node on loopback
@@ -58,14 +60,16 @@ fix: setup ## Apply clippy's suggestions and format the code
 nightly: setup ## Run the slow test tier, for hours (ARGS='upgrade fuzz' selects steps)
 	@scripts/nightly.sh $(ARGS)
 
-# Excludes jepsen, which would enable tokio's test-util feature in the server.
 release: setup ## Build optimized programs, man pages and shell completions (PROFILE=dist adds LTO)
-	cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker --bins --features boomerang/jemalloc
+	$(BUILD_RELEASE)
 	@mkdir -p $(RELEASE)/completions
 	@$(RELEASE)/boomtool manual $(RELEASE)/man1
 	@for shell in bash zsh fish; do $(RELEASE)/boomtool completions $$shell >$(RELEASE)/completions/boomtool.$$shell || exit; done
 
-bench: release ## Measure the table in docs/PERFORMANCE.md (ARGS='--scale 0.1 --rows single,drain')
+bench-build: setup ## Build the optimized programs and boomerang-bench
+	$(BUILD_RELEASE) -p boomerang-bench
+
+bench: bench-build ## Measure the table in docs/PERFORMANCE.md (ARGS='--scale 0.1 --rows single,drain')
 	@BIN=$(RELEASE) scripts/bench.sh $(ARGS)
 
 clean-data: cluster-down ## Delete the data of `make run`, `make cluster` and soak tests

@@ -1,4 +1,4 @@
-// One measurement of bench-bullmq.sh, which sets the variables. As in `boomtool bench work`, all workers are in one process, each
+// One measurement of bench-bullmq.sh, which sets the variables. As in `boomerang-bench work`, all workers are in one process, each
 // has connections of its own, jobs do nothing, and completed jobs are kept. Node runs the workers on one thread: where
 // `tool_core_percent` nears 100, that is the limit and not Redis.
 const { randomBytes } = require("node:crypto");

@@ -1,11 +1,11 @@
 #!/bin/bash
-# The two figures of `boomtool bench work` for BullMQ, one JSON object each: jobs a second through claim and completion, and the time
+# The two figures of `boomerang-bench work` for BullMQ, one JSON object each: jobs a second through claim and completion, and the time
 # from due to claimed. Each has a fresh Redis, with its data below $TMPDIR, which must be on a real disk. Needs Node 20, Debian's
 # redis-server, 2 GiB of memory and nothing else to do on the machine.
 #
 # APPENDFSYNC=always answers only what is on disk, as Boomerang does; everysec is what most people run, and may lose a second.
 # HZ (default 10, as in Redis) is how often an idle Redis ends waits that have run out: up to 500, for less lateness.
-# The other variables below mean what the flags of `boomtool bench work` mean; RATE_JOBS is --jobs beside --rate.
+# The other variables below mean what the flags of `boomerang-bench work` mean; RATE_JOBS is --jobs beside --rate.
 set -euo pipefail
 
 export APPENDFSYNC=${APPENDFSYNC:-always} WORKERS=${WORKERS:-100} SLOTS=${SLOTS:-1} PAYLOAD=${PAYLOAD:-100}

@@ -7,7 +7,7 @@
 #   slow    A node that was away is sent a snapshot of 2 GB at 20 MB a second, while 1,000 tasks a second come and fire, and no log is
 #           kept but for its sake: how soon it has caught up, and how many snapshots that took. As root, alone: 'unshare --net <this> slow'.
 #   apart   Payloads of 10 KiB in their tasks' rows (format 10), and apart from them (format 11): three runs of each, in turn.
-# Needs the release build (`make release`), whose folder BIN names; the ports from 19971 to 19993; and nothing else to do on the machine.
+# Needs the release build (`make bench-build`), whose folder BIN names; the ports from 19971 to 19993; and nothing else to do on the machine.
 set -euo pipefail
 export LC_ALL=C
 
@@ -23,7 +23,7 @@ trap 'stop_all; rm -rf "$WORK"' EXIT
 export BOOMERANG_ADDR=127.0.0.1:19971 BOOMERANG_PASSWORD=$WORK
 
 now_ms() { date +%s%3N; }
-register() { "$BIN/boomtool" --json bench register --quiet --keep --delay 24h "$@"; }
+register() { "$BIN/boomerang-bench" --json register --quiet --keep --delay 24h "$@"; }
 # Of the latencies in a report, in microseconds.
 latency() { sed -n "s/.*\"latency_us\":{[^}]*\"$1\":\([0-9]*\).*/\1/p"; }
 median() { sort -g | awk '{ all[NR] = $1 } END { print all[int((NR + 1) / 2)] }'; }
@@ -92,7 +92,7 @@ slow() {
     within 60 caught_up
     { kill -9 $! && wait $! || true; } 2>/dev/null
     register --tasks 200000 --payload 10240 --batch 20 --connections 2 --inflight 2 >/dev/null
-    until [ -e "$WORK/enough" ]; do "$BIN/boomtool" bench fire --quiet --tasks 10000 --spread 10s --lead 2s >/dev/null || exit; done &
+    until [ -e "$WORK/enough" ]; do "$BIN/boomerang-bench" fire --quiet --tasks 10000 --spread 10s --lead 2s >/dev/null || exit; done &
     local load=$!
     back_ms=$(now_ms)
     member 3 --shards 1 --catch-up 0s
@@ -111,8 +111,8 @@ apart() {
         start 1 --test-format $format
         within 60 register --tasks 1
         registered=$(register --tasks 100000 --payload 10240 --batch 20 --connections 2 --inflight 2 | figure per_second)
-        late_us=$("$BIN/boomtool" --json bench fire --quiet --tasks 5000 --spread 5s --payload 10240 | sed 's/.*"lateness_us":{\([^}]*\).*/\1/' | figure p99)
-        drained=$("$BIN/boomtool" --json bench drain --quiet --tasks 20000 --payload 10240 | figure per_second)
+        late_us=$("$BIN/boomerang-bench" --json fire --quiet --tasks 5000 --spread 5s --payload 10240 | sed 's/.*"lateness_us":{\([^}]*\).*/\1/' | figure p99)
+        drained=$("$BIN/boomerang-bench" --json drain --quiet --tasks 20000 --payload 10240 | figure per_second)
         echo "{\"bench\":\"apart\",\"format\":$format,\"registered_per_second\":$registered,\"late_us_p99\":$late_us,\
 \"drained_per_second\":$drained,\"resident_kib_max\":$(awk '/VmHWM/ { print $2 }' /proc/$!/status)}"
         stop_all

@@ -2,7 +2,7 @@
 # The figures that are not in the table of bench.sh, one JSON object a line: what idling, memory and starting cost, lateness by
 # protocol, registration pipelined, by TLS, in batches and with keys, a larger drain, lists, fairness, jobs, workflows, cron; and on
 # three nodes batches, lateness, ten failovers and the cost of idling. HTTP against TCP is in bench-rest.sh, BullMQ in bench-bullmq.sh.
-# Each measurement has nodes of its own. Needs the release build (`make release`) and nothing else to do on the machine.
+# Each measurement has nodes of its own. Needs the release build (`make bench-build`) and nothing else to do on the machine.
 # BIN names the folder of the binaries; RUNS repeats what varies.
 set -euo pipefail
 
@@ -11,7 +11,7 @@ RUNS=${RUNS:-3}
 WORK=$(mktemp -d)
 trap 'rm -rf "$WORK"' EXIT
 
-bench() { "$BIN/boomtool" --json bench "$@" --quiet; }
+bench() { "$BIN/boomerang-bench" --json "$@" --quiet; }
 one() { bench "$@" --nodes 1; }
 # What breaks a promise is told at the end, so that the other figures are there.
 FAILED=0

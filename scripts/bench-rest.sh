@@ -1,7 +1,7 @@
 #!/bin/bash
-# Registrations per second over HTTP (wrk) against those over TCP (`boomtool bench register`): one at a time on 64 connections,
+# Registrations per second over HTTP (wrk) against those over TCP (`boomerang-bench register`): one at a time on 64 connections,
 # and in batches of 1,000 on two. Runs come in pairs whose order alternates, each on a fresh node. Prints one JSON object for each
-# load, with the median of each rate and of the pairs' ratios. Takes about two minutes; needs wrk, the release build (`make release`)
+# load, with the median of each rate and of the pairs' ratios. Takes about two minutes; needs wrk, the release build (`make bench-build`)
 # and nothing else to do on the machine. BIN names the folder of the binaries; RUNS is the number of pairs.
 set -euo pipefail
 export LC_ALL=C
@@ -17,7 +17,7 @@ mkfifo "$WORK/started"
 # The value of a JSON member, text or number; fails if there is none.
 member() { sed -n "s/.*\"$1\":\"\?\([^\",}]*\).*/\1/p" | grep .; }
 median() { sort -g | awk '{ all[NR] = $1 } END { print (all[int((NR + 1) / 2)] + all[int(NR / 2) + 1]) / 2 }'; }
-tool() { BOOMERANG_ADDR=$(member tcp <<<"$started") BOOMERANG_PASSWORD=$WORK "$BIN/boomtool" --json "$@"; }
+tool() { BOOMERANG_ADDR=$(member tcp <<<"$started") BOOMERANG_PASSWORD=$WORK "$BIN/$1" --json "${@:2}"; }
 
 start_node() {
     "$BIN/boomerang" serve --data-dir "$WORK/node" --admin-password "$WORK" --tcp-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 \
@@ -34,15 +34,15 @@ stop_node() {
     rm -rf "$WORK/node"
 }
 
-over_tcp() { tool bench register --tasks "$tasks" --connections "$connections" --inflight 1 --batch "$batch" --keep --quiet; }
+over_tcp() { tool boomerang-bench register --tasks "$tasks" --connections "$connections" --inflight 1 --batch "$batch" --keep --quiet; }
 
 over_http() {
-    key=$(tool client key admin | member key)
+    key=$(tool boomtool client key admin | member key)
     wrk --threads 1 --connections "$connections" --duration 7s --timeout 7s --header "Authorization: Bearer $key" \
         --script "$(dirname "$0")/bench-rest.lua" "http://$(member http <<<"$started")" -- "$batch"
 }
 
-# wrk stops by time and boomtool by count: `tasks` is about seven seconds' worth on two cores.
+# wrk stops by time and boomerang-bench by count: `tasks` is about seven seconds' worth on two cores.
 compare() {
     local connections=$1 batch=$2 tasks=$3 order=(tcp http)
     echo "== $connections connections, $batch in each request" >&2

@@ -4,7 +4,7 @@
     if (index(path, root) == 1) path = substr(path, length(root) + 1)
     room = ""
     if (path !~ /(^|\/)(generated|tests|benches)\// && path !~ /(^|\/)tests\.rs$/) {
-        if (match(path, /^(crates\/[a-z]+|jepsen)\/src\//)) room = substr(path, 1, RLENGTH - 5)
+        if (match(path, /^((crates|tools)\/[a-z]+|jepsen)\/src\//)) room = substr(path, 1, RLENGTH - 5)
         else if (match(path, /^src\/[a-z_]+(\.rs|\/)/)) room = substr(path, 1, RLENGTH)
         sub(/\/$/, "", room)
     }

@@ -26,14 +26,14 @@ step() {
         jepsen run --time 1h --binaries "$(realpath "$TARGET/release")"
         ;;
     load)
-        make release
-        "$TARGET/release/boomtool" bench overload
-        "$TARGET/release/boomtool" bench logins
+        make bench-build
+        "$TARGET/release/boomerang-bench" overload
+        "$TARGET/release/boomerang-bench" logins
         ;;
     soak)
-        make release
+        make bench-build
         rm -rf "$TARGET/soak"
-        "$TARGET/release/boomtool" bench soak --folder "$TARGET/soak"
+        "$TARGET/release/boomerang-bench" soak --folder "$TARGET/soak"
         ;;
     fuzz)
         BOOMERANG_DAMAGED=1000000 cargo test --profile nightly --test it damaged_frames -- --include-ignored

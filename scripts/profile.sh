@@ -52,8 +52,8 @@ for name; do
     [ "$NODES" = 1 ] || name=$name-$NODES
     # shellcheck disable=SC2016 # The inner shell notes its process id, and becomes the load.
     perf record --quiet --no-buildid-cache --freq "$HZ" --call-graph dwarf,32768 --output "$WORK/samples" -- \
-        sh -c 'echo $$ >"$0" && exec "$@"' "$WORK/tool" "$BIN/boomtool" bench "${load[@]}" --quiet >&2
+        sh -c 'echo $$ >"$0" && exec "$@"' "$WORK/tool" "$BIN/boomerang-bench" "${load[@]}" --quiet >&2
     perf script --input "$WORK/samples" --no-inline --fields comm,pid,ip,sym | fold_stacks >"$WORK/stacks"
-    perl "$FLAMEGRAPH" --hash --minwidth 1 --title "boomtool bench ${load[*]}" <"$WORK/stacks" >"$OUT/$name.svg"
+    perl "$FLAMEGRAPH" --hash --minwidth 1 --title "boomerang-bench ${load[*]}" <"$WORK/stacks" >"$OUT/$name.svg"
     echo "$OUT/$name.svg"
 done

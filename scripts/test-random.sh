@@ -4,7 +4,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-# Whoever asks crates/testkit/src/seed.rs acts at random: files are known by their module.
+# Whoever asks tools/testkit/src/seed.rs acts at random: files are known by their module.
 asks='seed::\(one\|rounds\|rounds_and\)('
 modules() { # modules <folder>
     grep -rl "$asks" "$1" | sed -e "s#^$1/##" -e 's#\.rs$##' -e 's#/mod$##' -e 's#/#::#g'

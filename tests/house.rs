@@ -34,6 +34,13 @@ fn client_and_tool_do_without_the_server() {
 }
 
 #[test]
+fn user_programs_exclude_the_test_kit() {
+    for package in ["boomtool", "boomerang-worker"] {
+        assert!(!compiled_for(package).contains("boomerang-testkit"), "{package}");
+    }
+}
+
+#[test]
 fn the_client_does_without_grpc() {
     let compiled = compiled_for("boomerang-client");
     for package in ["tonic", "hyper", "rustls"] {
@@ -85,7 +92,7 @@ fn tests_that_have_to_be_alone_wait_for_it() {
 /// The tiers select ignored tests by name, so the name must agree with the stated tier.
 #[test]
 fn ignored_tests_name_their_tier() {
-    let mut paths = Vec::from(["src", "crates", "jepsen", "tests"].map(std::path::PathBuf::from));
+    let mut paths = Vec::from(["src", "crates", "tools", "jepsen", "tests"].map(std::path::PathBuf::from));
     while let Some(path) = paths.pop() {
         if path.is_dir() {
             paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));

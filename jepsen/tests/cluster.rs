@@ -128,8 +128,10 @@ async fn left_by_a_blackout(sabotage: &[Fault]) -> usize {
         Cluster::start(ClusterSettings { sabotage: sabotage.to_vec(), ..settings() }, recorder()).await.unwrap();
     assert!(cluster.has_disks(), "this test needs root, for loop devices");
     let tasks = TASKS.to_string();
-    let register = ["bench", "register", "--keep", "--quiet", "--connections", "1", "--tasks", &tasks];
-    let report = cluster.ok(&register).await.unwrap().lines.pop().unwrap();
+    let register = ["register", "--keep", "--quiet", "--connections", "1", "--tasks", &tasks];
+    let mut output = cluster.run_tool("boomerang-bench", &register).await.unwrap();
+    assert_eq!(output.code, Some(0), "{}", output.said);
+    let report = output.lines.pop().unwrap();
     assert_eq!(report["acknowledged"], TASKS);
     assert_eq!(report["debug_assertions"], true, "fault injection needs a build with debug assertions");
     let hosts: Vec<usize> = cluster.places().collect();

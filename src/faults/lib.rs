@@ -46,7 +46,7 @@ pub enum Fault {
     /// What a replica has stored stays where it was released (`places`).
     LeaveBehind,
     /// What leading hangs on runs among the work, proves nothing by itself, and no work is refused because of it
-    /// (`boomtool bench overload`).
+    /// (`boomerang-bench overload`).
     BeatsBehindWork,
     /// A lease that is lost and won back within a term forgets what is out (`duplicates`).
     ForgetOut,

@@ -1,4 +1,4 @@
-//! `boomtool bench` with nodes of its own: it starts and stops them, and reports what they counted.
+//! `boomerang-bench` with nodes of its own: it starts and stops them, and reports what they counted.
 
 use std::process::{Output, Stdio};
 
@@ -7,8 +7,8 @@ use boomerang_testkit::assert_timing;
 use serde_json::Value;
 
 fn run(line: &str, variables: &[(&str, &str)]) -> (Output, String) {
-    let mut command = common::node::boomtool();
-    command.args(["bench"]).args(line.split_whitespace()).args(["--quiet", "--json"]);
+    let mut command = common::node::boomerang_bench();
+    command.args(line.split_whitespace()).args(["--quiet", "--json"]);
     // It is not the one that the bench starts.
     command.env("BOOMERANG_ADDR", "127.0.0.1:1").env("BOOMERANG_PEERS", "1=127.0.0.1:1").stdin(Stdio::null());
     let output = command.envs(variables.iter().copied()).output().unwrap();
@@ -19,7 +19,7 @@ fn run(line: &str, variables: &[(&str, &str)]) -> (Output, String) {
 /// The report of a bench that must succeed.
 fn bench(line: &str) -> Value {
     let (output, said) = run(line, &[]);
-    assert!(output.status.success(), "boomtool bench {line} ended with {}: {said}", output.status);
+    assert!(output.status.success(), "boomerang-bench {line} ended with {}: {said}", output.status);
     serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{line}: {error}: {said}"))
 }
 

@@ -190,7 +190,7 @@ fn shards_are_added_while_tasks_fire_and_a_node_dies() {
     assert_eq!(account.number("duplicates"), 0, "nothing was broken: {}", account.report);
 
     let fired = cluster.count(FIRED);
-    cluster.ok(&["bench", "register", "--quiet", "--keep", "--tasks", load_size("4000", "20000"), "--batch", "100"]);
+    cluster.preload(&["--tasks", load_size("4000", "20000"), "--batch", "100"]);
     let load = cluster.load(&["--tasks", load_size("2000", "12000"), "--spread", "30s", "--lead", "3s"]);
     cluster.wait_for_count(FIRED, fired + 400);
     cluster.ok(&["cluster", "rebalance", "--groups", "16", "--no-wait"]);
@@ -220,18 +220,7 @@ fn a_node_that_lost_its_disk_is_replaced_by_one_with_a_new_number() {
     let etcd = Etcd::start();
     let flags = ["--node-grace", "2s"];
     let mut cluster = Cluster::with_etcd(3, &etcd.url(), &flags);
-    cluster.ok(&[
-        "bench",
-        "register",
-        "--quiet",
-        "--keep",
-        "--tasks",
-        load_size("4000", "20000"),
-        "--batch",
-        "100",
-        "--payload",
-        "500",
-    ]);
+    cluster.preload(&["--tasks", load_size("4000", "20000"), "--batch", "100", "--payload", "500"]);
     let load = cluster.load(&["--tasks", load_size("2000", "8000"), "--spread", "20s", "--lead", "3s"]);
     cluster.wait_for_count(FIRED, 200);
     cluster.nodes[2].kill();
@@ -290,7 +279,7 @@ fn a_node_that_was_away_needs_no_snapshot_unless_it_was_away_too_long() {
     for catch_up in ["10m", "0s"] {
         let mut cluster = Cluster::with_peers(3, &["--catch-up", catch_up]);
         cluster.nodes[2].kill();
-        cluster.ok(&[&["bench", "register", "--quiet", "--keep"], &many[..]].concat());
+        cluster.preload(&many);
         cluster.nodes[2].restart();
         cluster.wait_until_whole(3);
         cluster.assert_replicas_agree();
@@ -308,7 +297,7 @@ fn a_snapshot_that_is_cut_off_is_sent_again() {
     let mut cluster = Cluster::with_etcd(1, &etcd.url(), &["--bootstrap-expect", "1"]);
     // More entries than are kept for followers, and more bytes than a memtable holds: what is missing comes as a snapshot.
     let many = ["--tasks", "3000", "--payload", "32000", "--connections", "2", "--inflight", "4"];
-    cluster.ok(&[&["bench", "register", "--quiet", "--keep"], &many[..]].concat());
+    cluster.preload(&many);
     // First the one that receives, and then one that sends, to a third.
     for (receiver, victim) in [(1, 1), (2, 0)] {
         cluster.add(receiver + 1, &etcd.url(), &[]);

@@ -9,7 +9,9 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::eventually_within;
-use super::node::{ADMIN_PASSWORD, NodeProcess, Release, TOOL_ENDS_WITHIN, boomtool, free_address, to_its_end};
+use super::node::{
+    ADMIN_PASSWORD, NodeProcess, Release, TOOL_ENDS_WITHIN, boomerang_bench, boomtool, free_address, to_its_end,
+};
 
 /// Few, so that each node leads some and a test build is quick.
 pub const SHARDS: u16 = 6;
@@ -63,8 +65,7 @@ impl Cluster {
         all.join(",")
     }
 
-    fn tool(&self, args: &[&str]) -> Command {
-        let mut command = boomtool();
+    fn as_admin(&self, mut command: Command, args: &[&str]) -> Command {
         command.args(["--json", "--addr", &self.addresses(), "--client", "admin"]).args(args);
         command.env("BOOMERANG_PASSWORD", ADMIN_PASSWORD);
         command
@@ -72,7 +73,7 @@ impl Cluster {
 
     /// `boomtool` with these arguments: its exit code, the objects it printed, and what it said.
     pub fn run(&self, args: &[&str]) -> (i32, Vec<Value>, String) {
-        let ended = to_its_end(&mut self.tool(args), TOOL_ENDS_WITHIN);
+        let ended = to_its_end(&mut self.as_admin(boomtool(), args), TOOL_ENDS_WITHIN);
         let objects = ended.stdout.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
         (ended.code.unwrap(), objects, ended.stderr)
     }
@@ -84,12 +85,21 @@ impl Cluster {
         objects
     }
 
-    /// `boomtool bench fire` with these arguments, beside the test and whatever that does to the nodes.
+    /// Registers tasks with `boomerang-bench register` and leaves them pending.
+    #[track_caller]
+    pub fn preload(&self, args: &[&str]) {
+        let mut command = self.as_admin(boomerang_bench(), &["register", "--quiet", "--keep"]);
+        let ended = to_its_end(command.args(args), TOOL_ENDS_WITHIN);
+        assert_eq!(ended.code, Some(0), "boomerang-bench register {args:?}: {}", ended.stderr);
+    }
+
+    /// Starts `boomerang-bench fire` in the background.
     pub fn load(&self, args: &[&str]) -> Load {
-        let fire = ["bench", "fire", "--quiet", "--faults", "--wait", "100s", "--connections", "2", "--inflight", "64"];
+        let fire = ["fire", "--quiet", "--faults", "--wait", "100s", "--connections", "2", "--inflight", "64"];
         let all: Vec<&str> = fire.iter().chain(args).copied().collect();
         let folder = tempfile::tempdir().unwrap();
-        let process = Process::start("a load", &mut self.tool(&all), &folder.path().join("log")).unwrap();
+        let process =
+            Process::start("a load", &mut self.as_admin(boomerang_bench(), &all), &folder.path().join("log")).unwrap();
         Load { process, _folder: folder }
     }
 

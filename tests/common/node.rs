@@ -16,7 +16,7 @@ use super::legacy::Client;
 use super::{PATIENCE, eventually, http_get};
 
 pub const ADMIN_PASSWORD: &str = "boomerang-test";
-/// What `boomtool` may take, a bench of it, too.
+/// Timeout for `boomtool` and `boomerang-bench`.
 pub const TOOL_ENDS_WITHIN: Duration = Duration::from_secs(200);
 /// Names what is broken in a node on purpose; a node that does not know the name does not start.
 pub const SABOTAGE: &str = "BOOMERANG_SABOTAGE";
@@ -388,13 +388,20 @@ pub fn program(name: &str) -> Command {
 
 /// `boomtool`, without profiles.
 pub fn boomtool() -> Command {
-    let mut command = program("boomtool");
-    // None of whoever runs the tests.
+    without_profiles(program("boomtool"))
+}
+
+/// `boomerang-bench`, without profiles.
+pub fn boomerang_bench() -> Command {
+    without_profiles(program("boomerang-bench"))
+}
+
+fn without_profiles(mut command: Command) -> Command {
     command.env("BOOMERANG_PROFILES", "/nonexistent").env_remove("BOOMERANG_PROFILE");
     command
 }
 
-/// The same, by an administrator of the node with this address.
+/// Runs `boomtool` as the administrator of the node at `address`.
 pub fn administer(address: SocketAddr, args: &[&str]) -> Ended {
     let mut command = boomtool();
     command.args(args).args(["--addr", &address.to_string(), "--password", ADMIN_PASSWORD]);

@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::Cluster;
-use crate::common::node::{ADMIN_PASSWORD, NodeProcess, administer};
+use crate::common::node::{ADMIN_PASSWORD, NodeProcess, TOOL_ENDS_WITHIN, boomerang_bench, to_its_end};
 use crate::common::{eventually, eventually_within, http_get};
 use boomerang_client::{Client, ClientError, Credentials, Due, Options, Registration};
 use boomerang_receiver::{Received, Receiver};
@@ -243,7 +243,16 @@ fn the_log_is_held_for_a_node_that_answers_and_lags() {
     eventually("it writes nothing", || cluster.nodes[2].log().contains("nothing is written").then_some(()));
     // One by one: more entries for each shard than are kept in any case.
     let many = ["--tasks", "1500", "--payload", "6000", "--connections", "1", "--inflight", "1"];
-    let ended = administer(cluster.nodes[0].started.tcp, &[&["bench", "register", "--keep"], &many[..]].concat());
+    let mut load = boomerang_bench();
+    load.args([
+        "register",
+        "--keep",
+        "--addr",
+        &cluster.nodes[0].started.tcp.to_string(),
+        "--password",
+        ADMIN_PASSWORD,
+    ]);
+    let ended = to_its_end(load.args(many), TOOL_ENDS_WITHIN);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
 
     std::fs::remove_file(filler).unwrap();

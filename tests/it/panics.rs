@@ -8,7 +8,9 @@ use std::time::Instant;
 use boomerang_testkit::Process;
 
 use crate::common::etcd::Etcd;
-use crate::common::node::{ADMIN_PASSWORD, NodeProcess, boomtool, free_address, serve_until_abort, serve_until_panic};
+use crate::common::node::{
+    ADMIN_PASSWORD, NodeProcess, boomerang_bench, free_address, serve_until_abort, serve_until_panic,
+};
 use crate::common::{PATIENCE, eventually};
 
 /// Of every node.
@@ -102,8 +104,8 @@ fn a_node_ends_when_a_part_panics_that_work_has_begun() {
     for (who, bench) in BY_WORK {
         let node = NodeProcess::start_panicking(who, &["--shards", "1"]);
         let folder = tempfile::tempdir().unwrap();
-        let mut load = boomtool();
-        load.arg("bench").args(bench).args(["--addr", &node.started.tcp.to_string(), "--password", ADMIN_PASSWORD]);
+        let mut load = boomerang_bench();
+        load.args(bench).args(["--addr", &node.started.tcp.to_string(), "--password", ADMIN_PASSWORD]);
         let _load = Process::start("a load", &mut load, &folder.path().join("log")).unwrap();
         assert_eq!(eventually(&format!("the node ends with '{who}'"), || node.exit_code()), Some(1), "{who}");
         assert!(node.log().contains(&format!("{who} has panicked")), "{who}");

@@ -5,12 +5,11 @@
 //! standard error, and every error says what to do next where that is known.
 //!
 //! - [`args`]: flags, commands and their help
-//! - `task`, `batch`, `schedule`, `tz`, `workflow`, `dlq`, `job`, `queue`, `worker`, `events`, `client`, `cluster`, `listen`, `shell`, `bench`: one file per family of commands
+//! - `task`, `batch`, `schedule`, `tz`, `workflow`, `dlq`, `job`, `queue`, `worker`, `events`, `client`, `cluster`, `listen`, `shell`: one file per family of commands
 //! - `output`: lines, tables and JSON; `show`, `timetable`: tasks and dead letters in them; `watch`: the same again and again
 
 mod args;
 mod batch;
-mod bench;
 mod client;
 mod cluster;
 mod dlq;
@@ -42,13 +41,19 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::CommandFactory;
 
-use args::{Cli, Command, Global};
+use args::{Cli, Command};
 use boomerang_client::{Client, ClientError};
 use boomerang_task::{InstantMs, Invalid};
 use boomerang_wire::FRAME_BYTES_MAX;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Status;
-use output::{Output, note};
+
+// Shared with `boomerang-bench`.
+pub use args::{Format, Global, millis, parse_bytes, parse_timeout};
+pub use job::submitted;
+pub use output::{Output, note};
+pub use profile::fill as apply_profile;
+pub use queue::{purge as purge_queue, put as put_queue};
 
 /// Why a command did not do what it should.
 #[derive(Debug, thiserror::Error)]
@@ -218,33 +223,31 @@ impl Context {
     }
 }
 
-fn main() -> ExitCode {
-    let (mut cli, matches) = Cli::read_with_matches(std::env::args_os()).unwrap_or_else(|error| error.exit());
-    // What is being kept is what the line says, and nothing of what was kept before.
-    let filled = match &cli.command {
-        Command::Profile(_) => Ok(()),
-        _ => profile::fill(&mut cli.global, &matches),
-    };
-    if let Err(error) = filled {
-        report(&error);
-        return ExitCode::from(error.exit_code());
-    }
-    match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(run(cli)),
-        Err(error) => {
-            eprintln!("error: cannot start the runtime: caused by: {error}");
-            ExitCode::FAILURE
+/// Runs `boomtool` with the arguments of this process.
+pub fn main() -> ExitCode {
+    let (Cli { mut global, command }, matches) =
+        Cli::read_with_matches(std::env::args_os()).unwrap_or_else(|error| error.exit());
+    run_command(async {
+        // A saved profile must not inherit values from the current one.
+        if !matches!(command, Command::Profile(_)) {
+            profile::fill(&mut global, &matches)?;
         }
-    }
+        let output = Output::new(io::stdout(), global.format(), io::stdout().is_terminal());
+        let interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
+        execute(command, Context { global, output, interactive, kept: None }).await
+    })
 }
 
-/// Runs a parsed command line and says with which code to exit.
-async fn run(cli: Cli) -> ExitCode {
-    // One write per line: a listener's lines come out as they happen, even into a pipe.
-    let output = Output::new(io::stdout(), cli.global.format(), io::stdout().is_terminal());
-    let interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
-    let context = Context { global: cli.global, output, interactive, kept: None };
-    match execute(cli.command, context).await {
+/// Runs a command on a new runtime, prints its error if it fails, and returns the exit code.
+pub fn run_command(command: impl Future<Output = Result<(), ToolError>>) -> ExitCode {
+    let runtime = match tokio::runtime::Runtime::new() {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            eprintln!("error: cannot start the runtime: caused by: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    match runtime.block_on(command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let code = error.exit_code();
@@ -283,7 +286,6 @@ async fn execute(command: Command, context: Context) -> Result<(), ToolError> {
         Command::Watch(args) => events::run(args, &context, interrupted()).await,
         Command::Listen(listen) => listen::run(*listen, &context).await,
         Command::Shell(args) => shell::run(args, context).await,
-        Command::Bench(command) => bench::run(*command, &context).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "boomtool", &mut script);
@@ -297,8 +299,8 @@ async fn execute(command: Command, context: Context) -> Result<(), ToolError> {
     }
 }
 
-/// Ctrl-C, or a polite request to end. Never, where the system cannot tell: there Ctrl-C ends the process by itself.
-async fn interrupted() {
+/// Completes on SIGINT or SIGTERM. Never completes if the handlers cannot be installed.
+pub async fn interrupted() {
     let waiting = async {
         let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
         tokio::select! {
@@ -311,13 +313,14 @@ async fn interrupted() {
     }
 }
 
-pub(crate) fn now_ms() -> InstantMs {
+/// Wall-clock time in milliseconds since the Unix epoch.
+pub fn now_ms() -> InstantMs {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// An error and its causes on one line.
-fn chain(error: &dyn Error) -> String {
+pub fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

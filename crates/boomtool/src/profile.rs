@@ -53,8 +53,8 @@ struct Profile {
     key: Option<PathBuf>,
 }
 
-/// What a line has not said, from the profile it names or the one that is used when it names none.
-pub(super) fn fill(global: &mut Global, matches: &ArgMatches) -> Result<(), ToolError> {
+/// Fills unset connection flags from the selected profile, or from the default profile.
+pub fn fill(global: &mut Global, matches: &ArgMatches) -> Result<(), ToolError> {
     let path = path();
     let Some(path) = path.filter(|path| global.profile.is_some() || path.exists()) else {
         return match &global.profile {

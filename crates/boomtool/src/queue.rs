@@ -52,7 +52,7 @@ pub(super) async fn get(client: &Client, name: &str) -> Result<Queue, ClientErro
     client.call(proto::ListQueuesRequest { name: name.to_owned() }).await?.queues.pop().ok_or_else(no_queue)
 }
 
-pub(super) async fn put(client: &Client, name: &str, settings: QueueSettings) -> Result<Queue, ClientError> {
+pub async fn put(client: &Client, name: &str, settings: QueueSettings) -> Result<Queue, ClientError> {
     let request = proto::PutQueueRequest { name: name.to_owned(), settings: Some(settings) };
     client.call(request).await?.queue.ok_or_else(no_queue)
 }
@@ -61,13 +61,8 @@ fn no_queue() -> ClientError {
     ClientError::Protocol("it holds no queue".into())
 }
 
-/// Asks until nothing is left, and tells `step` how many jobs went each time. The result is their sum.
-pub(super) async fn purge(
-    client: &Client,
-    name: &str,
-    everything: bool,
-    step: impl Fn(u64),
-) -> Result<u64, ClientError> {
+/// Purges a queue in batches, passing each batch size to `step`. Returns the total.
+pub async fn purge(client: &Client, name: &str, everything: bool, step: impl Fn(u64)) -> Result<u64, ClientError> {
     let mut purged = 0;
     loop {
         let answer = client.call(proto::PurgeQueueRequest { name: name.to_owned(), everything }).await?;

@@ -230,7 +230,12 @@ impl Cluster {
 
     /// `boomtool` with these arguments, as administrator.
     pub async fn boomtool(&self, args: &[&str]) -> Result<Reported, ClusterError> {
-        let mut command = std::process::Command::new(self.inner.settings.binaries.join("boomtool"));
+        self.run_tool("boomtool", args).await
+    }
+
+    /// Runs `boomtool` or `boomerang-bench` against the cluster as the administrator.
+    pub async fn run_tool(&self, program: &str, args: &[&str]) -> Result<Reported, ClusterError> {
+        let mut command = std::process::Command::new(self.inner.settings.binaries.join(program));
         self.adopt(&mut command);
         // Those that run first: whoever asks a paused node waits for it.
         let mut views = self.hosts();
@@ -238,11 +243,11 @@ impl Cluster {
         let addresses: Vec<String> = views.into_iter().map(|view| view.addresses.tcp).collect();
         command.args(["--json", "--addr", &addresses.join(","), "--client", "admin"]).args(args);
         command.env("BOOMERANG_PASSWORD", PASSWORD);
-        let said = run(&mut command, TOOL_WITHIN).await.map_err(ClusterError::io("run boomtool"))?;
+        let said = run(&mut command, TOOL_WITHIN).await.map_err(ClusterError::io(format!("run {program}")))?;
         Ok(Reported { code: said.code, lines: whole::objects(&said.stdout), said: said.stderr })
     }
 
-    /// The same, and it is an error when it fails.
+    /// Runs `boomtool` and returns an error unless it succeeds.
     pub async fn ok(&self, args: &[&str]) -> Result<Reported, ClusterError> {
         let told = self.boomtool(args).await?;
         match told.code {

@@ -1,16 +1,50 @@
-//! What can be typed after `boomtool bench`.
+//! Command-line arguments and help.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use clap::{Args, Subcommand, ValueEnum, value_parser};
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum, value_parser};
 
-use super::super::args::{parse_bytes, parse_timeout};
 use boomerang_task::Protocol;
 use boomerang_task::when::parse_duration;
+use boomtool::{Global, parse_bytes, parse_timeout};
 
-/// What can be measured.
+/// Benchmarks, soak tests and failover tests for Boomerang.
+#[derive(Debug, Parser)]
+#[command(name = "boomerang-bench", version, propagate_version = true, arg_required_else_help = true)]
+pub struct Cli {
+    #[command(flatten)]
+    pub global: Global,
+    #[command(subcommand)]
+    pub command: BenchCommand,
+}
+
+impl Cli {
+    /// Parses a command line, including the program name. A benchmark that starts its own nodes
+    /// rejects address and credential flags, but tolerates their environment variables.
+    pub fn read<W: Into<OsString> + Clone>(
+        words: impl IntoIterator<Item = W>,
+    ) -> Result<(Self, ArgMatches), clap::Error> {
+        let matches = Self::command().try_get_matches_from(words)?;
+        let cli = Self::from_arg_matches(&matches)?;
+        let typed = |flag: &&str| matches.value_source(flag) == Some(ValueSource::CommandLine);
+        if cli.command.starts_nodes()
+            && let Some(flag) = ["addr", "client", "password", "token"].into_iter().find(typed)
+        {
+            let text = format!(
+                "--{flag} is for a node that is already running, but this benchmark starts its own: \
+                 remove --{flag} or --nodes"
+            );
+            return Err(Self::command().error(ErrorKind::ArgumentConflict, text));
+        }
+        Ok((cli, matches))
+    }
+}
+
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
     /// All figures that Boomerang has goals for, on one node and on three; starts nodes of its own
@@ -22,9 +56,9 @@ pub enum BenchCommand {
     /// missed goal is only shown.
     #[command(after_help = "\
 Examples:
-  boomtool bench table --save table.json
-  boomtool bench table --scale 0.1 --nodes 1 --rows single,drain --boomerang old/boomerang
-  boomtool bench table --scale 10 --nodes 1 --rows growth,memory,restart    # 100,000,000 pending")]
+  boomerang-bench table --save table.json
+  boomerang-bench table --scale 0.1 --nodes 1 --rows single,drain --boomerang old/boomerang
+  boomerang-bench table --scale 10 --nodes 1 --rows growth,memory,restart    # 100,000,000 pending")]
     Table(TableBench),
     /// How fast tasks are stored, and how long each one takes
     Register(RegisterBench),
@@ -41,13 +75,13 @@ Examples:
             completion. With --rate the jobs are submitted ahead and come due evenly, and 'lateness_us' is the time from \
             the due instant until a worker has the answer to its poll; both clocks must agree. 'fired' counts the jobs \
             that workers got, and 'latency_us' is that of the submissions.\n\n\
-            The queues are boomtool-bench-PARTITIONS and boomtool-bench-PARTITIONS-paused, and are purged before and after.\n\n\
+            The queues are boomerang-bench-PARTITIONS and boomerang-bench-PARTITIONS-paused, and are purged before and after.\n\n\
             Exit code 1: a job reached no worker, came early, came twice, or could not be completed.",
         after_help = "\
 Examples:
-  boomtool bench work --nodes 1 --jobs 200000 --json
-  boomtool bench work --nodes 3 --slots 10 --partitions 4
-  boomtool bench work --nodes 1 --rate 1000 --pending 1000000 --paused 1000000"
+  boomerang-bench work --nodes 1 --jobs 200000 --json
+  boomerang-bench work --nodes 3 --slots 10 --partitions 4
+  boomerang-bench work --nodes 1 --rate 1000 --pending 1000000 --paused 1000000"
     )]
     Work(WorkBench),
     /// How late many cron schedules are that all fire each minute, and how much memory they take
@@ -59,8 +93,8 @@ Examples:
     /// Exit code 1: an occurrence was lost, came early, or came twice.
     #[command(after_help = "\
 Examples:
-  boomtool bench cron --nodes 1 --spread 50s --json    # see lateness_us
-  boomtool bench cron --nodes 1 --json                 # all at once: see all_out_ms")]
+  boomerang-bench cron --nodes 1 --spread 50s --json    # see lateness_us
+  boomerang-bench cron --nodes 1 --json                 # all at once: see all_out_ms")]
     Cron(CronBench),
     /// How many runs of a workflow go through in a second, and how long a long and a wide one take
     ///
@@ -74,8 +108,8 @@ Examples:
     /// Exit code 1: a step was lost, came early or twice, or a run did not end as succeeded.
     #[command(after_help = "\
 Examples:
-  boomtool bench workflow --nodes 1 --json
-  boomtool bench workflow --nodes 3 --runs 0 --chain 0 --fan-out 10000")]
+  boomerang-bench workflow --nodes 1 --json
+  boomerang-bench workflow --nodes 3 --runs 0 --chain 0 --fan-out 10000")]
     Workflow(WorkflowBench),
     /// How much later a client's tasks come while all those of another are due at once; starts nodes of its own
     Fair(FairBench),
@@ -219,7 +253,7 @@ pub struct OwnArgs {
     pub server: ServerArgs,
 }
 
-/// A row of `bench table`.
+/// A row of `boomerang-bench table`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Row {
     /// Registrations one by one, on 64 connections
@@ -248,7 +282,7 @@ pub enum Row {
     Disk,
 }
 
-/// `bench table`.
+/// `boomerang-bench table`.
 #[derive(Debug, Args)]
 pub struct TableBench {
     /// Rows to measure, separated by commas [default: all]
@@ -290,7 +324,7 @@ fn parse_scale(text: &str) -> Result<f64, &'static str> {
     text.parse().ok().filter(|scale| (0.0001..=10.0).contains(scale)).ok_or("is not a number from 0.0001 to 10")
 }
 
-/// `bench register`.
+/// `boomerang-bench register`.
 #[derive(Debug, Args)]
 #[command(
     long_about = "How fast tasks are stored, and how long each one takes.\n\n\
@@ -303,12 +337,12 @@ fn parse_scale(text: &str) -> Result<f64, &'static str> {
         load goes to nodes that live as long as the bench.",
     after_help = "\
 Examples:
-  boomtool bench register --tasks 200000 --json
-  boomtool bench register --tasks 1000000 --batch 100 --inflight 16
-  boomtool bench register --tasks 2000 --connections 1 --inflight 1
-  boomtool bench register --tasks 3000000 --batch 100 --inflight 16 --keys
-  boomtool bench register --tasks 100000 --nodes 3 --connections 64 --inflight 1
-  boomtool bench register --tasks 100000 --nodes 1 --shards 4 --node-flag=--window=10m"
+  boomerang-bench register --tasks 200000 --json
+  boomerang-bench register --tasks 1000000 --batch 100 --inflight 16
+  boomerang-bench register --tasks 2000 --connections 1 --inflight 1
+  boomerang-bench register --tasks 3000000 --batch 100 --inflight 16 --keys
+  boomerang-bench register --tasks 100000 --nodes 3 --connections 64 --inflight 1
+  boomerang-bench register --tasks 100000 --nodes 1 --shards 4 --node-flag=--window=10m"
 )]
 pub struct RegisterBench {
     /// How many tasks
@@ -355,7 +389,7 @@ impl From<ProtocolArg> for Protocol {
     }
 }
 
-/// `bench fire`.
+/// `boomerang-bench fire`.
 #[derive(Debug, Args)]
 #[command(
     long_about = "How late deliveries are, at a steady rate.\n\n\
@@ -367,10 +401,10 @@ impl From<ProtocolArg> for Protocol {
         failure too, unless --faults says that there was a reason for it. What is left is cancelled.",
     after_help = "\
 Examples:
-  boomtool bench fire --tasks 60000 --spread 60s --json             # 1,000 per second
-  boomtool bench fire --tasks 60000 --spread 60s --pending 1000000  # the same with a million waiting
-  boomtool bench fire --tasks 60000 --spread 60s --protocol http
-  boomtool bench fire --tasks 60000 --spread 60s --nodes 3          # on a cluster of its own"
+  boomerang-bench fire --tasks 60000 --spread 60s --json             # 1,000 per second
+  boomerang-bench fire --tasks 60000 --spread 60s --pending 1000000  # the same with a million waiting
+  boomerang-bench fire --tasks 60000 --spread 60s --protocol http
+  boomerang-bench fire --tasks 60000 --spread 60s --nodes 3          # on a cluster of its own"
 )]
 pub struct FireBench {
     /// How many tasks fire
@@ -402,7 +436,7 @@ pub struct FireBench {
     pub load: LoadArgs,
 }
 
-/// `bench drain`.
+/// `boomerang-bench drain`.
 #[derive(Debug, Args)]
 #[command(
     long_about = "How fast tasks go out that are all due at one instant.\n\n\
@@ -411,9 +445,9 @@ pub struct FireBench {
         acknowledged after the due instant are counted as 'registered_late'.",
     after_help = "\
 Examples:
-  boomtool bench drain --tasks 100000 --json
-  boomtool bench drain --tasks 50000 --protocol http
-  boomtool bench drain --tasks 50000 --nodes 3 --boomerang target/release/boomerang"
+  boomerang-bench drain --tasks 100000 --json
+  boomerang-bench drain --tasks 50000 --protocol http
+  boomerang-bench drain --tasks 50000 --nodes 3 --boomerang target/release/boomerang"
 )]
 pub struct DrainBench {
     /// How many tasks
@@ -436,7 +470,7 @@ pub struct DrainBench {
     pub load: LoadArgs,
 }
 
-/// `bench cron`.
+/// `boomerang-bench cron`.
 #[derive(Debug, Args)]
 pub struct CronBench {
     /// How many schedules
@@ -466,7 +500,7 @@ pub struct CronBench {
     pub load: LoadArgs,
 }
 
-/// `bench workflow`.
+/// `boomerang-bench workflow`.
 #[derive(Debug, Args)]
 pub struct WorkflowBench {
     /// Runs of three steps
@@ -487,7 +521,7 @@ pub struct WorkflowBench {
     pub load: LoadArgs,
 }
 
-/// `bench work`.
+/// `boomerang-bench work`.
 #[derive(Debug, Args)]
 pub struct WorkBench {
     /// How many jobs are worked on [default: 100000; with --rate, those of 20 seconds]
@@ -528,7 +562,7 @@ pub struct WorkBench {
     pub own: OwnArgs,
 }
 
-/// `bench fair`.
+/// `boomerang-bench fair`.
 #[derive(Debug, Args)]
 #[command(
     long_about = "How much later the tasks of one client come while all those of another are due at one instant.\n\n\
@@ -538,8 +572,8 @@ pub struct WorkBench {
         Exit code 1: that is more than --delay-max, or something was lost, came early or came twice.",
     after_help = "\
 Examples:
-  boomtool bench fair --json
-  boomtool bench fair --many 200000 --rate 500"
+  boomerang-bench fair --json
+  boomerang-bench fair --many 200000 --rate 500"
 )]
 pub struct FairBench {
     /// Tasks that are due at one instant
@@ -568,7 +602,7 @@ pub struct FairBench {
     pub load: LoadArgs,
 }
 
-/// `bench list`.
+/// `boomerang-bench list`.
 #[derive(Debug, Args)]
 #[command(
     long_about = "Whether pages of lists take longer beside a million tasks than beside a thousand.\n\n\
@@ -577,8 +611,8 @@ pub struct FairBench {
         Exit code 1: at the median, pages of one kind take more than --slower-max times as long beside the many.",
     after_help = "\
 Examples:
-  boomtool bench list --json
-  boomtool bench list --many 100000 --nodes 3"
+  boomerang-bench list --json
+  boomerang-bench list --many 100000 --nodes 3"
 )]
 pub struct ListBench {
     /// How many tasks there are at first
@@ -604,7 +638,7 @@ pub struct ListBench {
     pub load: LoadArgs,
 }
 
-/// `bench idle`.
+/// `boomerang-bench idle`.
 #[derive(Debug, Args)]
 #[command(
     long_about = "What nodes cost that have nothing to do, and how long they take to start.\n\n\
@@ -615,9 +649,9 @@ pub struct ListBench {
         until the last says that it is ready: on empty folders, and again.",
     after_help = "\
 Examples:
-  boomtool bench idle --json
-  boomtool bench idle --nodes 3 --shards 64
-  boomtool bench idle --tasks 1000000 --delay 20m"
+  boomerang-bench idle --json
+  boomerang-bench idle --nodes 3 --shards 64
+  boomerang-bench idle --tasks 1000000 --delay 20m"
 )]
 pub struct IdleBench {
     /// Nodes of the cluster; 1 is a node that is alone
@@ -640,7 +674,7 @@ pub struct IdleBench {
     pub load: LoadArgs,
 }
 
-/// `bench failover`.
+/// `boomerang-bench failover`.
 #[derive(Debug, Args)]
 #[command(
     long_about = "How long shards do not fire when the node that leads them is killed.\n\n\
@@ -650,8 +684,8 @@ pub struct IdleBench {
         and the first of the new one, as their receiver saw it; 'lateness_us' is that of all tasks.",
     after_help = "\
 Examples:
-  boomtool bench failover --kills 20 --pending 100000 --json
-  boomtool bench failover --kills 5 --shards 64 --node-flag=--window=10m"
+  boomerang-bench failover --kills 20 --pending 100000 --json
+  boomerang-bench failover --kills 5 --shards 64 --node-flag=--window=10m"
 )]
 pub struct FailoverBench {
     /// How many times a node is killed
@@ -680,7 +714,7 @@ pub struct FailoverBench {
     pub load: LoadArgs,
 }
 
-/// What `bench overload` offers.
+/// What `boomerang-bench overload` offers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Kind {
     /// Registrations, one with each request; due in an hour or two
@@ -722,7 +756,7 @@ impl Kind {
     }
 }
 
-/// `bench overload`.
+/// `boomerang-bench overload`.
 #[derive(Debug, Args)]
 #[command(
     long_about = "Whether nodes keep their word that are offered twice what they carry.\n\n\
@@ -737,10 +771,10 @@ impl Kind {
         took more memory than --memory-max, or ended.",
     after_help = "\
 Examples:
-  boomtool bench overload --json
-  boomtool bench overload --time 1m --factor 3 --shards 4
-  boomtool bench overload --kinds single,batch,fire --factor 4
-  boomtool bench overload --time 30s --calibrate 2s --nodes 1"
+  boomerang-bench overload --json
+  boomerang-bench overload --time 1m --factor 3 --shards 4
+  boomerang-bench overload --kinds single,batch,fire --factor 4
+  boomerang-bench overload --time 30s --calibrate 2s --nodes 1"
 )]
 pub struct OverloadBench {
     /// So many times what is carried is offered
@@ -774,7 +808,7 @@ pub struct OverloadBench {
     pub server: ServerArgs,
 }
 
-/// `bench logins`.
+/// `boomerang-bench logins`.
 #[derive(Debug, Args)]
 #[command(
     long_about = "Whether clients at work notice that somebody guesses at passwords.\n\n\
@@ -787,8 +821,8 @@ pub struct OverloadBench {
         asked for.",
     after_help = "\
 Examples:
-  boomtool bench logins --json
-  boomtool bench logins --rate 1000 --logins 500 --time 10s"
+  boomerang-bench logins --json
+  boomerang-bench logins --rate 1000 --logins 500 --time 10s"
 )]
 pub struct LoginsBench {
     /// Registrations a second, one by one
@@ -810,7 +844,7 @@ pub struct LoginsBench {
     pub server: ServerArgs,
 }
 
-/// `bench soak`.
+/// `boomerang-bench soak`.
 #[derive(Debug, Args)]
 #[command(
     long_about = "Whether nodes keep their word for hours, and take no more as time goes on.\n\n\
@@ -823,8 +857,8 @@ pub struct LoginsBench {
         after half an hour, a node takes more and more memory, files or disk.",
     after_help = "\
 Examples:
-  boomtool bench soak --folder soak --time 1h     # and again, for the next hour
-  boomtool bench soak --folder soak --time 10m --restart-every 30s --json"
+  boomerang-bench soak --folder soak --time 1h     # and again, for the next hour
+  boomerang-bench soak --folder soak --time 10m --restart-every 30s --json"
 )]
 pub struct SoakBench {
     /// Where the nodes keep what they hold; made if it is not there. It must be on a real disk
@@ -863,5 +897,59 @@ fn parse_factor(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(factor) if (0.1..=100.0).contains(&factor) => Ok(factor),
         _ => Err("is no number from 0.1 to 100".into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::parse;
+
+    #[test]
+    fn valid_arguments_parse() {
+        for line in [
+            "register --tasks 10 --connections 2 --inflight 8 --payload 0 --delay 1h --keep --quiet",
+            "fire --tasks 10 --spread 1s --pending 5 --pending-delay 2h --protocol tcp --lead 1s --wait 5s --json",
+            "drain --tasks 10 --lead 1s --listen 0.0.0.0:0 --advertise bench.internal",
+            "register --nodes 3 --shards 2 --boomerang b --node-flag=--window=10m --node-flag --tick-ms=2",
+            "fire --nodes 1 --timeout 3s --json",
+            "drain --nodes 9",
+            "failover --nodes 2 --shards 64 --kills 1",
+            "overload --factor 1.5 --time 30s --nodes 1 --memory-max 512MiB --shards 4",
+        ] {
+            parse(line).expect(line);
+        }
+    }
+
+    #[test]
+    fn invalid_arguments_are_explained() {
+        for (line, reason) in [
+            ("register --tasks 0", "0 is not in"),
+            ("fire --spread 0s", "is zero"),
+            ("fire --protocol smtp", "possible values: tcp"),
+            ("register --nodes 0", "0 is not in"),
+            ("register --nodes 3 --addr h:1", "--addr is for a node that is already running"),
+            ("--addr h:1 drain --nodes 3", "remove --addr or --nodes"),
+            ("fire --nodes 1 --token t", "--token is for a node"),
+            ("failover --password p", "--password is for a node"),
+            ("overload --factor 0", "is no number from 0.1"),
+            ("overload --addr h:1", "--addr is for a node"),
+        ] {
+            let error = parse(line).expect_err(line);
+            assert!(error.to_string().contains(reason), "{line}: {error}");
+            assert_eq!(error.exit_code(), 2, "{line}");
+        }
+    }
+
+    #[test]
+    fn every_command_has_valid_examples() {
+        Cli::command().debug_assert();
+        for command in Cli::command().get_subcommands() {
+            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            assert!(help.contains("Examples:\n  boomerang-bench "), "{command}");
+            for line in help.lines().filter_map(|line| line.strip_prefix("  boomerang-bench ")) {
+                parse(line.split(" #").next().unwrap()).expect(line);
+            }
+        }
     }
 }

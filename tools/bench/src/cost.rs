@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::account::rounded;
-use super::local::Leaders;
+use super::deliveries::rounded;
+use super::local_cluster::Leaders;
 
 /// What `/proc` counts processor time in, for programs, on every Linux that Boomerang runs on.
 const TICK_MS: u64 = 10;
@@ -60,7 +60,7 @@ impl Reading {
 
 /// How many terms began between two looks.
 pub(super) fn changes(before: &Leaders, after: &Leaders) -> u64 {
-    let began = |(group, lead): (_, &super::local::Lead)| {
+    let began = |(group, lead): (_, &super::local_cluster::Lead)| {
         lead.term.saturating_sub(before.get(group).map_or(0, |lead| lead.term))
     };
     after.iter().map(began).sum()
@@ -113,7 +113,7 @@ pub(super) fn processor_ms(process: u32) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::local::Lead;
+    use super::super::local_cluster::Lead;
     use super::*;
 
     const METRICS: &str = "\

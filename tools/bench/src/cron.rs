@@ -1,19 +1,18 @@
-//! `bench cron`: how late many schedules are that all fire each minute, and how much memory they take.
+//! `boomerang-bench cron`: how late many schedules are that all fire each minute, and how much memory they take.
 
 use std::time::Duration;
 
 use serde_json::json;
 
-use super::account::{Judgement, Schedule};
 use super::args::CronBench;
+use super::deliveries::{Judgement, Schedule};
 use super::load::{lead_for, now_ms, schedule_name};
-use super::local::Nodes;
+use super::local_cluster::Nodes;
 use super::report::Report;
 use super::{Bench, LINGER, LOOK_EVERY, configuration};
-use crate::ToolError;
-use crate::args::{Global, millis};
 use boomerang_task::timetable::{Timetable, seed};
 use boomerang_task::{Invalid, Protocol};
+use boomtool::{Global, ToolError, millis};
 
 const MINUTE_MS: u64 = 60_000;
 

@@ -1,16 +1,15 @@
-//! `bench drain`: how fast tasks go out that are all due at one instant.
+//! `boomerang-bench drain`: how fast tasks go out that are all due at one instant.
 
 use serde_json::{Map, json};
 
-use super::super::ToolError;
-use super::super::args::{Global, millis};
-use super::account::Schedule;
 use super::args::DrainBench;
+use super::deliveries::Schedule;
 use super::load::now_ms;
-use super::local::Nodes;
+use super::local_cluster::Nodes;
 use super::report::Report;
 use super::{Bench, configuration};
 use boomerang_task::Protocol;
+use boomtool::{Global, ToolError, millis};
 
 pub(super) async fn run(args: DrainBench, global: &Global) -> Result<Report, ToolError> {
     let DrainBench { tasks, protocol, lead, wait, own, load } = args;

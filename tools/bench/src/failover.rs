@@ -1,4 +1,4 @@
-//! `bench failover`: how long a shard does not fire when the node that leads it is killed.
+//! `boomerang-bench failover`: how long a shard does not fire when the node that leads it is killed.
 //!
 //! A cluster of its own on this machine, a steady stream of tasks, and one kill after the other. The gap of a shard is
 //! the time between two arrivals: the last one with the fence of the old leader, and the first with that of the new. So
@@ -12,17 +12,16 @@ use std::time::{Duration, Instant};
 use serde_json::{Map, json};
 use tokio::task::JoinSet;
 
-use super::super::ToolError;
-use super::super::args::{Global, millis};
-use super::account::{Arrival, Schedule, histogram};
 use super::args::FailoverBench;
+use super::deliveries::{Arrival, Schedule, histogram};
 use super::load::{Registering, now_ms};
-use super::local::LocalCluster;
+use super::local_cluster::LocalCluster;
 use super::report::Report;
 use super::{Bench, configuration};
 use boomerang_client::Options;
 use boomerang_receiver::Percentiles;
 use boomerang_task::{Protocol, ShardId, Slots};
+use boomtool::{Global, ToolError, millis};
 
 /// Tasks are registered this far ahead: longer than any gap, so that a gap shows in what fires and not in what is
 /// registered.

@@ -1,19 +1,18 @@
-//! `bench fair`: how much later the tasks of one client come while all those of another are due at one instant.
+//! `boomerang-bench fair`: how much later the tasks of one client come while all those of another are due at one instant.
 
 use std::time::Duration;
 
 use serde_json::{Map, json};
 
-use super::super::ToolError;
-use super::super::args::{Global, millis};
-use super::account::{Schedule, rounded};
 use super::args::FairBench;
+use super::deliveries::{Schedule, rounded};
 use super::load::now_ms;
-use super::local::{LocalCluster, Nodes};
+use super::local_cluster::{LocalCluster, Nodes};
 use super::report::Report;
 use super::{Bench, configuration};
 use boomerang_client::{Client, ClientSettings, Credentials, Options};
 use boomerang_task::{InstantMs, Protocol, TaskId};
+use boomtool::{Global, ToolError, millis};
 
 /// Of the many, in each request.
 const BATCH: u32 = 1_000;

@@ -1,16 +1,15 @@
-//! `bench fire`: how late deliveries are at a steady rate, with any number of other tasks waiting.
+//! `boomerang-bench fire`: how late deliveries are at a steady rate, with any number of other tasks waiting.
 
 use serde_json::{Map, json};
 
-use super::super::ToolError;
-use super::super::args::{Global, millis};
-use super::account::{Schedule, rate};
 use super::args::FireBench;
+use super::deliveries::{Schedule, rate};
 use super::load::{micros, now_ms};
-use super::local::Nodes;
+use super::local_cluster::Nodes;
 use super::report::Report;
 use super::{Bench, configuration};
 use boomerang_task::Protocol;
+use boomtool::{Global, ToolError, millis};
 
 pub(super) async fn run(args: FireBench, global: &Global) -> Result<Report, ToolError> {
     let FireBench { tasks, spread, pending, pending_delay, protocol, lead, wait, own, load } = args;

@@ -1,17 +1,16 @@
-//! `bench idle`: what nodes cost that have nothing to do, and how long they take to start.
+//! `boomerang-bench idle`: what nodes cost that have nothing to do, and how long they take to start.
 
 use std::time::Duration;
 
 use serde_json::{Map, json};
 
-use super::super::ToolError;
-use super::super::args::{Global, millis};
-use super::account::{Schedule, rounded};
 use super::args::IdleBench;
-use super::local::LocalCluster;
+use super::deliveries::{Schedule, rounded};
+use super::local_cluster::LocalCluster;
 use super::report::Report;
 use super::{Bench, configuration};
 use boomerang_task::Protocol;
+use boomtool::{Global, ToolError, millis};
 
 /// In each request: how fast they are stored is not the question.
 const BATCH: u32 = 100;

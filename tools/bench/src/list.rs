@@ -1,4 +1,4 @@
-//! `bench list`: whether a page of a list takes as long beside a million tasks as beside a thousand.
+//! `boomerang-bench list`: whether a page of a list takes as long beside a million tasks as beside a thousand.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,17 +6,16 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
-use super::super::ToolError;
-use super::super::args::{Global, millis};
-use super::account::{Schedule, histogram, rate};
 use super::args::{ListBench, LoadArgs};
+use super::deliveries::{Schedule, histogram, rate};
 use super::load::{Registering, count, micros, now_ms};
-use super::local::{LocalCluster, Nodes};
+use super::local_cluster::{LocalCluster, Nodes};
 use super::report::{Counts, Report};
 use super::{Bench, configuration};
 use boomerang_client::{Client, ClientError, LabelFilter, TaskFilter, TaskState};
 use boomerang_receiver::Percentiles;
 use boomerang_task::{Invalid, Protocol};
+use boomtool::{Global, ToolError, millis};
 
 /// In each registration, of which so many are under way on each connection.
 const BATCH: u32 = 1_000;

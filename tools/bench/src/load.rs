@@ -16,13 +16,13 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use super::account::{Schedule, histogram};
+use super::deliveries::{Schedule, histogram};
 use super::progress::Progress;
-pub(super) use crate::now_ms;
 use boomerang_client::{
     BatchResult, Cancelled, Client, ClientError, Dedup, PendingBatch, PendingRegistration, Registered, Registration,
 };
 use boomerang_task::{InstantMs, Tags, TaskId, Timetable};
+pub(super) use boomtool::now_ms;
 
 /// Payloads are cut from this many random bytes: far more than the window of a compressor that meets several of them.
 const POOL_BYTES: usize = 1 << 20;
@@ -382,7 +382,7 @@ pub(super) fn merge(into: &mut BTreeMap<String, u64>, from: BTreeMap<String, u64
 
 /// The name of a schedule of this process, which takes the place of no earlier one.
 pub(super) fn schedule_name(number: u64) -> String {
-    format!("boomtool-bench-{}-{number}", std::process::id())
+    format!("boomerang-bench-{}-{number}", std::process::id())
 }
 
 /// Time enough to register so many schedules or jobs, at 5,000 a second.

@@ -13,9 +13,6 @@ use futures::future::try_join_all;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::super::ToolError;
-use super::super::args::Global;
-use super::super::output::note;
 use super::args::{OwnArgs, ServerArgs};
 use super::cost::{self, Reading, processor_ms};
 use super::progress;
@@ -23,6 +20,7 @@ use super::soak::samples::Usage;
 use boomerang_client::{Credentials, Options, Tls};
 use boomerang_task::{ClientId, Invalid};
 use boomerang_testkit::{Certs, OwnAddress, Process, Signal, all_started, page};
+use boomtool::{Global, ToolError, note};
 
 /// Whoever can read the folder can read this as well.
 const PASSWORD: &str = "bench";

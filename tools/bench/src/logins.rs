@@ -1,4 +1,4 @@
-//! `bench logins`: whether clients at work notice that somebody guesses at passwords.
+//! `boomerang-bench logins`: whether clients at work notice that somebody guesses at passwords.
 //!
 //! ```text
 //!   alone:   registrations, so many a second, whatever comes back
@@ -28,18 +28,17 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::codec::FramedRead;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::super::ToolError;
-use super::super::args::{Global, millis};
-use super::account::rate;
 use super::args::{Kind, LoginsBench};
+use super::deliveries::rate;
 use super::load::micros;
-use super::local::LocalCluster;
+use super::local_cluster::LocalCluster;
 use super::overload::{Rig, Tally, pending};
 use super::report::{Counts, Report};
 use super::{Bench, configuration};
 use boomerang_client::ClientSettings;
 use boomerang_receiver::Percentiles;
 use boomerang_task::Protocol;
+use boomtool::{Global, ToolError, millis};
 
 /// 99 of 100 registrations may take so many times what they take alone.
 const SLOWER_MAX: u64 = 2;

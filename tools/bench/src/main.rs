@@ -1,23 +1,20 @@
-//! `boomtool bench`: measures a node from outside, by its public protocol.
+//! `boomerang-bench`: benchmarks, soak tests and failover tests over the public protocol.
 //!
-//! Load and receiver are one process, so that one clock stamps both ends of everything; the node has a clock of its
-//! own, which on the same machine is the same. Every bench prints one [`report::Report`]. Exit code 1: something was
-//! not acknowledged, was lost, came early, or came twice without a fault.
+//! The load generator and the callback receiver share a process, so one clock times both ends.
+//! Each benchmark prints a [`report::Report`]. The exit code is 1 if a task was not acknowledged,
+//! was lost, arrived early, or arrived twice without a fault.
 //!
-//! - `args`: flags and their help; `register`, `fire`, `drain`, `work`, `cron`, `workflow`: one file per bench
-//! - `fair`: whether one client's load keeps another waiting; `list`: whether pages take longer beside many tasks
-//! - `idle`: looks at nodes of its own that have nothing to do; `failover`: kills nodes of a cluster of its own; `overload`: offers one more than it carries; `logins`: guesses at
-//!   passwords beside a load; `soak`: all of it for hours
-//! - `table`: the figures that we have goals for, all in one run
-//! - `local`: nodes of its own, for any bench that is to have them; `cost`: what they counted, and used of the processors
-//! - `load`: registers and cancels with many requests under way
-//! - `account`: what was acknowledged against what came; `steps`: the same for workflows
-//! - `report`, `progress`: what is printed at the end, and meanwhile
+//! Each subcommand has a module of the same name. They share:
+//!
+//! - [`local_cluster`]: starts nodes; [`cost`]: reads their metrics and CPU time
+//! - [`load`]: registers and cancels tasks concurrently
+//! - [`deliveries`], [`steps`]: compare acknowledged tasks and workflow steps with deliveries
+//! - [`report`], [`progress`]: output
 
-mod account;
-pub mod args;
+mod args;
 mod cost;
 mod cron;
+mod deliveries;
 mod drain;
 mod failover;
 mod fair;
@@ -25,7 +22,7 @@ mod fire;
 mod idle;
 mod list;
 mod load;
-mod local;
+mod local_cluster;
 mod logins;
 mod overload;
 mod progress;
@@ -37,19 +34,21 @@ mod table;
 mod work;
 mod workflow;
 
+use std::io::{self, IsTerminal};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
 
-use super::{Context, ToolError, interrupted};
-use account::{Arrivals, Judgement, Schedule};
-use args::{BenchCommand, LoadArgs};
+use args::{BenchCommand, Cli, LoadArgs};
 use boomerang_client::{Client, Options};
 use boomerang_receiver::{Answer, Received, Receiver, Reply};
 use boomerang_task::{Callback, CallbackOptions, InstantMs, Invalid, Protocol, TaskId};
+use boomtool::{Global, Output, ToolError, interrupted};
+use deliveries::{Arrivals, Judgement, Schedule};
 use load::{Cancelling, Payloads, Registering, Shape, now_ms};
-use local::Nodes;
+use local_cluster::Nodes;
 use progress::Progress;
 
 /// How often the receiver's list is looked at for whether all have come.
@@ -65,26 +64,35 @@ const FAR_AWAY: Schedule = Schedule::In(24 * 3_600_000);
 const SAMPLE_MAX: u64 = 10_000;
 const LEAD_MIN: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(command: BenchCommand, context: &Context) -> Result<(), ToolError> {
+fn main() -> ExitCode {
+    let (mut cli, matches) = Cli::read(std::env::args_os()).unwrap_or_else(|error| error.exit());
+    boomtool::run_command(async {
+        boomtool::apply_profile(&mut cli.global, &matches)?;
+        let output = Output::new(io::stdout(), cli.global.format(), io::stdout().is_terminal());
+        run(cli.command, &cli.global, &output).await
+    })
+}
+
+async fn run(command: BenchCommand, global: &Global, output: &Output) -> Result<(), ToolError> {
     let starts_nodes = command.starts_nodes();
     let running = Box::pin(async {
         let report = match command {
-            BenchCommand::Table(args) => return Box::pin(table::run(args, context)).await,
-            BenchCommand::Register(args) => register::run(args, &context.global).await,
-            BenchCommand::Fire(args) => fire::run(args, &context.global).await,
-            BenchCommand::Drain(args) => drain::run(args, &context.global).await,
-            BenchCommand::Work(args) => Box::pin(work::run(args, &context.global)).await,
-            BenchCommand::Cron(args) => Box::pin(cron::run(args, &context.global)).await,
-            BenchCommand::Workflow(args) => Box::pin(workflow::run(args, &context.global)).await,
-            BenchCommand::Fair(args) => fair::run(args, &context.global).await,
-            BenchCommand::List(args) => list::run(args, &context.global).await,
-            BenchCommand::Idle(args) => idle::run(args, &context.global).await,
-            BenchCommand::Failover(args) => failover::run(args, &context.global).await,
-            BenchCommand::Overload(args) => overload::run(args, &context.global).await,
-            BenchCommand::Logins(args) => logins::run(args, &context.global).await,
-            BenchCommand::Soak(args) => soak::run(args, &context.global).await,
+            BenchCommand::Table(args) => return Box::pin(table::run(args, global, output)).await,
+            BenchCommand::Register(args) => register::run(args, global).await,
+            BenchCommand::Fire(args) => fire::run(args, global).await,
+            BenchCommand::Drain(args) => drain::run(args, global).await,
+            BenchCommand::Work(args) => Box::pin(work::run(args, global)).await,
+            BenchCommand::Cron(args) => Box::pin(cron::run(args, global)).await,
+            BenchCommand::Workflow(args) => Box::pin(workflow::run(args, global)).await,
+            BenchCommand::Fair(args) => fair::run(args, global).await,
+            BenchCommand::List(args) => list::run(args, global).await,
+            BenchCommand::Idle(args) => idle::run(args, global).await,
+            BenchCommand::Failover(args) => failover::run(args, global).await,
+            BenchCommand::Overload(args) => overload::run(args, global).await,
+            BenchCommand::Logins(args) => logins::run(args, global).await,
+            BenchCommand::Soak(args) => soak::run(args, global).await,
         }?;
-        report.print(&context.output)?;
+        report.print(output)?;
         report.verdict()
     });
     tokio::select! {
@@ -269,10 +277,21 @@ mod tests {
 
     use serde_json::Value;
 
-    use super::super::tests::boomtool;
-    use super::{Protocol, callback};
+    use super::{Cli, Output, Protocol, ToolError, callback, run};
     use boomerang_client::fake::{self, Fake};
     use boomerang_wire::proto::{self, Status, boomerang_envelope::Payload};
+
+    pub fn parse(line: &str) -> Result<Cli, clap::Error> {
+        Cli::read(std::iter::once("boomerang-bench").chain(line.split_whitespace())).map(|(cli, _)| cli)
+    }
+
+    /// Runs a command line and returns its standard output and result.
+    pub async fn run_line(line: &str) -> (String, Result<(), ToolError>) {
+        let Cli { global, command } = parse(line).unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let result = run(command, &global, &Output::new(file.reopen().unwrap(), global.format(), false)).await;
+        (std::fs::read_to_string(file.path()).unwrap(), result)
+    }
 
     /// A node that stores nothing and fires nothing; it refuses the registration with this number for good.
     async fn node(refused: u64) -> String {
@@ -314,8 +333,8 @@ mod tests {
 
     /// The fake serves one connection at a time.
     async fn bench(line: &str, address: &str) -> (Value, Result<(), String>) {
-        let line = format!("bench {line} --connections 1 --inflight 8 --quiet --json --addr {address}");
-        let (printed, result) = boomtool(&line).await;
+        let line = format!("{line} --connections 1 --inflight 8 --quiet --json --addr {address}");
+        let (printed, result) = run_line(&line).await;
         (serde_json::from_str(&printed).unwrap(), result.map_err(|error| error.to_string()))
     }
 
@@ -382,12 +401,12 @@ mod tests {
         for (flag, said) in
             [("--shards 4", "--shards"), ("--boomerang b", "--boomerang"), ("--node-flag x", "--node-flag")]
         {
-            let (_, result) = boomtool(&format!("bench register --tasks 1 {flag}")).await;
+            let (_, result) = run_line(&format!("register --tasks 1 {flag}")).await;
             let error = result.unwrap_err();
             let text = format!("{said}: is for nodes that the bench starts; say with --nodes how many");
             assert_eq!((error.to_string(), error.exit_code()), (text, 2));
         }
-        let (_, result) = boomtool("bench drain --nodes 1 --boomerang /nowhere/boomerang --quiet").await;
+        let (_, result) = run_line("drain --nodes 1 --boomerang /nowhere/boomerang --quiet").await;
         assert!(result.unwrap_err().to_string().starts_with("cannot start /nowhere/boomerang: "));
     }
 

@@ -1,4 +1,4 @@
-//! `bench overload`: nodes that are offered more than they carry, and whether they keep their word.
+//! `boomerang-bench overload`: nodes that are offered more than they carry, and whether they keep their word.
 //!
 //! ```text
 //!   calibrate: more and more requests under way, until that brings nothing --> what is carried, of each kind
@@ -26,12 +26,10 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use super::super::ToolError;
-use super::super::args::{Global, millis};
-use super::account::{histogram, rate, rounded};
 use super::args::{Kind, OverloadBench};
+use super::deliveries::{histogram, rate, rounded};
 use super::load::{Payloads, count, merge, micros, now_ms, pause_if_overloaded};
-use super::local::LocalCluster;
+use super::local_cluster::LocalCluster;
 use super::report::{Counts, Report};
 use super::{Bench, configuration};
 use boomerang_client::{
@@ -40,6 +38,7 @@ use boomerang_client::{
 use boomerang_receiver::Percentiles;
 use boomerang_task::{InstantMs, Invalid, Protocol, TaskId};
 use boomerang_wire::proto::Status;
+use boomtool::{Global, ToolError, millis};
 
 /// An accepted registration is answered within this, 99 of 100.
 const ACCEPTED_WITHIN: Duration = Duration::from_millis(500);

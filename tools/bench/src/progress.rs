@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use boomerang_task::locks::Mutex;
 
-use super::super::output::note;
-use super::account::Arrivals;
+use super::deliveries::Arrivals;
+use boomtool::note;
 
 const PERIOD: Duration = Duration::from_secs(1);
 

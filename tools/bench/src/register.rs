@@ -1,17 +1,16 @@
-//! `bench register`: registrations per second, and the latency of each from submit to answer.
+//! `boomerang-bench register`: registrations per second, and the latency of each from submit to answer.
 
 use serde_json::{Map, json};
 
-use super::super::ToolError;
-use super::super::args::{Global, millis};
-use super::account::{Schedule, rate, slices};
 use super::args::RegisterBench;
+use super::deliveries::{Schedule, rate, slices};
 use super::load::micros;
-use super::local::Nodes;
+use super::local_cluster::Nodes;
 use super::report::{Counts, Report};
 use super::{Bench, configuration};
 use boomerang_receiver::Percentiles;
 use boomerang_task::Protocol;
+use boomtool::{Global, ToolError, millis};
 
 pub(super) async fn run(args: RegisterBench, global: &Global) -> Result<Report, ToolError> {
     let RegisterBench { tasks, delay, batch, keys, own, load } = args;

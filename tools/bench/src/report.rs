@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
-use super::super::ToolError;
-use super::super::args::millis;
-use super::super::output::{Output, note};
-use super::account::{Judgement, rate, rounded};
+use super::deliveries::{Judgement, rate, rounded};
 use super::load::{Registering, micros};
 use boomerang_receiver::Percentiles;
+use boomtool::{Output, ToolError, millis, note};
 
 /// Of tasks, or of timers.
 #[derive(Debug, Clone, Copy, Default)]

@@ -1,4 +1,4 @@
-//! `bench work`: how many jobs a second go through claim and completion, or how long after they are due workers have them.
+//! `boomerang-bench work`: how many jobs a second go through claim and completion, or how long after they are due workers have them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,21 +10,19 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::account::{Arrival, Arrivals, Schedule, rate};
 use super::args::WorkBench;
+use super::deliveries::{Arrival, Arrivals, Schedule, rate};
 use super::load::{PATIENCE, Payloads, Registering, count, lead_for, merge, micros, now_ms, pause_if_overloaded};
-use super::local::Nodes;
+use super::local_cluster::Nodes;
 use super::progress::Progress;
 use super::report::Report;
 use super::{LINGER, LOOK_EVERY};
-use crate::args::{Global, millis};
-use crate::job::submitted;
-use crate::{ToolError, queue};
 use boomerang_client::{Client, ClientError, Due};
 use boomerang_task::InstantMs;
 use boomerang_task::locks::Mutex;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, finish_job_request::Outcome};
+use boomtool::{Global, ToolError, millis, purge_queue, put_queue, submitted};
 
 /// Most jobs in one submission, and most bytes of their payloads.
 const BATCH_JOBS: usize = 500;
@@ -54,7 +52,7 @@ pub(super) async fn run(args: WorkBench, global: &Global) -> Result<Report, Tool
         progress: Progress::start(quiet, claims.clone()),
     };
     // The same names each time, since a queue stays for good, with the partitions that it was made with.
-    let (active, idle) = (format!("boomtool-bench-{partitions}"), format!("boomtool-bench-{partitions}-paused"));
+    let (active, idle) = (format!("boomerang-bench-{partitions}"), format!("boomerang-bench-{partitions}-paused"));
     producer.prepare(&active, partitions, false, pending).await?;
     producer.prepare(&idle, partitions, true, paused).await?;
     producer.progress.phase("connecting workers", 0);
@@ -123,7 +121,7 @@ impl Producer {
     async fn prepare(&self, name: &str, partitions: u32, paused: bool, jobs: u64) -> Result<(), ToolError> {
         let settings =
             proto::QueueSettings { partitions: Some(partitions), paused: Some(paused), ..Default::default() };
-        queue::put(&self.client, name, settings).await?;
+        put_queue(&self.client, name, settings).await?;
         self.purge(name).await?;
         let filling = self.submit(name, jobs, Schedule::In(if paused { 0 } else { PENDING_DELAY_MS })).await;
         match filling.failures.keys().next() {
@@ -134,7 +132,7 @@ impl Producer {
 
     async fn purge(&self, name: &str) -> Result<u64, ClientError> {
         self.progress.phase("purging", 0);
-        queue::purge(&self.client, name, true, |_| {}).await
+        purge_queue(&self.client, name, true, |_| {}).await
     }
 
     /// Submits so many jobs; it ends at the first failure.

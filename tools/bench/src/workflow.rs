@@ -1,4 +1,4 @@
-//! `bench workflow`: how many short runs go through in a second, and how long a long one and a wide one take.
+//! `boomerang-bench workflow`: how many short runs go through in a second, and how long a long one and a wide one take.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -10,21 +10,19 @@ use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
-use super::account::{histogram, rate};
 use super::args::{LoadArgs, WorkflowBench};
+use super::deliveries::{histogram, rate};
 use super::load::{PATIENCE, count, is_overloaded, micros, pause_if_overloaded};
-use super::local::Nodes;
+use super::local_cluster::Nodes;
 use super::report::{Counts, Report};
 use super::steps::Steps;
 use super::{LINGER, LOOK_EVERY, configuration, listen, progress};
-use crate::ToolError;
-use crate::args::{Global, millis};
-use crate::output::note;
 use boomerang_client::{Client, ClientError};
 use boomerang_receiver::{Percentiles, Received, Reply};
 use boomerang_task::Protocol;
 use boomerang_task::locks::Mutex;
 use boomerang_wire::proto::{self, workflow_run::State};
+use boomtool::{Global, ToolError, millis, note};
 
 /// Requests under way while the ends of runs are checked, which is not timed.
 const CHECKS_AT_ONCE: usize = 32;
@@ -111,7 +109,7 @@ impl Site {
             Reply::Accept.into()
         };
         let (receiver, callback) = listen(&self.load, Protocol::Http, take).await?;
-        let (client, name) = (&self.clients[0], format!("boomtool-bench-{:08x}", rand::random::<u32>()));
+        let (client, name) = (&self.clients[0], format!("boomerang-bench-{:08x}", rand::random::<u32>()));
         let text = definition(widths, callback.endpoint.as_str(), self.load.payload).to_string();
         client.call(proto::PutWorkflowRequest { name: name.clone(), text, ..Default::default() }).await?;
 

@@ -4,7 +4,7 @@
 //! what can only be judged together, or needs a file, is the business of the command. Defaults are those of
 //! [`Options`].
 //!
-//! - [`task`], [`schedule`], [`tz`], [`workflow`], [`dlq`], [`job`], [`queue`], [`worker`], [`client`], [`cluster`], [`listen`]: one file per family of commands; those of `bench` are with the benches
+//! - [`task`], [`schedule`], [`tz`], [`workflow`], [`dlq`], [`job`], [`queue`], [`worker`], [`client`], [`cluster`], [`listen`]: one file per family of commands
 //! - [`delivery`]: where a task goes, for all commands that can say so; [`timetable`]: when a schedule is due
 
 pub mod client;
@@ -27,13 +27,11 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 use super::ToolError;
-use super::bench::args::BenchCommand;
 use boomerang_client::{Credentials, Options, Tls};
 use boomerang_task::when::parse_duration;
 use boomerang_task::{ClientId, Invalid, NamespaceName};
@@ -239,9 +237,6 @@ pub enum Command {
     Listen(Box<Listen>),
     /// An interactive prompt, on one connection
     Shell(ShellArgs),
-    /// Measure a node
-    #[command(subcommand)]
-    Bench(Box<BenchCommand>),
     /// Print a script that completes the words of a command line
     #[command(after_help = "\
 Examples:
@@ -298,25 +293,7 @@ impl Cli {
         words: impl IntoIterator<Item = W>,
     ) -> Result<(Self, ArgMatches), clap::Error> {
         let matches = Self::command().try_get_matches_from(words)?;
-        Ok((Self::of(&matches)?, matches))
-    }
-
-    /// The same from what clap found. Refuses what says of a node that it is not the bench's and of the bench that it
-    /// has nodes of its own; an environment that names a node is no such word.
-    pub(super) fn of(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let cli = Self::from_arg_matches(matches)?;
-        let typed = |flag: &&str| matches.value_source(flag) == Some(ValueSource::CommandLine);
-        if let Command::Bench(bench) = &cli.command
-            && bench.starts_nodes()
-            && let Some(flag) = ["addr", "client", "password", "token"].into_iter().find(typed)
-        {
-            let text = format!(
-                "--{flag} is for a node that runs already, and this bench starts nodes of its own: leave out --{flag}, \
-                 or --nodes"
-            );
-            return Err(Self::command().error(ErrorKind::ArgumentConflict, text));
-        }
-        Ok(cli)
+        Ok((Self::from_arg_matches(&matches)?, matches))
     }
 }
 
@@ -396,7 +373,7 @@ pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
+pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     parse_duration(text).and_then(|timeout| if timeout.is_zero() { Err("is zero".into()) } else { Ok(timeout) })
 }
 
@@ -411,7 +388,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 }
 
 /// `65536`, `64KiB`, `1MiB`, `1GiB`.
-pub(super) fn parse_bytes(text: &str) -> Result<u64, String> {
+pub fn parse_bytes(text: &str) -> Result<u64, String> {
     const HOW: &str = "write it like 65536, 64KiB, 1MiB or 1GiB";
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
@@ -470,14 +447,6 @@ mod tests {
             "listen --tcp a:1 --tcp a:2 --grpc a:3 --http a:4 --udp a:5 --fail-rate 0.5 --status 503 --status overloaded",
             "completions zsh",
             "shell --no-history",
-            "bench register --tasks 10 --connections 2 --inflight 8 --payload 0 --delay 1h --keep --quiet",
-            "bench fire --tasks 10 --spread 1s --pending 5 --pending-delay 2h --protocol tcp --lead 1s --wait 5s --json",
-            "bench drain --tasks 10 --lead 1s --listen 0.0.0.0:0 --advertise bench.internal",
-            "bench register --nodes 3 --shards 2 --boomerang b --node-flag=--window=10m --node-flag --tick-ms=2",
-            "bench fire --nodes 1 --timeout 3s --json",
-            "bench drain --nodes 9",
-            "bench failover --nodes 2 --shards 64 --kills 1",
-            "bench overload --factor 1.5 --time 30s --nodes 1 --memory-max 512MiB --shards 4",
         ] {
             if let Err(error) = parse(line) {
                 panic!("{line}: {error}");
@@ -541,22 +510,12 @@ mod tests {
             ("listen --http a:1 --fail-rate 30", "30%"),
             ("listen --http a:1 --status teapot", "invalid-request"),
             ("completions csh", "possible values: bash"),
-            ("bench register --tasks 0", "0 is not in"),
-            ("bench fire --spread 0s", "is zero"),
-            ("bench fire --protocol smtp", "possible values: tcp"),
-            ("bench register --nodes 0", "0 is not in"),
-            ("bench register --nodes 3 --addr h:1", "--addr is for a node that runs already"),
-            ("--addr h:1 bench drain --nodes 3", "leave out --addr, or --nodes"),
-            ("bench fire --nodes 1 --token t", "--token is for a node"),
-            ("bench failover --password p", "--password is for a node"),
-            ("bench overload --factor 0", "is no number from 0.1"),
-            ("bench overload --addr h:1", "--addr is for a node"),
         ] {
             let error = parse(line).expect_err(line);
             assert!(error.to_string().contains(why), "{line}: {error}");
             assert_eq!(error.exit_code(), 2, "{line}");
         }
-        assert_eq!(parse("task register --help").unwrap_err().kind(), ErrorKind::DisplayHelp);
+        assert_eq!(parse("task register --help").unwrap_err().kind(), clap::error::ErrorKind::DisplayHelp);
     }
 
     #[test]
@@ -610,7 +569,7 @@ mod tests {
         let inherited = |line: &str| {
             let words = std::iter::once("boomtool").chain(line.split_whitespace());
             let matches = Cli::command().try_get_matches_from(words).unwrap();
-            let mut cli = Cli::of(&matches).unwrap();
+            let mut cli = Cli::from_arg_matches(&matches).unwrap();
             cli.global.inherit(&shell, &matches);
             cli.global
         };

@@ -77,7 +77,7 @@ async fn submit(client: &Client, args: Submit, context: &Context) -> Result<(), 
 }
 
 /// One job's part of the answer to a submission; a refusal is an error.
-pub(super) fn submitted(job: &proto::SubmittedJob) -> Result<Registered, ClientError> {
+pub fn submitted(job: &proto::SubmittedJob) -> Result<Registered, ClientError> {
     ClientError::check(Verdict { status: job.status, text: &job.error_message, detail: job.detail.as_ref() })?;
     Ok(Registered { task_id: id_of(&job.job_id)?, due_ms: job.due_ms, duplicate: job.duplicate, replaced: false })
 }

@@ -1,4 +1,4 @@
-//! `bench soak`: nodes that are offered more than they carry for hours, while they are restarted, held up and disturbed at their disk;
+//! `boomerang-bench soak`: nodes that are offered more than they carry for hours, while they are restarted, held up and disturbed at their disk;
 //! whether they keep their word, and take no more as time goes on.
 //!
 //! ```text
@@ -10,9 +10,9 @@
 //!
 //! What the nodes hold stays in a folder, and so do the looks: the next part goes on from there.
 
-mod books;
 pub(super) mod samples;
 mod slow_syncs;
+mod tracker;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -28,22 +28,20 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval_at, sleep, timeout};
 
-use super::super::ToolError;
-use super::super::args::{Global, millis};
-use super::account::{histogram, rate};
 use super::args::SoakBench;
+use super::deliveries::{histogram, rate};
 use super::load::{Payloads, micros, now_ms, pause_if_overloaded};
-use super::local::LocalCluster;
+use super::local_cluster::LocalCluster;
 use super::progress::wanted;
 use super::report::{Counts, Report};
 use super::{callback, configuration};
-use crate::output::note;
-use books::{Books, Kept, LOST_AFTER_MS};
 use boomerang_client::{Cancelled, Client, Dedup, Due, Options, Registration};
 use boomerang_receiver::{Percentiles, Received, Receiver, Reply};
 use boomerang_task::{Protocol, TaskId};
 use boomerang_wire::proto::Status;
+use boomtool::{Global, ToolError, millis, note};
 use samples::{Part, Sample};
+use tracker::{Books, Kept, LOST_AFTER_MS};
 
 /// Otherwise the load waits for its turn behind the nodes.
 const NODE_NICE: u8 = 10;

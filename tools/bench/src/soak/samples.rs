@@ -20,7 +20,7 @@ const COLOURS: [&str; 6] = ["#1f77b4", "#d62728", "#2ca02c", "#9467bd", "#ff7f0e
 
 /// What one node takes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub(in crate::bench) struct Usage {
+pub(crate) struct Usage {
     pub memory_bytes: u64,
     pub open_files: u64,
     /// Those of the open files that are sockets.

@@ -7,7 +7,7 @@ use boomerang_task::{InstantMs, TaskId};
 use hdrhistogram::Histogram;
 use tokio::sync::Notify;
 
-use super::super::account::histogram;
+use super::super::deliveries::histogram;
 
 /// What has not come so long after it was due is lost: several restarts fit in between.
 pub(super) const LOST_AFTER_MS: u64 = 4 * 60_000;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::bench::account::histogram;
-use crate::bench::load::micros;
+use crate::deliveries::histogram;
+use crate::load::micros;
 
 /// Length of each of the two measurements.
 const TIME: Duration = Duration::from_millis(300);

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use crate::bench::args::{Row, TableBench};
+use crate::args::{Row, TableBench};
 
 pub(super) const SINGLE: u64 = 200_000;
 pub(super) const ALONE: u64 = 5_000;
@@ -102,7 +102,7 @@ pub(super) fn figures(args: &TableBench) -> Vec<Figure> {
 /// A figure for people: whole and with commas from 1,000 on, with decimals below.
 pub(super) fn number(value: f64) -> String {
     if value < 1_000.0 {
-        return crate::bench::account::rounded(value, if value < 10.0 { 3 } else { 1 }).to_string();
+        return crate::deliveries::rounded(value, if value < 10.0 { 3 } else { 1 }).to_string();
     }
     let whole = value.round() as u64;
     format!("{},{:03}", number((whole / 1_000) as f64), whole % 1_000)

@@ -1,22 +1,22 @@
-//! `bench table`: every figure that has a goal, in one run. `docs/PERFORMANCE.md` describes the method.
+//! `boomerang-bench table`: every figure that has a goal, in one run. `docs/PERFORMANCE.md` describes the method.
 //!
-//! - `goals`: the figures, their sizes and goals; `sheet`: what was measured, as Markdown and JSON
-//! - `rows`: the order of the measurements, and which share their nodes; `site`: the measurements
-//! - `wheel`: the row that another program measures; `machine`: how fast this machine is
+//! - `goals`: the figures, their sizes and goals; `results`: what was measured, as Markdown and JSON
+//! - `rows`: the order of the measurements, and which share their nodes; `testbed`: the measurements
+//! - `wheel`: the row that another program measures; `calibration`: how fast this machine is
 
+mod calibration;
 mod goals;
-mod machine;
+mod results;
 mod rows;
-mod sheet;
-mod site;
+mod testbed;
 mod wheel;
 
 use super::args::{Row, TableBench};
-use crate::{Context, ToolError};
-use machine::Machine;
-use sheet::Sheet;
+use boomtool::{Global, Output, ToolError};
+use calibration::Machine;
+use results::Sheet;
 
-pub(super) async fn run(args: TableBench, context: &Context) -> Result<(), ToolError> {
+pub(super) async fn run(args: TableBench, global: &Global, output: &Output) -> Result<(), ToolError> {
     let folder = std::env::temp_dir();
     let machine = Machine::measure(&folder).map_err(|source| ToolError::Written { path: folder, source })?;
     let mut sheet = Sheet::new(&args, machine);
@@ -26,12 +26,12 @@ pub(super) async fn run(args: TableBench, context: &Context) -> Result<(), ToolE
             let result = wheel::measure(program, &mut sheet).await;
             sheet.check("wheel", result);
         }
-        rows::measure(&context.global, &mut sheet).await;
+        rows::measure(global, &mut sheet).await;
     }
     let object = sheet.object();
     let saved = args.save.clone().map_or(Ok(()), |path| {
         std::fs::write(&path, format!("{object}\n")).map_err(|source| ToolError::Written { path, source })
     });
-    let printed = context.output.line(|| sheet.markdown(), || object);
+    let printed = output.line(|| sheet.markdown(), || object);
     sheet.verdict().and(saved).and(printed)
 }

@@ -5,12 +5,11 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
+use super::calibration::Machine;
 use super::goals::{Figure, figures, number};
-use super::machine::Machine;
-use crate::bench::args::TableBench;
-use crate::bench::report::Report;
-use crate::output::note;
-use crate::{ToolError, chain};
+use crate::args::TableBench;
+use crate::report::Report;
+use boomtool::{ToolError, chain, note};
 
 pub(super) struct Sheet<'a> {
     pub args: &'a TableBench,
@@ -159,14 +158,14 @@ fn title(nodes: u16) -> &'static str {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::args::Command;
-    use crate::bench::args::BenchCommand;
-    use crate::bench::load::Registering;
-    use crate::tests::{boomtool, prepare};
+    use crate::args::BenchCommand;
+    use crate::load::Registering;
+    use crate::tests::{parse, run_line};
 
     pub fn args(flags: &str) -> TableBench {
-        let Command::Bench(command) = prepare(&format!("bench table --quiet {flags}")).0 else { unreachable!() };
-        let BenchCommand::Table(args) = *command else { unreachable!() };
+        let BenchCommand::Table(args) = parse(&format!("table --quiet {flags}")).unwrap().command else {
+            unreachable!()
+        };
         args
     }
 
@@ -195,7 +194,7 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn rows_are_tried_and_printed_after_one_has_failed() {
-        let (text, result) = boomtool("bench table --quiet --nodes 1 --rows alone,disk --boomerang /nowhere").await;
+        let (text, result) = run_line("table --quiet --nodes 1 --rows alone,disk --boomerang /nowhere").await;
         assert_eq!((text.matches("cannot start /nowhere").count(), result.unwrap_err().exit_code()), (2, 1), "{text}");
     }
 }

@@ -2,13 +2,13 @@
 //! a function here ends with `None` when nothing is left for it to measure, and the sheet has the reason.
 
 use super::goals::{ALONE, DRAINED, MILLION, MILLIONS, SINGLE, STREAM_MS, number};
-use super::sheet::Sheet;
-use super::site::{Load, Site};
-use crate::args::Global;
-use crate::bench::FAR_AWAY;
-use crate::bench::account::Schedule;
-use crate::bench::args::Row;
+use super::results::Sheet;
+use super::testbed::{Load, Site};
+use crate::FAR_AWAY;
+use crate::args::Row;
+use crate::deliveries::Schedule;
 use boomerang_task::Protocol;
+use boomtool::Global;
 
 /// Due in 25 minutes: within the default window of 30.
 const IN_THE_WINDOW: Schedule = Schedule::In(25 * 60_000);

@@ -4,17 +4,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Map, json};
 
-use crate::ToolError;
-use crate::args::{Global, millis};
-use crate::bench::account::Schedule;
-use crate::bench::args::{LoadArgs, OfferArgs, TableBench};
-use crate::bench::failover::{self, Plan};
-use crate::bench::load::{micros, now_ms};
-use crate::bench::local::LocalCluster;
-use crate::bench::report::Report;
-use crate::bench::{Bench, configuration};
+use crate::args::{LoadArgs, OfferArgs, TableBench};
+use crate::deliveries::Schedule;
+use crate::failover::{self, Plan};
+use crate::load::{micros, now_ms};
+use crate::local_cluster::LocalCluster;
+use crate::report::Report;
+use crate::{Bench, configuration};
 use boomerang_client::Options;
 use boomerang_task::Protocol;
+use boomtool::{Global, ToolError, millis};
 
 /// Time after which a request has failed, or a task that is due is lost.
 const WAIT: Duration = Duration::from_secs(120);

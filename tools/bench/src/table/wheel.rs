@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use super::goals::MILLION;
-use super::sheet::Sheet;
-use crate::ToolError;
+use super::results::Sheet;
+use boomtool::ToolError;
 
 const TIMES: [&str; 3] = ["insert_ns", "cancel_ns", "expire_ns"];
 
@@ -45,7 +45,7 @@ fn read(lines: &[Value], sheet: &mut Sheet<'_>) -> Option<()> {
 mod tests {
     use serde_json::json;
 
-    use super::super::sheet::tests::args;
+    use super::super::results::tests::args;
     use super::*;
 
     #[test]
