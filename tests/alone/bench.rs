@@ -141,7 +141,7 @@ fn nightly_a_soak_restarts_nodes_and_goes_on_where_it_was_left() {
     assert!(number(&second, "/looks") > number(&first, "/looks"), "the looks of both parts are there: {second}");
     assert!(number(&second, "/all_parts_ms") >= 9_000.0, "and so is their time: {second}");
     let page = std::fs::read_to_string(folder.path().join("index.html")).unwrap();
-    assert!(page.contains("<h2>disk</h2>") && page.contains("Part 1:") && page.contains("Part 2:"), "{page}");
+    assert!(page.contains(">disk</text>") && page.contains("Part 1:") && page.contains("Part 2:"), "{page}");
 }
 
 #[test]

@@ -6,7 +6,9 @@ use std::fmt::Write as _;
 use boomerang_task::when::format_instant;
 
 use super::COMMAND;
-use super::chart::{charts, clock, span};
+use boomerang_testkit::chart::{STYLE, clock, escaped, span};
+
+use super::chart::charts;
 use super::figures::{Figures, figures};
 use super::series::series;
 use crate::check::{Verdict, Violation};
@@ -18,24 +20,6 @@ const SHOWN_MAX: usize = 20;
 const AROUND: u64 = 3;
 /// More events than this are no longer read.
 const EVENTS_MAX: usize = 2_000;
-
-const STYLE: &str = include_str!("page.css");
-
-pub fn escaped(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for character in text.chars() {
-        match character {
-            '&' => escaped.push_str("&amp;"),
-            '<' => escaped.push_str("&lt;"),
-            '>' => escaped.push_str("&gt;"),
-            '"' => escaped.push_str("&quot;"),
-            // Not allowed in any document.
-            control if control.is_control() && control != '\n' && control != '\t' => escaped.push('\u{fffd}'),
-            other => escaped.push(other),
-        }
-    }
-    escaped
-}
 
 pub fn page(history: &History, verdicts: &[Verdict], meta: &Meta) -> String {
     let shown = shown_events(history, verdicts);

@@ -8,11 +8,13 @@
 //! - [`OwnAddress`]: an address for a process that is yet to begin
 //! - [`allow_many_files`]: for a test that opens thousands of sockets
 //! - [`page()`]: a look at what a process shows by HTTP
+//! - [`chart`]: SVG charts for reports
 //! - [`seed`]: where chance comes from in tests
 //! - [`assert_timing!`]: speed limits, enforced by the nightly tier
 
 mod address;
 mod certs;
+pub mod chart;
 mod clock;
 mod etcd;
 mod http;

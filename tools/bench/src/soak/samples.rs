@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::path::Path;
 
+use boomerang_testkit::chart::{Chart, STYLE, escaped, node_class};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -14,9 +15,6 @@ const PAGE: &str = "index.html";
 const MIB: f64 = 1024.0 * 1024.0;
 /// Fewer say nothing about what grows: half an hour of them.
 const SAMPLES_MIN: usize = 180;
-const WIDTH: f64 = 960.0;
-const HEIGHT: f64 = 160.0;
-const COLOURS: [&str; 6] = ["#1f77b4", "#d62728", "#2ca02c", "#9467bd", "#ff7f0e", "#8c564b"];
 
 /// What one node takes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -165,16 +163,14 @@ pub(super) fn grows(samples: &[Sample]) -> Vec<String> {
     found
 }
 
-/// Writes the page anew.
+/// Writes the HTML report, replacing any previous one.
 pub(super) fn draw(folder: &Path, samples: &[Sample], parts: &[Part]) -> io::Result<()> {
-    let mut page = String::from(
-        "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"/><title>Boomerang soak</title>\n<style>body{font:14px sans-serif;\
-         margin:2em auto;max-width:1000px}svg{width:100%;background:#8881}text{font-size:11px;fill:currentColor}</style></head><body>\n\
-         <h1>Boomerang soak</h1>\n<ul>\n",
+    let mut page = format!(
+        "<!DOCTYPE html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"/><title>Boomerang soak</title>\n\
+         <style>{STYLE}</style></head><body><main>\n<h1>Boomerang soak</h1>\n<ul>\n"
     );
     for Part { part, loaded_ms, restarts, slow_syncs, carried, acknowledged, lost, early, again, wrong } in parts {
-        let wrong: String =
-            wrong.iter().map(|text| format!("; {}", text.replace('&', "&amp;").replace('<', "&lt;"))).collect();
+        let wrong: String = wrong.iter().map(|text| format!("; {}", escaped(text))).collect();
         let _ = writeln!(
             page,
             "<li>Part {part}: {} minutes, {restarts} restarts, {slow_syncs} slow syncs, {carried:.0} tasks a second carried; \
@@ -182,59 +178,28 @@ pub(super) fn draw(folder: &Path, samples: &[Sample], parts: &[Part]) -> io::Res
             loaded_ms / 60_000
         );
     }
-    let _ = writeln!(page, "</ul>\n<p>{} looks, the breaks between parts left out</p>", samples.len());
+    let _ = writeln!(page, "</ul>\n<p>{} samples; the time axis omits the breaks between parts</p>", samples.len());
     let nodes = samples.iter().map(|sample| sample.nodes.len()).max().unwrap_or(0);
+    let step_us = crate::load::micros(super::SAMPLE_EVERY);
+    let mut chart = Chart::new(step_us, step_us * samples.len() as u64);
     for Measure { name, unit, of, .. } in &MEASURES {
         let of_node = |node: usize| {
             let values = samples.iter().map(|sample| sample.nodes.get(node)?.as_ref().map(of)).collect();
-            (format!("node {}", node + 1), values)
+            (format!("node {}", node + 1), node_class(node as u64 + 1), values)
         };
-        chart(&mut page, name, unit, &(0..nodes).map(of_node).collect::<Vec<_>>());
+        chart.curves(name, unit, &(0..nodes).map(of_node).collect::<Vec<_>>());
     }
-    let line = |name: &str, of: fn(&Sample) -> f64| (name.to_owned(), samples.iter().map(|s| Some(of(s))).collect());
-    chart(
-        &mut page,
-        "registrations",
-        "a second",
-        &[line("accepted", |sample| sample.accepted_per_second), line("refused", |sample| sample.refused_per_second)],
-    );
-    chart(
-        &mut page,
-        "lateness",
-        "ms",
-        &[
-            line("the latest", |sample| sample.late_us_max as f64 / 1e3),
-            line("99 of 100 within", |sample| sample.late_us_p99 as f64 / 1e3),
-        ],
-    );
-    page.push_str("</body></html>\n");
+    let line = |name: &str, class: &str, of: fn(&Sample) -> f64| {
+        (name.to_owned(), class.to_owned(), samples.iter().map(|sample| Some(of(sample))).collect())
+    };
+    let accepted = line("accepted", "c-registered", |sample| sample.accepted_per_second);
+    let rejected = line("rejected", "c-max", |sample| sample.refused_per_second);
+    chart.curves("registrations", "per second", &[accepted, rejected]);
+    let p99 = line("p99", "c-half", |sample| sample.late_us_p99 as f64 / 1e3);
+    let max = line("max", "c-max", |sample| sample.late_us_max as f64 / 1e3);
+    chart.curves("lateness", "ms", &[p99, max]);
+    let _ = writeln!(page, "{}</main></body></html>", chart.finish(None));
     std::fs::write(folder.join(PAGE), page)
-}
-
-type Line = (String, Vec<Option<f64>>);
-
-/// Lines over all looks, from 0 to the largest value.
-fn chart(page: &mut String, title: &str, unit: &str, lines: &[Line]) {
-    let most =
-        lines.iter().flat_map(|(_, values)| values.iter().flatten()).fold(1.0, |most: f64, value| most.max(*value));
-    let _ = writeln!(page, "<h2>{title}</h2>\n<svg viewBox=\"0 0 {WIDTH} {}\">", HEIGHT + 20.0);
-    let _ = writeln!(page, "<text x=\"4\" y=\"12\">{most:.0} {unit}</text>");
-    for (number, (name, values)) in lines.iter().enumerate() {
-        let colour = COLOURS[number % COLOURS.len()];
-        let mut path = String::new();
-        let mut is_down = false;
-        for (at, value) in values.iter().enumerate() {
-            if let Some(value) = value {
-                let (x, y) = (at as f64 * WIDTH / values.len().max(1) as f64, HEIGHT * (1.0 - value / most));
-                let _ = write!(path, "{}{x:.1} {y:.1}", if is_down { 'L' } else { 'M' });
-            }
-            is_down = value.is_some();
-        }
-        let _ = writeln!(page, "<path d=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\"/>");
-        let (x, y) = (4 + 160 * number, HEIGHT + 14.0);
-        let _ = writeln!(page, "<text x=\"{x}\" y=\"{y}\" style=\"fill:{colour}\">{name}</text>");
-    }
-    page.push_str("</svg>\n");
 }
 
 #[cfg(test)]
@@ -298,7 +263,7 @@ mod tests {
         let parts = add_part(folder.path(), &Part { part: 2, wrong: vec!["a < b".into()], ..Part::default() }).unwrap();
         draw(folder.path(), &all_of_them, &parts).unwrap();
         let page = std::fs::read_to_string(folder.path().join(PAGE)).unwrap();
-        assert!(page.contains("<h2>memory</h2>") && page.contains("node 2") && !page.contains("NaN"), "{page}");
+        assert!(page.contains(">memory</text>") && page.contains("node 2") && !page.contains("NaN"), "{page}");
         assert!(page.contains("7 lost") && page.contains("a &lt; b"), "what an earlier part found stays: {page}");
     }
 }
