@@ -6,7 +6,12 @@
 
 use std::time::Duration;
 
+use jiff::civil::{DateTime, datetime};
+
 use super::InstantMs;
+
+/// Civil time, because the range of `jiff::Timestamp` ends before [`UNIX_MS_MAX`].
+const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 
 const SECOND_MS: u64 = 1000;
 const DAY_MS: u64 = 24 * 3600 * SECOND_MS;
@@ -74,6 +79,9 @@ pub fn parse_instant(text: &str) -> Result<InstantMs, String> {
 }
 
 /// `YYYY-MM-DDThh:mm:ss[.fraction](Z|+hh:mm|-hh:mm)`. `None` when it is something else, or before 1970.
+///
+/// The syntax is checked here because jiff's parser also accepts other ISO 8601 forms and leap
+/// seconds, and rejects fractions of more than nine digits.
 fn parse_rfc3339(text: &str) -> Option<InstantMs> {
     let bytes = text.as_bytes();
     let number = |from: usize, len: usize| -> Option<u64> {
@@ -84,14 +92,9 @@ fn parse_rfc3339(text: &str) -> Option<InstantMs> {
     if !(is(4, b"-") && is(7, b"-") && is(10, b"Tt ") && is(13, b":") && is(16, b":")) {
         return None;
     }
-    let (year, month, day) = (number(0, 4)?, number(5, 2)?, number(8, 2)?);
-    let (hour, minute, second) = (number(11, 2)?, number(14, 2)?, number(17, 2)?);
-    if !(1..=12).contains(&month) || !(1..=days_of_month(year, month)).contains(&day) {
-        return None;
-    }
-    if hour > 23 || minute > 59 || second > 59 {
-        return None;
-    }
+    let field = |from: usize| number(from, 2).map(|value| value as i8);
+    let local =
+        DateTime::new(number(0, 4)? as i16, field(5)?, field(8)?, field(11)?, field(14)?, field(17)?, 0).ok()?;
     let mut at = 19;
     let mut fraction_ms = 0;
     if is(at, b".") {
@@ -113,9 +116,7 @@ fn parse_rfc3339(text: &str) -> Option<InstantMs> {
         }
         _ => return None,
     };
-    let days = days_since_1970(year, month, day);
-    let minutes = (days * 24 + hour as i64) * 60 + minute as i64 - offset_minutes;
-    let ms = minutes * 60_000 + (second * 1000 + fraction_ms) as i64;
+    let ms = (local.duration_since(EPOCH).as_secs() - offset_minutes * 60) * 1000 + fraction_ms as i64;
     u64::try_from(ms).ok()
 }
 
@@ -124,10 +125,7 @@ pub fn format_instant(at_ms: InstantMs) -> String {
     if at_ms > UNIX_MS_MAX {
         return format!("{at_ms} ms");
     }
-    let (days, ms) = (at_ms / DAY_MS, at_ms % DAY_MS);
-    let (year, month, day) = date_of(days);
-    let (hour, minute, second) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1000 % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1000)
+    format!("{:.3}Z", EPOCH + Duration::from_millis(at_ms))
 }
 
 /// Writes a span as it is read: `1h30m`.
@@ -142,39 +140,6 @@ pub fn format_duration(span_ms: u64) -> String {
         }
     }
     if text.is_empty() { "0s".to_owned() } else { text }
-}
-
-fn is_leap(year: u64) -> bool {
-    year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
-}
-
-fn days_of_month(year: u64, month: u64) -> u64 {
-    match month {
-        2 if is_leap(year) => 29,
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
-}
-
-/// Years count from March, so that the leap day is the last of its year and months have a formula.
-fn days_since_1970(year: u64, month: u64, day: u64) -> i64 {
-    let (year, month) = if month > 2 { (year as i64, month - 3) } else { (year as i64 - 1, month + 9) };
-    let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
-    // 719,468 days lie between March 1 of the year 0 and 1970.
-    year * 365 + leap_days + ((153 * month + 2) / 5) as i64 + day as i64 - 1 - 719_468
-}
-
-fn date_of(days_since_1970_: u64) -> (u64, u64, u64) {
-    // 400 years are 146,097 days.
-    let days = days_since_1970_ + 719_468;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month + 2) / 5 + 1;
-    let year = era * 400 + year_of_era;
-    if month < 10 { (year, month + 3, day) } else { (year + 1, month - 9, day) }
 }
 
 #[cfg(test)]
