@@ -11,6 +11,7 @@ use boomerang_task::locks::Mutex;
 use data_encoding::HEXLOWER;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Map, Value};
+use unicode_width::UnicodeWidthStr;
 
 use super::ToolError;
 use super::args::Format;
@@ -46,7 +47,11 @@ impl Output {
         let mut line = match self.format {
             Format::Table => text(),
             Format::Json => object().to_string(),
-            Format::Yaml => format!("---\n{}", yaml(&object(), 0)),
+            Format::Yaml => {
+                let yaml =
+                    serde_saphyr::to_string(&object()).map_err(|error| ToolError::Output(io::Error::other(error)))?;
+                return self.raw(&format!("---\n{yaml}"));
+            }
             Format::Wide => wide("", &object()),
         };
         line.push('\n');
@@ -108,30 +113,6 @@ fn wide(name: &str, value: &Value) -> String {
         value => vec![format!("{name}={value}")],
     };
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
-}
-
-/// Texts are quoted as in JSON, which YAML understands: so none of them is taken for something else.
-fn yaml(value: &Value, depth: usize) -> String {
-    let indent = "  ".repeat(depth);
-    let line = |head: String, value: &Value| match value {
-        Value::Object(fields) if !fields.is_empty() => format!("{indent}{head}\n{}", yaml(value, depth + 1)),
-        Value::Array(values) if !values.is_empty() => format!("{indent}{head}\n{}", yaml(value, depth + 1)),
-        value => format!("{indent}{head} {value}"),
-    };
-    let lines: Vec<String> = match value {
-        Value::Object(fields) => fields.iter().map(|(key, value)| line(format!("{}:", yaml_key(key)), value)).collect(),
-        Value::Array(values) => values.iter().map(|value| line("-".into(), value)).collect(),
-        value => vec![format!("{indent}{value}")],
-    };
-    lines.join("\n")
-}
-
-/// A name as it is where YAML cannot take it for anything but a text.
-fn yaml_key(key: &str) -> String {
-    let plain = key.starts_with(|letter: char| letter.is_ascii_alphabetic())
-        && key.chars().all(|letter| letter.is_ascii_alphanumeric() || "_-".contains(letter))
-        && !["true", "false", "null", "yes", "no", "on", "off", "y", "n"].contains(&key.to_lowercase().as_str());
-    if plain { key.to_owned() } else { Value::from(key).to_string() }
 }
 
 /// A bar on standard error for long work, or a count when nobody knows how much there is; nothing when standard error
@@ -203,18 +184,18 @@ fn bytes_field(name: &str, bytes: &[u8]) -> (String, Value) {
     }
 }
 
-/// Rows as aligned columns, the last one as long as it likes. The first row is the head. What stands in a cell may be a
-/// stranger's: it moves no cursor and begins no line.
+/// Aligns columns by display width. Escapes control characters, because cells may be untrusted.
 pub fn table(rows: &[Vec<String>]) -> Vec<String> {
     let visible = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
     let row = |row: &Vec<String>| row.iter().map(|cell| cell.chars().map(visible).collect()).collect();
     let rows: Vec<Vec<String>> = rows.iter().map(row).collect();
     let columns = rows.first().map_or(0, Vec::len);
     let widths: Vec<usize> =
-        (0..columns).map(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)).collect();
+        (0..columns).map(|column| rows.iter().map(|row| row[column].width()).max().unwrap_or(0)).collect();
     rows.iter()
         .map(|row| {
-            let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
+            let cells =
+                row.iter().zip(&widths).map(|(cell, width)| format!("{cell}{}", " ".repeat(width - cell.width())));
             cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
         })
         .collect()
@@ -234,16 +215,22 @@ mod tests {
             (Format::Table, "text\n"),
             (Format::Json, "{\"gone\":null,\"id\":\"a: 1\",\"off\":{\"none\":[],\"on\":[1,{\"x\":true}]}}\n"),
             (Format::Wide, "id=\"a: 1\" off.none=[] off.on.0=1 off.on.1.x=true\n"),
-            (
-                Format::Yaml,
-                "---\ngone: null\nid: \"a: 1\"\n\"off\":\n  none: []\n  \"on\":\n    - 1\n    -\n      x: true\n",
-            ),
+            (Format::Yaml, "---\ngone: null\nid: \"a: 1\"\n\"off\":\n  none: []\n  \"on\":\n  - 1\n  - x: true\n"),
         ] {
             let printed = Printed::default();
             let output = Output::new(printed.clone(), format, false);
             output.line(|| "text".into(), || object.clone()).unwrap();
             assert_eq!(printed.text(), expected, "{format:?}");
         }
+    }
+
+    #[test]
+    fn yaml_preserves_strings_and_escapes_control_characters() {
+        let value = json!(["007", "no", "null", "", " a\n---\nb\n\n", "\x1b[2J", "a\n\x1b[2J\r"]);
+        let printed = Printed::default();
+        Output::new(printed.clone(), Format::Yaml, false).line(String::new, || value.clone()).unwrap();
+        assert_eq!(serde_saphyr::from_str::<Value>(&printed.text()).unwrap(), value);
+        assert!(!printed.text().contains(['\x1b', '\r']));
     }
 
     #[test]
@@ -271,6 +258,8 @@ mod tests {
     fn columns_are_aligned() {
         let rows = [vec!["A".into(), "B".into()], vec!["long".into(), "x".into()]];
         assert_eq!(table(&rows), ["A     B", "long  x"]);
+        let rows = [vec!["日本".into(), "x".into()], vec!["e\u{301}".into(), "y".into()]];
+        assert_eq!(table(&rows), ["日本  x", "e\u{301}     y"]);
         assert_eq!(table(&[vec!["a\x1b[2J\nb".into()]]), ["a\\u{1b}[2J\\nb"]);
     }
 }
