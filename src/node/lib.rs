@@ -5,6 +5,7 @@
 //! leads is handed over, no new requests, no new dispatches, what is out settles, the port for nodes closes, the state is
 //! flushed. A process that is killed instead loses nothing, it only replays more.
 
+pub mod cli;
 pub mod file_limits;
 mod internal_addresses;
 mod recovery;
