@@ -14,7 +14,7 @@ use boomerang_task::when::{format_duration, parse_duration};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand, value_parser};
 use jepsen::check::{self, Limits, Verdict};
-use jepsen::cluster::{ClusterSettings, find_binaries};
+use jepsen::cluster::{ClusterSettings, find_binaries, server_program};
 use jepsen::fault::Kind;
 use jepsen::history::{Meta, stored};
 use jepsen::load::{self, LoadSettings};
@@ -90,7 +90,7 @@ const NONE: &str = "none";
 /// Each shard has three replicas, and the machines of a run have addresses of one byte.
 const NODES: std::ops::RangeInclusive<i64> = 3..=99;
 
-fn sabotage() -> impl TypedValueParser<Value = Fault> {
+fn fault_parser() -> impl TypedValueParser<Value = Fault> {
     PossibleValuesParser::new(Fault::ALL.map(Fault::name)).try_map(|name| name.parse::<Fault>())
 }
 
@@ -135,9 +135,9 @@ struct Run {
     /// No namespaces, even where they are permitted
     #[arg(long)]
     loopback: bool,
-    /// What the nodes are broken by on purpose, in a build with assertions
-    #[arg(long, value_name = "NAME,NAME", value_delimiter = ',', value_parser = sabotage())]
-    sabotage: Vec<Fault>,
+    /// Deliberate bugs to inject into every node, to test the checkers
+    #[arg(long, value_name = "NAME,NAME", value_delimiter = ',', value_parser = fault_parser())]
+    inject: Vec<Fault>,
 }
 
 #[derive(Args)]
@@ -151,9 +151,9 @@ struct Sim {
     /// Threads, each with schedules of its own [default: one per core]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
     threads: Option<u16>,
-    /// What the nodes are broken by on purpose, in a build with assertions
-    #[arg(long, value_name = "NAME,NAME", value_delimiter = ',', value_parser = sabotage())]
-    sabotage: Vec<Fault>,
+    /// Deliberate bugs to inject into every node, to test the checkers
+    #[arg(long, value_name = "NAME,NAME", value_delimiter = ',', value_parser = fault_parser())]
+    inject: Vec<Fault>,
     /// Where the report of a schedule goes that has broken a promise
     #[arg(long, value_name = "FOLDER", default_value = "jepsen-report")]
     out: PathBuf,
@@ -199,9 +199,9 @@ fn start(asked: Run) -> ExitCode {
             "--binaries: there is no boomerang and no boomtool beside this program; `cargo build` makes them",
         );
     };
-    for program in ["boomerang", "boomtool"] {
+    for program in ["boomerang", "boomtool", server_program(&asked.inject)] {
         if !binaries.join(program).is_file() {
-            return usage(&format!("--binaries: there is no {program} in {}", binaries.display()));
+            return usage(&format!("--binaries: there is no {program} in {}; run `make build`", binaries.display()));
         }
     }
     let named = [
@@ -214,7 +214,7 @@ fn start(asked: Run) -> ExitCode {
         ("shards", asked.shards.to_string()),
         ("after", shown(asked.after)),
         (LATE, shown(asked.late)),
-        ("sabotage", asked.sabotage.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(",")),
+        ("inject", asked.inject.iter().map(|fault| fault.name()).collect::<Vec<_>>().join(",")),
     ];
     let named = named.into_iter().filter(|(_, value)| !value.is_empty());
     let mut settings: BTreeMap<String, String> = named.map(|(name, value)| (name.to_owned(), value)).collect();
@@ -227,7 +227,7 @@ fn start(asked: Run) -> ExitCode {
             nodes: usize::from(asked.nodes),
             shards: asked.shards,
             seed,
-            sabotage: asked.sabotage,
+            inject: asked.inject,
             loopback: asked.loopback,
             logs: Some(asked.out.join("logs")),
             ..ClusterSettings::new(binaries)
@@ -288,7 +288,7 @@ fn simulate(asked: Sim) -> ExitCode {
     tell(&format!("jepsen sim --schedules {} --seed {seed}", asked.schedules));
     let began = std::time::Instant::now();
     let say = |text: &str| tell(&format!("{:>6.1} s  {text}", began.elapsed().as_secs_f64()));
-    let summary = sim::many(&Many { seed, schedules: asked.schedules, threads, sabotage: asked.sabotage }, say);
+    let summary = sim::many(&Many { seed, schedules: asked.schedules, threads, inject: asked.inject }, say);
     let (schedules, events, took) = (summary.schedules, summary.events, summary.took.as_secs_f64());
     tell(&format!("{schedules} schedules, {events} events, {took:.0} s"));
     let Some(broken) = summary.broken else { return ExitCode::SUCCESS };

@@ -123,9 +123,8 @@ async fn a_node_that_ends_at_the_start_is_named_at_once() {
 const TASKS: usize = 300;
 
 /// Number of acknowledged tasks that survive a power loss on all machines at once.
-async fn left_by_a_blackout(sabotage: &[Fault]) -> usize {
-    let cluster =
-        Cluster::start(ClusterSettings { sabotage: sabotage.to_vec(), ..settings() }, recorder()).await.unwrap();
+async fn left_by_a_blackout(inject: &[Fault]) -> usize {
+    let cluster = Cluster::start(ClusterSettings { inject: inject.to_vec(), ..settings() }, recorder()).await.unwrap();
     assert!(cluster.has_disks(), "this test needs root, for loop devices");
     let tasks = TASKS.to_string();
     let register = ["register", "--keep", "--quiet", "--connections", "1", "--tasks", &tasks];
@@ -133,7 +132,6 @@ async fn left_by_a_blackout(sabotage: &[Fault]) -> usize {
     assert_eq!(output.code, Some(0), "{}", output.said);
     let report = output.lines.pop().unwrap();
     assert_eq!(report["acknowledged"], TASKS);
-    assert_eq!(report["debug_assertions"], true, "fault injection needs a build with debug assertions");
     let hosts: Vec<usize> = cluster.places().collect();
     cluster.cut_power(&hosts).await.unwrap();
     fault::heal(&cluster).await.unwrap();

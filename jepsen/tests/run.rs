@@ -37,7 +37,7 @@ fn a_cluster_that_keeps_its_promises_passes() {
 #[test]
 #[ignore = "ci: injected fault"]
 fn processes_that_are_broken_on_purpose_are_found_out() {
-    let output = run(&["--sabotage", "fire-early,forget-dedup,apply-differs"]);
+    let output = run(&["--inject", "fire-early,forget-dedup,apply-differs"]);
     let told = told(&output);
     assert_eq!(output.status.code(), Some(1), "{told}");
     for checker in ["early", "unique", "digests"] {

@@ -99,7 +99,7 @@ fn simulated_invariants_hold_on_remaining_kinds() {
 fn assert_invariants_hold(seeds: Range<u64>) {
     let schedules = seeds.end - seeds.start;
     let summary =
-        many(&Many { seed: seeds.start, schedules, threads: 2, sabotage: Vec::new() }, |text| println!("{text}"));
+        many(&Many { seed: seeds.start, schedules, threads: 2, inject: Vec::new() }, |text| println!("{text}"));
     if let Some(broken) = &summary.broken {
         let violated = broken.outcome.verdicts.iter().filter(|verdict| !verdict.holds());
         panic!("{}\n{:#?}", broken.command, violated.collect::<Vec<_>>());
@@ -114,7 +114,7 @@ fn simulated_clock_jump_fires_nothing_early() {
     // From one that did when this was written: each takes seconds.
     let mut seeds = (43..FLOWS_SEED).filter(|seed| Plan::of(*seed).clock_jumps);
     let is_early = |seed: &u64| {
-        let outcome = run(*seed, &Plan { sabotage: vec![Fault::TrustClock], ..Plan::of(*seed) });
+        let outcome = run(*seed, &Plan { inject: vec![Fault::TrustClock], ..Plan::of(*seed) });
         outcome.verdicts.iter().any(|verdict| verdict.checker == "early" && !verdict.holds())
     };
     let seed = seeds.find(is_early).expect("without the guard, some jump makes something early");
@@ -173,7 +173,7 @@ fn count(outcome: &Outcome, checker: &str, name: &str) -> u64 {
 /// own assertions do not count.
 fn first_detection(fault: Fault, checkers: &[&str], mut seeds: impl Iterator<Item = u64>) -> u64 {
     let is_detected = |seed: &u64| {
-        let outcome = run(*seed, &Plan { sabotage: vec![fault], ..Plan::of(*seed) });
+        let outcome = run(*seed, &Plan { inject: vec![fault], ..Plan::of(*seed) });
         outcome.verdicts.iter().any(|verdict| !verdict.holds() && checkers.contains(&verdict.checker))
     };
     seeds.find(is_detected).unwrap_or_else(|| panic!("none of {checkers:?} detected {fault} on any seed"))

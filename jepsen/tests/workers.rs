@@ -7,7 +7,7 @@ use std::time::Duration;
 use boomerang_faults::Fault;
 use boomerang_testkit::{OwnAddress, Process, without_settings};
 use jepsen::check::{self, Limits, Verdict};
-use jepsen::cluster::find_binaries;
+use jepsen::cluster::{find_binaries, server_program};
 use jepsen::history::work::Told;
 use jepsen::history::{Answer, End, History, Recorder, What};
 use jepsen::load::{Load, LoadSettings, Target, WORKERS};
@@ -41,12 +41,14 @@ impl Trial {
     async fn start(fault: Option<Fault>, flags: &[&str]) -> Self {
         let binaries = find_binaries().expect("boomerang and boomtool are missing; run `make build`");
         let (folder, address) = (tempfile::tempdir().unwrap(), OwnAddress::take().unwrap().keep().to_string());
-        let mut command = Command::new(binaries.join("boomerang"));
+        let server = binaries.join(server_program(fault.as_slice()));
+        assert!(server.is_file(), "{} is missing; run `make build`", server.display());
+        let mut command = Command::new(server);
         without_settings(&mut command);
         command.args(["serve", "--tcp-addr", &address, "--http-addr", "127.0.0.1:0", "--peer-addr", "127.0.0.1:0"]);
         command.args(["--shards", "2", "--disk-reserve", "1", "--admin-password", PASSWORD]).args(flags);
         command.arg("--data-dir").arg(folder.path().join("data"));
-        command.envs(fault.map(|fault| (boomerang_faults::VARIABLE, fault.name())));
+        command.envs(fault.map(|fault| (boomerang_faults::FAULTS_VARIABLE, fault.name())));
         let node = serve(&mut command, &folder).await;
         let target = Target {
             addresses: vec![address],

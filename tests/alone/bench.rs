@@ -3,22 +3,26 @@
 use std::process::{Output, Stdio};
 
 use crate::{alone, common};
+use boomerang_faults::{FAULTS_VARIABLE, Fault};
 use boomerang_testkit::assert_timing;
 use serde_json::Value;
 
-fn run(line: &str, variables: &[(&str, &str)]) -> (Output, String) {
+fn run(line: &str, fault: Option<Fault>) -> (Output, String) {
     let mut command = common::node::boomerang_bench();
     command.args(line.split_whitespace()).args(["--quiet", "--json"]);
     // It is not the one that the bench starts.
     command.env("BOOMERANG_ADDR", "127.0.0.1:1").env("BOOMERANG_PEERS", "1=127.0.0.1:1").stdin(Stdio::null());
-    let output = command.envs(variables.iter().copied()).output().unwrap();
+    if let Some(fault) = fault {
+        command.args(["--boomerang", common::node::FAULTY_SERVER]).env(FAULTS_VARIABLE, fault.name());
+    }
+    let output = command.output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     (output, said)
 }
 
 /// The report of a bench that must succeed.
 fn bench(line: &str) -> Value {
-    let (output, said) = run(line, &[]);
+    let (output, said) = run(line, None);
     assert!(output.status.success(), "boomerang-bench {line} ended with {}: {said}", output.status);
     serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{line}: {error}: {said}"))
 }
@@ -117,7 +121,7 @@ fn nightly_an_overload_finds_beats_that_wait_behind_work() {
     // just then is less than what they carry later.
     let line = "overload --kinds single,batch,fire,edit,cancel --node-nice 0 --factor 6 --calibrate 1s --time 8s \
                 --wait 20s";
-    let (output, said) = run(line, &[(common::node::SABOTAGE, "beats-behind-work")]);
+    let (output, said) = run(line, Some(Fault::BeatsBehindWork));
     assert_eq!(output.status.code(), Some(1), "the exit code when a promise is broken: {said}");
     assert!(said.contains("leases ran out"), "the broken promise is named: {said}");
 }

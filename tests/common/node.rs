@@ -18,10 +18,8 @@ use super::{PATIENCE, eventually, http_get};
 pub const ADMIN_PASSWORD: &str = "boomerang-test";
 /// Timeout for `boomtool` and `boomerang-bench`.
 pub const TOOL_ENDS_WITHIN: Duration = Duration::from_secs(200);
-/// Names what is broken in a node on purpose; a node that does not know the name does not start.
-pub const SABOTAGE: &str = "BOOMERANG_SABOTAGE";
-/// Names a part of a node that panics on purpose.
-const PANICS: &str = "BOOMERANG_PANIC";
+/// The server binary that supports injected faults and panics.
+pub const FAULTY_SERVER: &str = env!("CARGO_BIN_EXE_boomerang-faulty");
 /// Names a folder with the binaries of an older release.
 pub const OLDER: &str = "BOOMERANG_OLDER";
 /// Of what the node has logged, shown when a test fails.
@@ -352,26 +350,30 @@ pub fn run_to_its_end(args: &[&str]) -> Ended {
 
 /// `boomerang serve` on a folder, with free ports, that is expected to refuse.
 pub fn serve_to_its_end(folder: &Path, flags: &[&str]) -> Ended {
-    to_its_end(&mut serve(folder, flags), PATIENCE)
+    to_its_end(&mut serve(boomerang(), folder, flags), PATIENCE)
 }
 
 /// The same of a node of which a part panics, which it calls by this name.
 pub fn serve_until_panic(folder: &Path, flags: &[&str], who: &str) -> Ended {
-    to_its_end(serve(folder, flags).env(PANICS, who), PATIENCE)
+    to_its_end(serve(FAULTY_SERVER.as_ref(), folder, flags).env(boomerang_faults::PANIC_VARIABLE, who), PATIENCE)
 }
 
 /// The same where a signal is to end it; after [`PATIENCE`], ours does.
 pub fn serve_until_abort(folder: &Path, flags: &[&str], who: &str) -> Ended {
-    blocking(run_to_end(serve(folder, flags).env(PANICS, who), PATIENCE)).unwrap()
+    blocking(run_to_end(
+        serve(FAULTY_SERVER.as_ref(), folder, flags).env(boomerang_faults::PANIC_VARIABLE, who),
+        PATIENCE,
+    ))
+    .unwrap()
 }
 
-fn serve(folder: &Path, flags: &[&str]) -> Command {
+fn serve(binary: &Path, folder: &Path, flags: &[&str]) -> Command {
     let folder = folder.to_str().unwrap();
     let known = known_by(&owned(flags));
     let known = known.iter().map(String::as_str);
     let args: Vec<&str> =
         ["serve", "--data-dir", folder].iter().chain(&ANY_PORTS).chain(flags).copied().chain(known).collect();
-    command(&args)
+    run_by(Command::new(binary), &args)
 }
 
 /// Where receivers of tests are.
@@ -487,13 +489,14 @@ fn command_of(home: &Home) -> Command {
     let mut command = match (home.files, &home.resolv_conf) {
         (Some(files), _) => command_with_files(files, &args),
         (None, Some(resolv_conf)) => command_with_names(resolv_conf, &args),
+        (None, None) if home.fault.or(home.panics).is_some() => run_by(Command::new(FAULTY_SERVER), &args),
         (None, None) => run_by(Command::new(&home.release.binary), &args),
     };
     if let Some(fault) = home.fault {
-        command.env(SABOTAGE, fault);
+        command.env(boomerang_faults::FAULTS_VARIABLE, fault);
     }
     if let Some(who) = home.panics {
-        command.env(PANICS, who);
+        command.env(boomerang_faults::PANIC_VARIABLE, who);
     }
     command
 }

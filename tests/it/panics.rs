@@ -137,7 +137,7 @@ fn named(folder: &Path, names: &mut BTreeSet<String>) {
             named(&path, names);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path).unwrap();
-            let calls = ["alarmed(", ".alarm(", ".help(", "vital::run(", "vital::spawn("]
+            let calls = ["alarmed(", ".alarm(", ".help(", "critical::run(", "critical::spawn("]
                 .into_iter()
                 .flat_map(|call| text.split(call).skip(1))
                 .filter_map(|call| call.trim_start().strip_prefix('"'));

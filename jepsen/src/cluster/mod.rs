@@ -44,7 +44,7 @@ use keeper::Run;
 use links::Host;
 use machine::{Addresses, Machine};
 pub use machine::{Skew, State, View};
-pub use settings::{ClusterError, ClusterSettings, find_binaries};
+pub use settings::{ClusterError, ClusterSettings, find_binaries, server_program};
 pub use watch::Leader;
 pub use whole::{Group, Replica};
 pub use wire::Wire;

@@ -24,7 +24,10 @@ impl Cluster {
         }
         let have = self.on_disk(machine, Ground::have_disk).await;
         have.map_err(ClusterError::io(format!("have the disk of machine {host}")))?;
-        let binary = self.inner.settings.binaries.join("boomerang");
+        let binary = self.inner.settings.binaries.join(super::server_program(&self.inner.settings.inject));
+        if !binary.is_file() {
+            return Err(ClusterError::MissingBinary(binary));
+        }
         let mut command = self.with_run(|run| self.inner.ground.command(run, host, &binary));
         self.serve(&mut command, machine);
         let skewed = machine.skewed();
@@ -58,9 +61,9 @@ impl Cluster {
         // Clients are in this process, and nobody else is on the wire between.
         command.args(["--callback-allow", &self.receiver_host().to_string(), "--insecure-plaintext"]);
         command.args(["--admin-password", PASSWORD, "--test-clock"]).arg(machine.clock_file());
-        if !settings.sabotage.is_empty() {
-            let names: Vec<&str> = settings.sabotage.iter().map(|fault| fault.name()).collect();
-            command.env(boomerang_faults::VARIABLE, names.join(","));
+        if !settings.inject.is_empty() {
+            let names: Vec<&str> = settings.inject.iter().map(|fault| fault.name()).collect();
+            command.env(boomerang_faults::FAULTS_VARIABLE, names.join(","));
         }
     }
 

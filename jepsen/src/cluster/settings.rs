@@ -21,8 +21,8 @@ pub struct ClusterSettings {
     pub node_grace: Duration,
     /// What is lost on a lossy link and how late a slow one is.
     pub seed: u64,
-    /// What all nodes are broken by on purpose.
-    pub sabotage: Vec<Fault>,
+    /// Faults injected into every node.
+    pub inject: Vec<Fault>,
     /// No namespaces, even where they are permitted.
     pub loopback: bool,
     /// Where logs are kept; without it they go with the run.
@@ -39,7 +39,7 @@ impl ClusterSettings {
             shards: 6,
             node_grace: Duration::from_secs(20),
             seed: 0,
-            sabotage: Vec::new(),
+            inject: Vec::new(),
             loopback: false,
             logs: None,
         }
@@ -58,12 +58,19 @@ pub fn find_binaries() -> Option<PathBuf> {
         .find(|folder| ["boomerang", "boomtool"].iter().all(|name| folder.join(name).exists()))
 }
 
+/// File name of the server binary to run. Only `boomerang-faulty` can inject faults.
+pub fn server_program(inject: &[Fault]) -> &'static str {
+    if inject.is_empty() { "boomerang" } else { "boomerang-faulty" }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
     #[error("cannot {what}: {source}")]
     Io { what: String, source: io::Error },
     #[error(transparent)]
     NotReady(#[from] NotReady),
+    #[error("{} is missing; run `make build`", .0.display())]
+    MissingBinary(PathBuf),
     #[error("node {0} does not run")]
     Down(u64),
     #[error("not every shard was whole within {within:?}: {left}")]

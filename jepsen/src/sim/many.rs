@@ -18,7 +18,7 @@ pub struct Many {
     pub seed: u64,
     pub schedules: u64,
     pub threads: usize,
-    pub sabotage: Vec<Fault>,
+    pub inject: Vec<Fault>,
 }
 
 /// What came of it.
@@ -55,13 +55,13 @@ pub fn many(asked: &Many, say: impl Fn(&str) + Sync) -> Summary {
                 return;
             }
             let seed = asked.seed + n;
-            let outcome = run(seed, &Plan { sabotage: asked.sabotage.clone(), ..Plan::of(seed) });
+            let outcome = run(seed, &Plan { inject: asked.inject.clone(), ..Plan::of(seed) });
             events.fetch_add(outcome.history.events.len() as u64, Ordering::SeqCst);
             let done = done.fetch_add(1, Ordering::SeqCst) + 1;
             if !outcome.holds() {
                 over.store(true, Ordering::SeqCst);
                 let mut broken = broken.lock();
-                broken.get_or_insert_with(|| Broken { command: command(seed, &asked.sabotage), outcome });
+                broken.get_or_insert_with(|| Broken { command: command(seed, &asked.inject), outcome });
                 return;
             }
             let mut said_at = said_at.lock();
@@ -84,8 +84,8 @@ pub fn many(asked: &Many, say: impl Fn(&str) + Sync) -> Summary {
     }
 }
 
-fn command(seed: u64, sabotage: &[Fault]) -> String {
-    let names: Vec<&str> = sabotage.iter().map(|fault| fault.name()).collect();
-    let sabotage = if names.is_empty() { String::new() } else { format!(" --sabotage {}", names.join(",")) };
-    format!("jepsen sim --schedules 1 --seed {seed}{sabotage}")
+fn command(seed: u64, inject: &[Fault]) -> String {
+    let names: Vec<&str> = inject.iter().map(|fault| fault.name()).collect();
+    let inject = if names.is_empty() { String::new() } else { format!(" --inject {}", names.join(",")) };
+    format!("jepsen sim --schedules 1 --seed {seed}{inject}")
 }

@@ -134,8 +134,8 @@ pub struct Plan {
     pub one_ahead: bool,
     /// The wall clock of one machine jumps ahead or back among the other faults, by a second to two days.
     pub clock_jumps: bool,
-    /// What the nodes are broken by on purpose.
-    pub sabotage: Vec<Fault>,
+    /// Faults injected into every node.
+    pub inject: Vec<Fault>,
 }
 
 impl Plan {
@@ -159,7 +159,7 @@ impl Plan {
             clock_offset_us: if seed % 2 == 1 { 100_000 } else { 0 },
             one_ahead: seed % 8 == 5,
             clock_jumps,
-            sabotage: Vec::new(),
+            inject: Vec::new(),
         }
     }
 
@@ -208,7 +208,7 @@ impl Outcome {
 pub fn run(seed: u64, plan: &Plan) -> Outcome {
     hear_panics();
     boomerang_base::random::seed_this_thread(Some(seed));
-    boomerang_faults::on_this_thread(&plan.sabotage);
+    boomerang_faults::on_this_thread(&plan.inject);
     PANICS.set(Some(Vec::new()));
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     #[cfg(tokio_unstable)]

@@ -328,7 +328,6 @@ macro_rules! scripts {
 }
 
 #[test]
-#[cfg(debug_assertions)]
 fn a_shard_that_takes_stale_plans_is_found_out() {
     boomerang_faults::on_this_thread(&[Fault::AcceptStalePlan]);
     let head: Vec<_> = include_str!("../scripts/a_timetable_goes_by_plans_that_fit.txt").lines().take(7).collect();

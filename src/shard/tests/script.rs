@@ -67,7 +67,6 @@ pub fn check(name: &str) {
 }
 
 /// Whether something else comes of these lines than they say.
-#[cfg(debug_assertions)]
 pub fn differs(text: &str) -> bool {
     !replay(text).expect("a script").difference.is_empty()
 }

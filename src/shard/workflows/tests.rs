@@ -414,7 +414,7 @@ fn random_graphs_end_as_their_twin_does() {
 }
 
 #[test]
-fn each_sabotage_is_noticed() {
+fn injected_faults_are_detected() {
     for fault in [Fault::StepTooEarly, Fault::WrongOutput] {
         boomerang_faults::on_this_thread(&[fault]);
         let is_noticed = (0..100).any(|seed| compare_with_twin(&mut rand::SeedableRng::seed_from_u64(seed)).is_err());
