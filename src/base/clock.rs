@@ -8,6 +8,7 @@
 //! right by hours is followed slowly or not at all, which is logged and measured. A restart takes the wall clock as it is.
 
 use std::path::{Path, PathBuf};
+#[cfg(feature = "test-util")]
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -240,11 +241,13 @@ impl Clock for SystemClock {
 }
 
 /// A clock that stands still until it is moved.
+#[cfg(feature = "test-util")]
 #[derive(Debug, Default)]
 pub struct ManualClock {
     now_us: AtomicU64,
 }
 
+#[cfg(feature = "test-util")]
 impl ManualClock {
     pub fn at_ms(now_ms: InstantMs) -> Self {
         Self { now_us: AtomicU64::new(now_ms * 1000) }
@@ -256,6 +259,7 @@ impl ManualClock {
     }
 }
 
+#[cfg(feature = "test-util")]
 impl Clock for ManualClock {
     fn now_us(&self) -> u64 {
         self.now_us.load(Ordering::SeqCst)

@@ -207,6 +207,7 @@ impl Chunks {
     }
 
     /// Sent by whoever needs no thread for it.
+    #[cfg(any(test, feature = "test-util"))]
     pub(crate) fn without_thread(rows: mpsc::Receiver<Chunk>) -> Self {
         Self { rows, reader: None }
     }

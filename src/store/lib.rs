@@ -18,6 +18,7 @@ pub mod export;
 mod file_deletion;
 pub mod flags;
 pub mod formats;
+#[cfg(any(test, feature = "test-util"))]
 pub mod memory;
 mod multi_get;
 mod owner_index;

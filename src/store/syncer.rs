@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 
 use boomerang_base::critical;
 use boomerang_schema::StoreError;
-use boomerang_task::locks::{Condvar, Mutex, MutexGuard};
+use boomerang_task::locks::{Condvar, Mutex};
 use tokio::sync::Notify;
 
 use crate::Store;
@@ -133,30 +133,29 @@ fn answer(store: &Store, shared: &Shared, round: Vec<Callback>) {
 }
 
 /// The syncer's rounds, one by one: for tests of what must wait for them, and for a simulation.
+#[cfg(any(test, feature = "test-util"))]
 pub struct Rounds {
     store: Store,
     shared: Arc<Shared>,
 }
 
+#[cfg(any(test, feature = "test-util"))]
 impl Rounds {
     /// Waits until somebody waits.
     pub async fn arrived(&self) {
-        while self.queue().waiting.is_empty() {
+        while self.shared.queue.lock().waiting.is_empty() {
             self.shared.told.notified().await;
         }
     }
 
     /// Syncs once, and answers whoever waits.
     pub fn round(&self) {
-        let round = std::mem::take(&mut self.queue().waiting);
+        let round = std::mem::take(&mut self.shared.queue.lock().waiting);
         answer(&self.store, &self.shared, round);
-    }
-
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.shared.queue.lock()
     }
 }
 
+#[cfg(any(test, feature = "test-util"))]
 impl Syncer {
     /// A syncer without a thread.
     pub fn by_hand(store: Store) -> (Self, Rounds) {

@@ -26,7 +26,9 @@ use boomerang_schema::overlay::{Write, Writes, in_order};
 use boomerang_task::locks::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use crate::syncer::{Callback, Rounds, Syncer, SyncerThread};
+#[cfg(any(test, feature = "test-util"))]
+use crate::syncer::Rounds;
+use crate::syncer::{Callback, Syncer, SyncerThread};
 use crate::{LogWrite, Store};
 
 /// More rows of the state are not written in one go, so that the log does not wait longer than some milliseconds.
@@ -153,6 +155,7 @@ impl Writer {
     }
 
     /// Without threads: everything is written at once by whoever leaves it, and synced by [`Rounds::round`].
+    #[cfg(any(test, feature = "test-util"))]
     pub fn by_hand(store: Store) -> (Self, Rounds) {
         let (syncer, rounds) = Syncer::by_hand(store.clone());
         (Self { store, syncer, shared: None }, rounds)

@@ -29,6 +29,7 @@
 pub mod answers;
 pub mod convert;
 pub mod frames;
+#[cfg(any(test, feature = "test-util"))]
 pub mod fuzz;
 pub mod operations;
 pub mod problems;
