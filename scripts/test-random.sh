@@ -4,12 +4,12 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-# Whoever asks tools/testkit/src/seed.rs acts at random: files are known by their module.
+# Select the modules that use tools/seed.
 asks='seed::\(one\|rounds\|rounds_and\)('
 modules() { # modules <folder>
     grep -rl "$asks" "$1" | sed -e "s#^$1/##" -e 's#\.rs$##' -e 's#/mod$##' -e 's#/#::#g'
 }
-modules=$(for root in src src/wheel crates/*/src jepsen/src tests/it tests/alone; do modules "$root"; done)
+modules=$(for root in src/* crates/*/src jepsen/src tests/it tests/alone; do modules "$root"; done)
 
 export BOOMERANG_SEED=random
 round=1

@@ -379,7 +379,8 @@ fn serve(binary: &Path, folder: &Path, flags: &[&str]) -> Command {
 /// Where receivers of tests are.
 pub const LOOPBACK: &str = "127.0.0.0/8,::1";
 
-const ANY_PORTS: [&str; 6] = ["--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0", "--peer-addr", "127.0.0.1:0"];
+pub const ANY_PORTS: [&str; 6] =
+    ["--tcp-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0", "--peer-addr", "127.0.0.1:0"];
 
 /// A program that cargo builds beside the server.
 pub fn program(name: &str) -> Command {

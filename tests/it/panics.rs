@@ -3,13 +3,16 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::Instant;
 
-use boomerang_testkit::Process;
+use boomerang_faults::{FAULTS_VARIABLE, PANIC_VARIABLE};
+use boomerang_testkit::{Process, blocking, without_settings};
 
 use crate::common::etcd::Etcd;
 use crate::common::node::{
-    ADMIN_PASSWORD, NodeProcess, boomerang_bench, free_address, serve_until_abort, serve_until_panic,
+    ADMIN_PASSWORD, ANY_PORTS, FAULTY_SERVER, NodeProcess, boomerang, boomerang_bench, free_address, serve_until_abort,
+    serve_until_panic, to_its_end,
 };
 use crate::common::{PATIENCE, eventually};
 
@@ -127,6 +130,24 @@ fn a_panic_in_the_lowest_rooms_aborts_the_process() {
     VITAL.iter().for_each(|who| aborts(who, &tokens));
     let peers = format!("1={},2={}", free_address(), free_address());
     VITAL_WITH_PEERS.iter().for_each(|who| aborts(who, &["--node-id", "1", "--peers", &peers]));
+}
+
+#[test]
+fn only_the_faulty_binary_reads_fault_variables() {
+    let directory = tempfile::tempdir().unwrap();
+    let command = |binary: &Path| {
+        let mut command = Command::new(binary);
+        without_settings(&mut command);
+        command.args(["dev", "--shards", "1", "--disk-reserve", "1"]).args(ANY_PORTS).current_dir(&directory);
+        // Either variable would prevent startup.
+        command.env(FAULTS_VARIABLE, "no-such-fault").env(PANIC_VARIABLE, "who syncs the log");
+        command
+    };
+    let node = Process::start("node", &mut command(boomerang()), &directory.path().join("log")).unwrap();
+    blocking(node.line(PATIENCE)).unwrap();
+
+    let faulty = to_its_end(&mut command(FAULTY_SERVER.as_ref()), PATIENCE);
+    assert!(faulty.code == Some(2) && faulty.stderr.contains("unknown fault"), "{}", faulty.stderr);
 }
 
 /// Whom these sources name as one that must not panic.

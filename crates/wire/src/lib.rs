@@ -28,6 +28,7 @@
 
 pub mod answers;
 pub mod convert;
+#[cfg(feature = "codec")]
 pub mod frames;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fuzz;
@@ -39,6 +40,7 @@ pub mod workflows;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, uint64};
+#[cfg(feature = "codec")]
 use tokio_util::codec::LengthDelimitedCodec;
 
 use proto::BoomerangEnvelope;
@@ -81,6 +83,7 @@ const REQUEST_ID_FIELD: u32 = 20;
 
 /// Cuts what a node or a receiver answers into frames; one larger than `frame_bytes_max` is an error before it is read. A
 /// node reads its clients by [`frames::Frames`].
+#[cfg(feature = "codec")]
 pub fn frame_codec(frame_bytes_max: usize) -> LengthDelimitedCodec {
     LengthDelimitedCodec::builder()
         .big_endian()

@@ -863,8 +863,8 @@ pub fn parse_log(bytes: &[u8]) -> Option<(GroupId, ParsedLog)> {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_seed as seed;
     use boomerang_task::Slot;
-    use boomerang_testkit::seed;
     use rand::RngExt;
 
     use super::*;

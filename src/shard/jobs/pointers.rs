@@ -123,8 +123,8 @@ pub(crate) mod tests {
     use boomerang_schema::codec::decode;
     use boomerang_schema::format::Format;
     use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
+    use boomerang_seed::rounds;
     use boomerang_task::JobState;
-    use boomerang_testkit::seed::rounds;
     use bytes::Bytes;
     use rand::RngExt;
     use rand::rngs::StdRng;

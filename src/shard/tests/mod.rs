@@ -16,11 +16,11 @@ use boomerang_schema::rows::{
     AuditRow, ClientRow, CopyState, DeadLetterRow, DedupRow, HistoryUseRow, LabelUseRow, NEVER, PayloadId, PayloadRow,
     PayloadUsesRow, Schedule, ScheduleRow, SenderRow, StandInsRow, UsageRow,
 };
+use boomerang_seed as seed;
 use boomerang_task::{
     Backoff, Callback, ClientLimits, ClientNumber, DeadLetterId, DedupHash, Failure, FailureClass, Grants, Headers,
     Missed, NamespaceId, Outcome, Owner, Policy, Protocol, Recurrence, Retry, Role as RoleOfClient, SLOTS, Slot, Tags,
 };
-use boomerang_testkit::seed;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

@@ -21,10 +21,10 @@ mod http;
 mod process;
 mod rlimit;
 mod run;
-pub mod seed;
 mod timing;
 
 pub use address::OwnAddress;
+pub use boomerang_seed as seed;
 pub use certs::Certs;
 pub use clock::step_paused_clock;
 pub use etcd::Etcd;

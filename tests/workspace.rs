@@ -1,0 +1,94 @@
+//! Workspace-wide rules: dependencies, release features and test conventions.
+
+use std::process::Command;
+
+/// `cargo tree` arguments that select which dependencies a rule covers.
+const TRANSITIVE: &str = "--edges normal,build";
+const WITH_TESTS: &str = "--edges normal,build,dev";
+const DIRECT: &str = "--edges normal,build --depth 1 --no-dedupe";
+
+/// The packages of `make release`.
+const RELEASE: &str = "-p boomerang -p boomtool -p boomerang-worker";
+const CLIENT_SIDE: &str =
+    "-p boomerang-task -p boomerang-wire -p boomerang-client -p boomerang-receiver -p boomerang-worker -p boomtool";
+
+/// Packages, scope, forbidden dependencies.
+const RULES: &[(&str, &str, &str)] = &[
+    (CLIENT_SIDE, TRANSITIVE, "boomerang rocksdb openraft etcd-client argon2"),
+    (RELEASE, TRANSITIVE, "boomerang-testkit boomerang-seed"),
+    ("-p boomerang", TRANSITIVE, "boomerang-client boomerang-receiver boomtool"),
+    ("-p boomerang-client", TRANSITIVE, "tonic hyper rustls"),
+    ("-p boomerang-task", TRANSITIVE, "tokio prost rand"),
+    // Every other product crate depends on boomerang-task.
+    ("-p boomerang-testkit", TRANSITIVE, "boomerang-task boomerang-wheel boomerang-faults boomerang-rocksdb-build"),
+    ("-p boomerang-shard -p boomerang-schema", WITH_TESTS, "tokio rocksdb openraft"),
+    ("-p boomerang-service", DIRECT, "axum"),
+    ("--workspace --exclude boomerang-store", DIRECT, "rocksdb"),
+];
+
+/// Returns the name and the comma-separated features of each package in the dependency tree.
+fn cargo_tree(packages: &str, scope: &str) -> Vec<(String, String)> {
+    let args = format!("tree --locked --offline --prefix none --format {{p}}|{{f}}| {packages} {scope}");
+    let output = Command::new(env!("CARGO")).args(args.split(' ')).output().unwrap();
+    assert!(output.status.success(), "cargo {args}: {}", String::from_utf8_lossy(&output.stderr));
+    let parse = |line: &str| Some((line.split_once(' ')?.0.to_owned(), line.split('|').nth(1)?.to_owned()));
+    let tree: Vec<_> = String::from_utf8(output.stdout).unwrap().lines().filter_map(parse).collect();
+    assert!(tree.iter().any(|(name, _)| name.starts_with("boom")), "cargo {args}: unexpected output");
+    tree
+}
+
+#[test]
+fn packages_have_no_forbidden_dependencies() {
+    for (packages, scope, forbidden) in RULES {
+        for (name, _) in cargo_tree(packages, scope) {
+            assert!(forbidden.split(' ').all(|other| other != name), "`cargo tree {packages} {scope}` lists {name}");
+        }
+    }
+}
+
+#[test]
+fn release_has_no_test_features() {
+    assert!(include_str!("../Makefile").contains(&format!("{RELEASE} --bins")), "RELEASE must match the Makefile");
+    for (name, features) in cargo_tree(RELEASE, TRANSITIVE) {
+        for feature in ["fault-injection", "test-util", "next-format"] {
+            assert!(!features.contains(feature), "`make release` enables {name}/{feature}");
+        }
+    }
+}
+
+/// Without the lock, a test would run concurrently with others and distort their measurements.
+#[test]
+fn serial_tests_take_the_lock_first() {
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/alone");
+    for file in std::fs::read_dir(directory).unwrap() {
+        let path = file.unwrap().path();
+        let text = std::fs::read_to_string(&path).unwrap();
+        let mut lines = text.lines().map(str::trim);
+        while let Some(line) = lines.next() {
+            if line.starts_with("#[test]") || line.starts_with("#[tokio::test") {
+                let (name, first) = (lines.find(|line| line.contains("fn ")), lines.next());
+                assert_eq!(first, Some("let _alone = alone();"), "{}: the first line of {name:?}", path.display());
+            }
+        }
+    }
+}
+
+/// The tiers select ignored tests by name, so the name must agree with the stated tier.
+#[test]
+fn ignored_tests_name_their_tier() {
+    let mut paths = Vec::from(["src", "crates", "tools", "jepsen", "tests"].map(std::path::PathBuf::from));
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let text = std::fs::read_to_string(&path).unwrap();
+            let mut lines = text.lines().map(str::trim);
+            while let Some(attribute) = lines.find(|line| line.starts_with("#[ignore")) {
+                let test = lines.find(|line| line.contains("fn ")).unwrap();
+                let tier = ["nightly", "manual"].into_iter().find(|tier| test.contains(&format!("{tier}_")));
+                let expected = format!("#[ignore = \"{}: ", tier.unwrap_or("ci"));
+                assert!(attribute.starts_with(&expected), "{}: `{test}` needs `{expected}...`", path.display());
+            }
+        }
+    }
+}
