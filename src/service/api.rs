@@ -170,10 +170,6 @@ fn ask_until<'a>(
         respond(Err(error.into()));
         return None;
     }
-    if let Some(Err(problem)) = request.least_format().map(|format| crate::tasks::since(service, format)) {
-        respond(Err(problem));
-        return None;
-    }
     let request = match request.attended(service, &session) {
         Err(request) => request,
         Ok(answer) => {

@@ -59,14 +59,11 @@ use boomerang_base::metrics::Metrics;
 use boomerang_cluster::verify::Marks;
 use boomerang_cluster::{Cluster, Control};
 use boomerang_dispatch::propose::{Dispatches, Proposer};
-use boomerang_schema::format::Format;
 use boomerang_schema::sealing::Keyring;
 use boomerang_store::Store;
 use boomerang_task::{GroupId, Limits, Policy, Retry, Slot, Slots};
 use boomerang_wire::convert::policy_over;
-use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use boomerang_wire::proto::callback_config::Protocol;
 use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
 use boomerang_wire::routing::Access;
 use futures::FutureExt;
@@ -164,23 +161,6 @@ impl Service {
         }
     }
 
-    /// Refuses a queue or a workflow as a target while some nodes may be of a release that knows none.
-    fn check_targets(&self, callback: Option<&CallbackConfig>, dlq: Option<&DlqPolicy>) -> Result<(), Problem> {
-        for (protocol, name, since) in
-            [(Protocol::Queue, "queue", Format::QUEUES), (Protocol::Workflow, "workflow", Format::WORKFLOWS)]
-        {
-            let is_named = callback.is_some_and(|callback| callback.protocol() == protocol)
-                || dlq.and_then(|dlq| dlq.destination.split_once("://")).is_some_and(|(scheme, _)| scheme == name);
-            if is_named && self.store.formats().written() < since {
-                let text = format!(
-                    "a {name} takes a cluster that has left the older release behind: boomtool cluster upgrade"
-                );
-                return Err(Problem::new(Code::Conflict, text));
-            }
-        }
-        Ok(())
-    }
-
     /// The settings a message carries, each over the default that was there before it, as they are stored.
     fn policy_over(
         &self,
@@ -189,7 +169,6 @@ impl Service {
         retry: Option<&RetryPolicy>,
         dlq: Option<&DlqPolicy>,
     ) -> Result<Option<Policy>, Problem> {
-        self.check_targets(callback, dlq)?;
         let policy = policy_over(defaults, callback, retry, dlq)?;
         Ok(policy.map(|policy| Policy { callback: self.keyring.seal(policy.callback), ..policy }))
     }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use boomerang_dispatch::propose::Refused;
-use boomerang_schema::format::Format;
 use boomerang_task::GroupId;
 use boomerang_wire::operations::Request;
 use bytes::Bytes;
@@ -61,12 +60,6 @@ pub trait Operation: Request {
     /// This node's part of an answer that is put together from those of several nodes: what lies in `groups`.
     fn part(self, _service: &Arc<Service>, _session: Arc<Session>, _groups: Vec<GroupId>) -> PartRead {
         Box::pin(async { Err(Problem::invalid("no part can be made of this")) })
-    }
-
-    /// The format that the cluster must write before the request goes to any other node: an older release would ignore fields that
-    /// it does not know, and do something else.
-    fn least_format(&self) -> Option<Format> {
-        None
     }
 
     /// How many bytes its answer may have; 0 for those that are always small.

@@ -294,7 +294,6 @@ fn failure_of(job: &Job) -> (FailureClass, String) {
 #[cfg(test)]
 mod tests {
     use boomerang_dispatch::DispatchSettings;
-    use boomerang_schema::format::Format;
     use boomerang_wire::convert::{dead_letter_to, task_of_job};
     use boomerang_wire::proto;
     use boomerang_wire::proto::finish_job_request::Outcome;
@@ -360,8 +359,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_job_that_waits_stays_the_only_one_and_leaves_room_for_callbacks() {
-        let rig =
-            TestNode::start_with(Format::NEWEST, DispatchSettings { in_flight_max: 1, ..Default::default() }).await;
+        let rig = TestNode::start_with(DispatchSettings { in_flight_max: 1, ..Default::default() }).await;
         let queue = rig.queue_here();
         let task = Task { repeat_interval_ms: 1_000, ..task_for(&queue) };
         let task_id = rig.ask(&rig.client(), task).await.unwrap().task_id;
@@ -385,18 +383,6 @@ mod tests {
         let task = task_of_job("mail", &NewJob { work, priority: 1_000, ..Default::default() });
         for (task, field) in [(task.clone(), "priority"), (Task { payload: "no job".into(), ..task }, "payload")] {
             test_util::check(field, &rig.refusal(&rig.client(), task).await, Code::InvalidRequest, field);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn no_queue_is_a_target_before_the_upgrade() {
-        let rig = TestNode::start_in(Format::PAYLOADS_APART).await;
-        let task_id = rig.register().await;
-        for (callback, dlq) in [(task_for("mail").callback, None), (None, Some(dead_letter_to("queue://dead")))] {
-            let task = Task { callback: callback.clone(), dlq: dlq.clone(), ..in_an_hour() };
-            test_util::check("a task", &rig.refusal(&rig.client(), task).await, Code::Conflict, "upgrade");
-            let edit = proto::UpdateTaskRequest { task_id: task_id.clone(), callback, dlq, ..Default::default() };
-            test_util::check("an edit", &rig.refusal(&rig.client(), edit).await, Code::Conflict, "upgrade");
         }
     }
 }

@@ -22,7 +22,6 @@ use boomerang_raft::dial::{Dial, Wire};
 use boomerang_raft::groups::Begin;
 use boomerang_raft::log_retention::LogRetention;
 use boomerang_raft::{Groups, Observer, PeerNetwork};
-use boomerang_schema::format::Format;
 use boomerang_schema::rows::{AuditRow, ShardMetaRow};
 use boomerang_schema::sealing::Keyring;
 use boomerang_shard::Effect;
@@ -295,20 +294,23 @@ impl TestNode {
     }
 
     pub async fn start() -> Self {
-        Self::start_in(Format::NEWEST).await
+        Self::start_with(DispatchSettings::default()).await
     }
 
-    /// Of a cluster that writes in this format.
-    pub async fn start_in(written: Format) -> Self {
-        Self::start_with(written, DispatchSettings::default()).await
+    pub async fn start_with(firing: DispatchSettings) -> Self {
+        Self::launch(Formats::default(), firing, None).await
     }
 
-    pub async fn start_with(written: Format, firing: DispatchSettings) -> Self {
-        Self::start_with_tokens(written, firing, None).await
+    pub async fn start_with_formats(formats: Formats) -> Self {
+        Self::launch(formats, DispatchSettings::default(), None).await
     }
 
-    pub async fn start_with_tokens(written: Format, firing: DispatchSettings, tokens: Option<Tokens>) -> Self {
-        let store = MemoryDisk::default().open().with_formats(Formats::new(Format::NEWEST, written, None));
+    pub async fn start_with_tokens(tokens: Tokens) -> Self {
+        Self::launch(Formats::default(), DispatchSettings::default(), Some(tokens)).await
+    }
+
+    async fn launch(formats: Formats, firing: DispatchSettings, tokens: Option<Tokens>) -> Self {
+        let store = MemoryDisk::default().open().with_formats(formats);
         let (dialed, wires) = mpsc::unbounded_channel();
         let (writer, rounds) = Writer::by_hand(store.clone());
         let (syncs, may_sync) = watch::channel(true);

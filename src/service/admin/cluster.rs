@@ -12,7 +12,6 @@ use boomerang_cluster::nodes::{format_known, own_status};
 use boomerang_cluster::verify::{Verdict, verify};
 use boomerang_cluster::{Control, ControlError, GroupRow};
 use boomerang_raft::inspect::Digest;
-use boomerang_schema::format::Format;
 use boomerang_shard::Act;
 use boomerang_task::{GroupId, Invalid, SHARDS_MAX, ShardId};
 use boomerang_wire::peer::{GroupStatus, NodeStatus};
@@ -30,7 +29,6 @@ use crate::auth::audit_buffer::{done_by, note};
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-use crate::tasks::since;
 
 /// Shards never become fewer, and a wrong number is easily typed.
 const GROWS_BY_MAX: u16 = 8;
@@ -130,7 +128,6 @@ async fn rebalance(service: &Service, session: &Session, shards: u32) -> Result<
         );
         return Err(Invalid::new(text).into());
     }
-    since(service, Format::SLOTS_MOVE)?;
     let act = Act::Spread(shards, owners.began_with());
     administer(service, session, act, "cluster.rebalance", "", format!("from {before} to {shards} shards")).await
 }

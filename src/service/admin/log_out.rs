@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use boomerang_dispatch::propose::Ask;
-use boomerang_schema::format::Format;
 use boomerang_shard::Request;
 use boomerang_task::GroupId;
 use boomerang_wire::proto::{LogOutRequest, LogOutResponse};
@@ -12,23 +11,17 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-use crate::tasks::since;
 
 /// How far another node's clock may be ahead. Without a bound, whoever once had a client's key could end all its future logins.
 const AHEAD_MS_MAX: u64 = 60_000;
 
 impl Operation for LogOutRequest {
-    fn least_format(&self) -> Option<Format> {
-        Some(Format::PANEL)
-    }
-
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         respond(log_out(service, &session, self).await);
     }
 }
 
 async fn log_out(service: &Service, session: &Session, request: LogOutRequest) -> Result<LogOutResponse, Problem> {
-    since(service, Format::PANEL)?;
     if request.began_ms == 0 || request.began_ms > service.clock.now_ms() + AHEAD_MS_MAX {
         return Err(Problem::invalid("began_ms: no login has begun then"));
     }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_shard::Act;
 use boomerang_task::{Invalid, NamespaceName, Policy};
 use boomerang_wire::convert::url_shown;
@@ -15,7 +14,6 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-use crate::tasks::since;
 
 const NOTE_BYTES_MAX: usize = 256;
 /// All of them fit into one answer.
@@ -56,7 +54,6 @@ async fn put(service: &Service, session: &Session, request: NamespaceRequest) ->
 
 /// Where operators are told of dead letters and missed occurrences, from now on; `None` is nowhere.
 fn told(service: &Service, notices: &proto::Notices) -> Result<Option<Policy>, Problem> {
-    since(service, Format::QUOTAS)?;
     let policy = service.policy_over(None, notices.callback.as_ref(), notices.retry.as_ref(), None)?;
     Ok(policy.map(|policy| Policy { retry: policy.effective_retry(service.callback_retry), ..policy }))
 }

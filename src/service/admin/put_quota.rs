@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_shard::Act;
 use boomerang_task::{ClientId, Invalid, NamespaceName, Owner, Quota, Right};
 use boomerang_wire::problems::Code;
@@ -14,7 +13,6 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-use crate::tasks::since;
 
 impl Operation for QuotaRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
@@ -23,7 +21,6 @@ impl Operation for QuotaRequest {
 }
 
 async fn put(service: &Service, session: &Session, request: QuotaRequest) -> Result<QuotaResponse, Problem> {
-    since(service, Format::QUOTAS)?;
     let QuotaRequest { client_id, namespace, quota } = request;
     let quota = quota.ok_or_else(|| Invalid::new("quota: is missing; an empty one is no limit"))?;
     let quota = quota_from(quota);
@@ -233,12 +230,6 @@ mod tests {
         check("no namespace", &rig.refusal(&rig.admin(), nowhere).await, Code::NotFound, "nowhere");
         check("nobody", &rig.refusal(&rig.admin(), quota_of("nobody", tasks(9))).await, Code::NotFound, "nobody");
         check("a client", &rig.refusal(&rig.client(), quota_of("shop", tasks(9))).await, Code::Unauthorized, "");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_older_cluster_limits_nobody() {
-        let rig = TestNode::start_in(Format::SCHEDULES).await;
-        check("older", &rig.refusal(&rig.admin(), quota_of("", tasks(1))).await, Code::Conflict, "cluster upgrade");
     }
 
     #[tokio::test(start_paused = true)]

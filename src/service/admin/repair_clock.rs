@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_dispatch::propose::{ARM_AHEAD_MS, Ask};
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{NEVER, ShardMetaRow, SlotsRow, TimelineRow};
@@ -21,7 +20,6 @@ use crate::auth::audit_buffer::{done_by, note};
 use crate::auth::sessions::Session;
 use crate::jobs::maintenance::set_jobs_back;
 use crate::problem::Problem;
-use crate::tasks::since;
 
 /// Clocks of one cluster may differ by less.
 const AHEAD_MS_MIN: u64 = 1_000;
@@ -46,7 +44,6 @@ pub(crate) async fn repair(
         // An earlier repair may have been cut short.
         return replan(service, group).await.map(|()| found);
     }
-    since(service, Format::PAYLOADS_APART)?;
     let before = standing(service, group)?;
     // Twice: what is paused or resumed meanwhile may be met in neither place. What comes from now on need not be named: nobody dispatches
     // what is not due by this node's clock as long as it leads.
@@ -234,8 +231,5 @@ mod tests {
         let rig = TestNode::start().await;
         check("a client", &rig.refusal(&rig.client(), ask(GROUP, true)).await, Code::Unauthorized, "administrator");
         check("no group", &rig.refusal(&rig.admin(), ask(GroupId(9), true)).await, Code::InvalidRequest, "no group 9");
-        let rig = TestNode::start_in(Format::SLOTS_MOVE).await;
-        rig.carry_ahead(HOUR_MS).await;
-        check("old", &rig.refusal(&rig.admin(), ask(GROUP, false)).await, Code::Conflict, "cluster upgrade");
     }
 }

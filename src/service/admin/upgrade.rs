@@ -38,6 +38,7 @@ async fn upgrade(service: &Service, session: &Session, request: UpgradeRequest) 
 mod tests {
     use boomerang_cluster::{GroupRow, ReplicaAt};
     use boomerang_schema::format::Format;
+    use boomerang_store::formats::Formats;
     use boomerang_task::GroupId;
 
     use super::*;
@@ -45,7 +46,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_cluster_is_upgraded_once_all_its_nodes_know_the_format() {
-        let rig = TestNode::start_in(Format::OLDEST).await;
+        let rig = TestNode::start_with_formats(Formats::new(Format::NEWEST, Format::OLDEST, None)).await;
         let written = || rig.service.store.formats().written();
         let formats = |answer: UpgradeResponse| (answer.from_format, answer.to_format);
         let request = |dry_run| UpgradeRequest { dry_run, ..Default::default() };

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_schema::codec;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::ClientRow;
 use boomerang_task::{ClientId, NamespaceId, Owner, Reach, Right};
@@ -18,7 +17,7 @@ use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::quotas::load;
 use crate::quotas::messages::Load;
-use crate::tasks::{since, whose};
+use crate::tasks::whose;
 
 const CLIENTS_MAX: usize = 1_000;
 /// All nodes look at so many in each of their shards before anybody else has a turn.
@@ -41,7 +40,6 @@ async fn usage(
     session: &Arc<Session>,
     request: UsageRequest,
 ) -> Result<UsageResponse, Problem> {
-    since(service, Format::QUOTAS)?;
     let caller = &session.caller;
     let of = match (request.client_id.as_str(), whose(service, session, &request.client_id, Right::See)?) {
         ("", _) | (_, Reach::Namespace(_)) => (caller.client.to_string(), caller.owner),
@@ -125,7 +123,5 @@ mod tests {
         check("busy", &rig.refusal(&rig.admin(), each.clone()).await, Code::Overloaded, "wait");
         drop(crowd);
         rig.ask(&rig.admin(), each).await.expect("there is room again");
-        let rig = TestNode::start_in(Format::SCHEDULES).await;
-        check("an older cluster", &rig.refusal(&rig.client(), of("")).await, Code::Conflict, "cluster upgrade");
     }
 }

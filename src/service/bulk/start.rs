@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_schema::rows::{BulkAction, BulkOrder};
 use boomerang_shard::{BULK_KEPT_MAX, BulkStep, Reply};
 use boomerang_task::{DedupHash, Reach, Right};
@@ -18,7 +17,7 @@ use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::tasks::list::check_filter;
-use crate::tasks::{since, whose};
+use crate::tasks::whose;
 
 /// Size of an encoded filter; it is written again with each page of tasks.
 const FILTER_BYTES_MAX: usize = 4_096;
@@ -31,7 +30,6 @@ impl Operation for StartBulkRequest {
 }
 
 async fn start(service: &Service, session: &Session, request: StartBulkRequest) -> Result<StartBulkResponse, Problem> {
-    since(service, Format::QUOTAS)?;
     let caller = &session.caller;
     let order = order(service, session, &request)?;
     let key = if request.dedup_key.is_empty() { random_hex(16) } else { request.dedup_key };

@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_task::{GroupId, Right};
 use boomerang_wire::convert::{failure_to, url_shown};
 use boomerang_wire::proto::{DeadLetterGroup, GroupDeadLettersRequest, GroupDeadLettersResponse};
@@ -18,7 +17,6 @@ use crate::problem::Problem;
 use crate::routing::pages;
 use crate::routing::pages::{ITEM_BYTES, InParts, page_bytes, sum_of};
 use crate::scan::{Part, Room};
-use crate::tasks::since;
 
 const SHOWN_MAX: usize = 100;
 /// Groups that a node holds while it counts.
@@ -26,10 +24,7 @@ const HELD_MAX: usize = 1_000;
 
 impl Operation for GroupDeadLettersRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        match since(service, Format::PANEL) {
-            Ok(()) => Box::pin(pages::summed(service, session, self, respond, sum)).await,
-            Err(problem) => respond(Err(problem)),
-        }
+        Box::pin(pages::summed(service, session, self, respond, sum)).await;
     }
 
     fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {

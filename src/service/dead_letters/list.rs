@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_task::{GroupId, Right};
 use boomerang_wire::proto::{DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse};
 use prost::Message;
@@ -18,10 +17,6 @@ use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
 use crate::scan::{Part, Room};
 
 impl Operation for ListDeadLettersRequest {
-    fn least_format(&self) -> Option<Format> {
-        self.filter.as_ref().is_some_and(|filter| !filter.callback.is_empty()).then_some(Format::PANEL)
-    }
-
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let service = service.clone();
         // What this connection asks for next does not wait for it.
@@ -105,7 +100,7 @@ mod tests {
     async fn of_a_client_that_has_too_many_the_oldest_go_and_the_audit_log_says_so() {
         let letters = DeadLettersKept { each: 2, ..DeadLettersKept::default() };
         let firing = DispatchSettings { letters, ..DispatchSettings::default() };
-        let mut rig = TestNode::start_with(Format::NEWEST, firing).await;
+        let mut rig = TestNode::start_with(firing).await;
         let mut buried = Vec::new();
         for _ in 0..4 {
             buried.push(rig.bury().await);
@@ -121,8 +116,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn dead_letters_that_are_nearly_too_old_are_told_of_before_they_go() {
         let letters = DeadLettersKept { age_ms: 1_000, ..DeadLettersKept::default() };
-        let mut rig =
-            TestNode::start_with(Format::NEWEST, DispatchSettings { letters, ..DispatchSettings::default() }).await;
+        let mut rig = TestNode::start_with(DispatchSettings { letters, ..DispatchSettings::default() }).await;
         rig.bury().await;
         assert_eq!(rig.removals.recv().await.unwrap().action, "dead_letters.nearly_too_old");
         let page = rig.ask(&rig.client(), ListDeadLettersRequest::default()).await.unwrap();

@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use boomerang_dispatch::propose::Ask;
 use boomerang_schema::StoreError;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{CopyState, DeadLetterRow};
@@ -34,7 +33,7 @@ use crate::problem::Problem;
 use crate::routing::leader::seek;
 use crate::routing::pages::{InParts, gather, read_all};
 use crate::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
-use crate::tasks::{since, whose};
+use crate::tasks::whose;
 
 /// Of the index of dead letters, in cursors.
 const INDEX: char = 'd';
@@ -106,10 +105,6 @@ impl<'a> Choice<'a> {
 
     /// Those that are named one by one; `None` when there is a filter instead.
     fn named(self, service: &Service) -> Result<Option<Chosen>, Problem> {
-        if self.filter.is_some_and(|filter| !filter.callback.is_empty()) {
-            // Here as well: this node may lead no shard, and read no part.
-            since(service, Format::PANEL)?;
-        }
         let count = self.ids.len();
         if count == 0 {
             return Ok(None);
@@ -286,10 +281,6 @@ impl Filter {
     ) -> Result<Self, Problem> {
         let empty = DeadLetterFilter::default();
         let message = message.unwrap_or(&empty);
-        if !message.callback.is_empty() {
-            // Older nodes would overlook it, and choose everything.
-            since(service, Format::PANEL)?;
-        }
         Ok(Self {
             reach: whose(service, session, &message.client_id, right)?,
             from_ms: message.died_after_ms,

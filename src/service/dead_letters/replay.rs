@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_dispatch::propose::Ask;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::DeadLetterRow;
@@ -23,7 +22,6 @@ use crate::routing::leader::in_the_background;
 use crate::routing::pages;
 use crate::routing::pages::InParts;
 use crate::scan::{Part, Room};
-use crate::tasks::since;
 use crate::{Service, quotas};
 
 impl Operation for ReplayDeadLettersRequest {
@@ -63,7 +61,7 @@ impl Operation for ReplayDeadLettersRequest {
         pages::encoded(service, session, self, groups)
     }
 
-    /// Only to refuse wrong options, before the request may go on to a leader of an older release.
+    /// Rejects invalid options before the request is routed or split by shard.
     fn attended(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
         match check_options(service, session, &self) {
             Ok(()) => Err(self),
@@ -77,10 +75,6 @@ impl Operation for ReplayDeadLettersRequest {
 }
 
 fn check_options(service: &Service, session: &Session, request: &ReplayDeadLettersRequest) -> Result<(), Problem> {
-    if request.dry_run || request.payload.is_some() {
-        // Older nodes would overlook both, and replay what is stored.
-        since(service, Format::PANEL)?;
-    }
     if let Some(payload) = &request.payload {
         if request.dead_letter_ids.len() != 1 {
             return Err(Problem::invalid("payload: goes with exactly one id"));

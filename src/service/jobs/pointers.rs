@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_base::blocking;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, WorkKey, WorkPrefix};
 use boomerang_schema::rows::jobs::PointerCheckRow;
@@ -16,21 +15,15 @@ use boomerang_wire::proto::partition_request::{Ask, Keys};
 use boomerang_wire::routing::BATCH_TASKS_MAX;
 use futures::StreamExt;
 
-use super::queues::{BEHIND_RETRY, Queue};
+use super::queues::Queue;
 use super::state::{behind, change, scan};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::problem::Problem;
-use crate::tasks::since;
 
 const CHECKED_AT_ONCE: usize = 512;
 /// Requests of one shard's checks that are under way. They share their places with those of clients.
 const ASKED_AT_ONCE: usize = 8;
-
-/// Whoever asks about pointers knows that the cluster has been upgraded, so this node will hear of it in a moment.
-pub(super) fn check_format(service: &Service) -> Result<(), Problem> {
-    since(service, Format::POINTERS).map_err(|behind| Problem::overloaded(behind.text, BEHIND_RETRY))
-}
 
 async fn ask(
     service: &Arc<Service>,
@@ -87,7 +80,6 @@ pub(crate) async fn answer(
     (group, here): (GroupId, u8),
     asked: Keys,
 ) -> Result<Vec<JobKey>, Problem> {
-    check_format(service)?;
     if asked.keys.len() > BATCH_TASKS_MAX {
         return Err(Problem::invalid(format!("keys: the limit is {BATCH_TASKS_MAX}")));
     }

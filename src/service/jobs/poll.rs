@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_schema::format::Format;
 use boomerang_task::locks::Mutex;
 use boomerang_task::{GroupId, Owner, Partition, QueueName, Resources, WorkerId};
 use boomerang_wire::problems::Code;
@@ -33,7 +32,6 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::problem::Problem;
 use crate::routing::Route;
-use crate::tasks::since;
 
 const SLOTS_MAX: u32 = 256;
 /// Of all queues of one poll together.
@@ -93,7 +91,6 @@ pub(crate) async fn poll(
     session: Arc<Session>,
     request: PollRequest,
 ) -> Result<PollResponse, Problem> {
-    since(&service, Format::QUEUES)?;
     if !(1..=QUEUES_MAX).contains(&request.queues.len()) {
         return Err(Problem::invalid(format!("queues: there must be 1 to {QUEUES_MAX}")));
     }

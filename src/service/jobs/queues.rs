@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::jobs::{CensusRow, QueueRow};
 use boomerang_shard::jobs::{WorkReply, WorkRequest};
@@ -22,10 +21,9 @@ use super::state::{change, from_leader, read};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::problem::Problem;
-use crate::tasks::since;
 
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(3);
-pub(super) const BEHIND_RETRY: Duration = Duration::from_millis(250);
+const BEHIND_RETRY: Duration = Duration::from_millis(250);
 
 /// A queue as this node knows it.
 #[derive(Debug, Clone)]
@@ -80,7 +78,6 @@ pub(crate) async fn caught_up(
 
 /// Asks the leader of group 0, and returns when this node knows what that leader knew afterwards.
 async fn ask_registry(service: &Arc<Service>, session: &Arc<Session>, queue: String, ask: Ask) -> Result<(), Problem> {
-    since(service, Format::QUEUES)?;
     let request = PartitionRequest { queue, ask: Some(ask), ..Default::default() };
     let answer = from_leader(service, session, GroupId::CLUSTER, request, &service.work.asked).await?;
     catch_up(service, session.caller.owner.namespace, answer.version).await

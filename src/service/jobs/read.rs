@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use boomerang_base::events::{Details, Subject, What};
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::rows::jobs::{JobRow, OutputRow, PartitionRow, RunRow, RunState, WorkRow};
@@ -23,7 +22,6 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
-use crate::tasks::since;
 
 pub(crate) fn job_id(text: &str) -> Result<TaskId, Problem> {
     text.parse().map_err(|Invalid(why)| Problem::invalid(why.replacen("task_id", "job_id", 1)))
@@ -189,7 +187,6 @@ pub async fn get(
     session: &Arc<Session>,
     mut request: GetJobRequest,
 ) -> Result<proto::Job, Problem> {
-    since(service, Format::QUEUES)?;
     let (slot, until) = (job_id(&request.job_id)?.slot(), Instant::now() + wait(request.wait_ms)?);
     let places = if request.wait_ms > 0 { &service.work.waits } else { &service.work.asked };
     loop {

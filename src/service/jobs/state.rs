@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use boomerang_dispatch::propose::{Ask, Refused};
 use boomerang_schema::codec::Stored;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
@@ -26,7 +25,6 @@ use crate::operation::Operation;
 use crate::problem::Problem;
 use crate::routing::erased::{AnyAnswer, AnyRequest, done_here, erase, typed};
 use crate::routing::leader::seek_any;
-use crate::tasks::since;
 
 const BUSY_RETRY: Duration = Duration::from_millis(250);
 const MISPLACED_RETRY: Duration = Duration::from_secs(1);
@@ -100,9 +98,6 @@ pub(crate) async fn propose(
     request: WorkRequest,
     then: impl FnOnce(Result<WorkReply, Problem>) + Send + 'static,
 ) {
-    if let Err(problem) = since(service, Format::QUEUES) {
-        return then(Err(problem));
-    }
     let answer = move |reply: Result<Reply, Refused>| {
         then(match reply {
             Ok(Reply::Work(WorkReply::Refused(refusal))) => Err(problem(refusal, group)),

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::jobs::Hash;
 use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
 use boomerang_shard::jobs::{KeyAt, NewJob, Submit, Submitted, WorkRefusal, WorkReply, WorkRequest};
@@ -28,7 +27,7 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::problem::Problem;
 use crate::quotas::Room;
-use crate::tasks::{due, since};
+use crate::tasks::due;
 
 /// One to meet a pointer, one to follow it, and one for a race with another submission.
 const ROUNDS: usize = 3;
@@ -134,12 +133,12 @@ struct Sought {
 }
 
 impl Sought {
-    fn new(at: usize, job: proto::NewJob, turn: u8, partitions: u8, has_pointers: bool) -> Self {
+    fn new(at: usize, job: proto::NewJob, turn: u8, partitions: u8) -> Self {
         let home = |key: &String| KeyKind::Dedup.of(key).map(|key| (key, home_of(key, partitions)));
         let dedup = home(&job.dedup_key);
         let belongs = home(&job.concurrency_key).or_else(|| home(&job.unique_key)).or(dedup).map_or(turn, |(_, of)| of);
         let to = KeyAt { partition: belongs, until_ms: InstantMs::MAX };
-        Self { at, job, belongs, home: dedup.filter(|_| has_pointers && partitions > 1), to }
+        Self { at, job, belongs, home: dedup.filter(|_| partitions > 1), to }
     }
 }
 
@@ -256,12 +255,11 @@ pub(crate) async fn submit(
             Queue::put(service, session, name, proto::QueueSettings::default()).await?
         }
     };
-    let (settings, has_pointers) = (queue.settings, since(service, Format::POINTERS).is_ok());
+    let settings = queue.settings;
     let turn = service.work.turn.fetch_add(1, Ordering::Relaxed) % usize::from(settings.partitions);
     let turn = u8::try_from(turn).expect("less than the partitions");
     let sought = jobs.into_iter().enumerate();
-    let mut jobs: Vec<_> =
-        sought.map(|(at, job)| Sought::new(at, job, turn, settings.partitions, has_pointers)).collect();
+    let mut jobs: Vec<_> = sought.map(|(at, job)| Sought::new(at, job, turn, settings.partitions)).collect();
     let task_id = task.map(|task| task.to_string()).unwrap_or_default();
     let mut submission = Submission { service, session, queue, task_id, answers: Vec::new(), failure: None };
     let first = jobs[0].belongs;
@@ -321,7 +319,7 @@ pub(crate) async fn store(
     let submit = Submit { owner, client, queue: queue.name, partition, length_max, jobs };
     let request = match asked.until_ms.is_empty() {
         true => WorkRequest::Submit(submit),
-        false => pointers::check_format(service).map(|()| WorkRequest::SubmitUntil(submit, asked.until_ms))?,
+        false => WorkRequest::SubmitUntil(submit, asked.until_ms),
     };
     let WorkReply::Submitted(replies) = change(service, group, request).await? else {
         unreachable!("jobs are answered one by one")

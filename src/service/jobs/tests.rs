@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_task::{GroupId, Role};
@@ -427,8 +426,4 @@ async fn wrong_jobs_are_refused_by_the_name_of_the_field() {
             "{field}: {problem:?}"
         );
     }
-    let old = TestNode::start_in(Format::QUOTAS).await;
-    let problem =
-        old.refusal(&old.client(), SubmitJobsRequest { queue: old.queue_here(), jobs: vec![named("")] }).await;
-    assert!(problem.text.contains("cluster upgrade"), "{problem:?}");
 }

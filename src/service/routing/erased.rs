@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_task::{GroupId, Right};
 use boomerang_wire::answers::Answer;
 use boomerang_wire::proto::boomerang_envelope::Payload;
@@ -30,7 +29,6 @@ pub(crate) trait AnyOperation: Send + Sync {
     fn right(&self) -> Right;
     fn effect(&self) -> Effect;
     fn target(&self, asker: &Asker<'_>) -> Target;
-    fn least_format(&self) -> Option<Format>;
     fn here(self: Box<Self>, service: &Arc<Service>, session: Arc<Session>, respond: AnyRespond) -> BoxFuture<'_, ()>;
     fn among_nodes(
         self: Box<Self>,
@@ -84,10 +82,6 @@ impl<O: Operation> AnyOperation for Erased<O> {
 
     fn target(&self, asker: &Asker<'_>) -> Target {
         self.0.target(asker)
-    }
-
-    fn least_format(&self) -> Option<Format> {
-        self.0.least_format()
     }
 
     fn here(self: Box<Self>, service: &Arc<Service>, session: Arc<Session>, respond: AnyRespond) -> BoxFuture<'_, ()> {

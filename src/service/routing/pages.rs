@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_schema::format::Format;
-use boomerang_task::{GroupId, SlotSet};
+use boomerang_task::GroupId;
 use boomerang_wire::FRAME_BYTES_MAX;
 use boomerang_wire::problems::Code;
 use boomerang_wire::routing::Access;
@@ -79,12 +78,6 @@ fn read_part<R: InParts>(
     Ok(part)
 }
 
-/// Whether nothing is missing. For a moment, some slots are nobody's.
-fn is_whole(service: &Service, slots: &SlotSet) -> bool {
-    // Nodes of older releases do not say it, and with them no slot moves.
-    slots.is_all() || service.store.formats().written() < Format::SLOTS_MOVE
-}
-
 fn not_whole() -> Problem {
     let text = "some of it is on its way from one shard to another; without it, this would not be complete";
     Problem::overloaded(text.to_owned(), MOVED_RETRY)
@@ -101,7 +94,7 @@ pub(crate) async fn read_all<R: InParts>(
         let (request, groups) = (request.clone(), service.router.owners());
         let read = move |service: &Service, session: &Session| read_part(service, session, &request, &groups);
         let part = service.read_page(session.clone(), read).await?;
-        if is_whole(service, &part.slots) {
+        if part.slots.is_all() {
             return Ok(part);
         }
         if !patience.wait_for(spreads.changed()).await {
@@ -141,7 +134,7 @@ pub(crate) async fn gather<R: InParts>(
             parts.extend(parts_of_the_rest(service, session, erase(request.clone()), answered).boxed().await?);
         }
         let part = merge(parts, request.room(service), |item| ITEM_BYTES + item.len());
-        if is_whole(service, &part.slots) {
+        if part.slots.is_all() {
             break part;
         }
         if !patience.wait_for(spreads.changed()).await {

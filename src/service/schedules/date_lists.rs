@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::calendar::{CalendarKey, CalendarPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::schedules::DatesRow;
@@ -23,7 +22,6 @@ use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_BYTES, page_bytes};
-use crate::tasks::since;
 
 /// Lists of one namespace.
 const LISTS_MAX: usize = 256;
@@ -74,7 +72,6 @@ async fn put(
     session: &Session,
     request: PutDateListRequest,
 ) -> Result<PutDateListResponse, Problem> {
-    since(service, Format::TIMETABLES)?;
     let (PutDateListRequest { name, dates, note }, namespace) = (request, session.caller.owner.namespace);
     Dates::check_name(&name)?;
     if note.len() > NOTE_BYTES_MAX {
@@ -118,7 +115,6 @@ fn list(
 }
 
 async fn delete(service: &Service, session: &Session, name: String) -> Result<DeleteDateListResponse, Problem> {
-    since(service, Format::TIMETABLES)?;
     Dates::check_name(&name)?;
     let act = Act::Calendar(CalendarAct::RemoveDates(session.caller.owner.namespace, name.clone()));
     administer(service, session, act, "dates.delete", name, "").await?;

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use boomerang_base::random;
 use boomerang_dispatch::propose::planner::{Standing, planned};
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::calendar::CalendarKey;
 use boomerang_schema::overlay::get_row;
@@ -33,8 +32,8 @@ use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
 use crate::problem::Problem;
 use crate::routing::leader::seek;
+use crate::tasks::Wanted;
 use crate::tasks::register::retry_limit_ms;
-use crate::tasks::{Wanted, since};
 
 /// Looks, and the pause between them, for a row of group 0 that its leader has and this node has not applied yet.
 const LOOKS_MAX: usize = 200;
@@ -51,7 +50,6 @@ pub(crate) async fn first_plan(
     task: &Task,
 ) -> Result<Option<(Box<Timed>, Timing, Option<u64>)>, Problem> {
     let Some(timetable) = timetable_of(task)? else { return Ok(None) };
-    since(service, Format::TIMETABLES)?;
     // A batch may hold a thousand costly ones.
     tokio::task::yield_now().await;
     let owner = session.caller.owner;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use boomerang_dispatch::DispatchSettings;
-use boomerang_schema::format::Format;
 use boomerang_shard::STAND_INS_MAX;
 use boomerang_task::timetable::{BACKFILLED, Context, Overlap, Timetable, Zone, bundled_zones, seed};
 use boomerang_wire::convert::{task_of_job, timetable_to};
@@ -78,7 +77,7 @@ async fn every_instant_is_in_the_ledger_once_across_a_pause() {
 
 #[tokio::test(start_paused = true)]
 async fn what_the_history_had_no_room_for_shows_as_a_gap() {
-    let rig = TestNode::start_with(Format::NEWEST, DispatchSettings { history_each: 4, ..Default::default() }).await;
+    let rig = TestNode::start_with(DispatchSettings { history_each: 4, ..Default::default() }).await;
     let rig = rig.with_all_shards().await;
     rig.ask(&rig.client(), schedule(&each_second())).await.unwrap();
     reached(&rig, 5).await;
@@ -88,7 +87,7 @@ async fn what_the_history_had_no_room_for_shows_as_a_gap() {
 #[tokio::test(start_paused = true)]
 async fn a_history_that_fills_up_is_told_of_before_anything_is_left_out() {
     // It is looked at once a minute.
-    let rig = TestNode::start_with(Format::NEWEST, DispatchSettings { history_each: 10, ..Default::default() }).await;
+    let rig = TestNode::start_with(DispatchSettings { history_each: 10, ..Default::default() }).await;
     let mut rig = rig.with_all_shards().await;
     rig.ask(&rig.client(), schedule(&Timetable::cron("30 * * * * *"))).await.unwrap();
     assert_eq!(rig.removals.recv().await.unwrap().action, "history.nearly_full");
@@ -173,12 +172,6 @@ async fn occurrences_that_may_overlap_are_skipped_beyond_the_cap() {
     let told: Vec<_> = all.iter().map(|one| (one.occurrence, one.due_ms, one.outcome(), one.reason())).collect();
     let skipped = |number: u64| (number, first_ms + 1_000 * number, Outcome::Skipped, Reason::OverCap);
     assert_eq!(told, [skipped(cap), skipped(cap + 1)], "the first {cap} are under way, and no gap");
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_older_format_takes_no_timetable() {
-    let rig = TestNode::start_in(Format::QUEUES).await;
-    check("format 15", &rig.refusal(&rig.client(), schedule(&each_second())).await, Code::Conflict, "upgrade");
 }
 
 #[tokio::test(start_paused = true)]

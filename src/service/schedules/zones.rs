@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_base::blocking;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::calendar::{CalendarKey, CalendarPrefix};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::rows::schedules::ZoneRow;
@@ -21,7 +20,6 @@ use crate::admin::{administer, page};
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-use crate::tasks::since;
 
 /// About twice as many as there are.
 const ZONES_MAX: usize = 1_200;
@@ -116,7 +114,6 @@ async fn update(
     session: &Session,
     request: UpdateZonesRequest,
 ) -> Result<UpdateZonesResponse, Problem> {
-    since(service, Format::TIMETABLES)?;
     let UpdateZonesRequest { zones, version, dry_run } = request;
     // A node that needs zones for a registration. It may be behind, and must not undo an administrator's update.
     if session.caller.owner == Owner::default() {

@@ -4,11 +4,9 @@ use std::sync::Arc;
 
 use boomerang_base::events::What;
 use boomerang_base::events::activity::SECONDS;
-use boomerang_schema::format::Format;
 use boomerang_task::{GroupId, Right};
 use boomerang_wire::proto::{ActivityRequest, ActivityResponse, ActivitySecond};
 
-use super::since;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, PartRead, Respond};
@@ -19,10 +17,7 @@ use crate::scan::{Part, Room};
 
 impl Operation for ActivityRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        match since(service, Format::PANEL) {
-            Ok(()) => Box::pin(pages::summed(service, session, self, respond, sum)).await,
-            Err(problem) => respond(Err(problem)),
-        }
+        Box::pin(pages::summed(service, session, self, respond, sum)).await;
     }
 
     fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {

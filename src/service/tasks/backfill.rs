@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_dispatch::propose::{Ask, Refused};
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{CursorRow, TaskRow};
@@ -12,7 +11,7 @@ use boomerang_shard::{Reply, Rider, STAND_INS_MAX, first_cursor, past_occurrence
 use boomerang_task::Invalid;
 use boomerang_wire::proto::{BackfillTaskRequest, BackfillTaskResponse};
 
-use super::{Wanted, not_found, room_for, since};
+use super::{Wanted, not_found, room_for};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
@@ -56,7 +55,6 @@ async fn wanted(
     session: &Session,
     request: &BackfillTaskRequest,
 ) -> Result<(Wanted, Option<Room>, Option<(Rider, u32)>), Problem> {
-    since(service, Format::SCHEDULES)?;
     if request.until_ms < request.from_ms {
         return Err(Invalid::new("until_ms: is before from_ms").into());
     }

@@ -7,7 +7,6 @@ use std::cmp::Reverse;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{NEVER, ShardMetaRow};
@@ -16,7 +15,6 @@ use boomerang_wire::proto::count_tasks_response::Accuracy;
 use boomerang_wire::proto::{CountTasksRequest, CountTasksResponse};
 
 use super::list::Filter;
-use super::since;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, PartRead, Respond};
@@ -43,10 +41,7 @@ struct Budget {
 
 impl Operation for CountTasksRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        match since(service, Format::PANEL) {
-            Ok(()) => Box::pin(pages::summed(service, session, self, respond, sum)).await,
-            Err(problem) => respond(Err(problem)),
-        }
+        Box::pin(pages::summed(service, session, self, respond, sum)).await;
     }
 
     fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {

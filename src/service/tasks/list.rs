@@ -8,19 +8,14 @@
 //!
 //! A cursor is a gap between two places. With a small letter for its index it asks for the page behind the gap, with a capital one for
 //! the page before it.
-//!
-//! Tasks with a label from before [`Format::QUOTAS`] are not in that order, and come behind the others.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::{Index, Key, TagKind};
 use boomerang_schema::overlay::{Rows, get_row};
-use boomerang_schema::rows::{
-    CursorRow, LabelUseRow, NEVER, PolicyRow, ScheduleRow, ShardMetaRow, TaskRow, TimelineRow,
-};
+use boomerang_schema::rows::{CursorRow, LabelUseRow, NEVER, PolicyRow, ShardMetaRow, TaskRow, TimelineRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Store;
 use boomerang_task::{GroupId, InstantMs, Invalid, Owner, PolicyId, Reach, Right, Tags, TaskId};
@@ -29,7 +24,7 @@ use boomerang_wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, Ta
 use prost::Message;
 
 use super::labels::Label;
-use super::{details, since, state, whose};
+use super::{details, state, whose};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, PartRead, Respond};
@@ -49,15 +44,8 @@ const LOOKED_AT_MIN: usize = 1_000;
 const CLIENTS_MAX: usize = 1_000;
 /// Policies of a shard that are looked through for a destination, before its tasks are.
 const POLICIES_MAX: usize = 64;
-/// Schedules that are read for every page, of a shard that has some from before their index. With more, they are looked for among the
-/// names of all its tasks.
-const SCHEDULES_MAX: usize = 256;
 
 impl Operation for ListTasksRequest {
-    fn least_format(&self) -> Option<Format> {
-        self.next_token.starts_with(|first: char| first == '@' || first.is_ascii_uppercase()).then_some(Format::PANEL)
-    }
-
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let service = service.clone();
         // What this connection asks for next does not wait for it.
@@ -170,7 +158,7 @@ fn answer(
         (gap, part.more_behind.map_or_else(String::new, |place| token(order.index(), &place)))
     };
     match previous_token.get_mut(..1) {
-        Some(index) if session.extended && since(service, Format::PANEL).is_ok() => index.make_ascii_uppercase(),
+        Some(index) if session.extended => index.make_ascii_uppercase(),
         _ => previous_token.clear(),
     }
     Ok(ListTasksResponse { tasks, next_token, previous_token, ..Default::default() })
@@ -184,8 +172,10 @@ enum Order {
     OfClient(Owner),
     /// Those that have all of these labels, by due instant.
     Labels(Reach, Vec<String>),
-    /// By name or label, from this text on and as long as it begins so.
-    Text(Reach, TagKind, String),
+    /// By label, those with this prefix.
+    LabelPrefix(Reach, String),
+    /// By name, those with this prefix.
+    Name(Reach, String),
 }
 
 impl Order {
@@ -194,7 +184,7 @@ impl Order {
         let Some(due_ms) = cursor.strip_prefix('@').and_then(|due| due.parse::<InstantMs>().ok()) else {
             return Ok((cursor.to_ascii_lowercase(), cursor.starts_with(self.index().to_ascii_uppercase())));
         };
-        if matches!(self, Order::Text(..)) {
+        if matches!(self, Order::Name(..) | Order::LabelPrefix(..)) {
             return Err(Invalid::new("next_token: a list in the order of names or labels cannot begin at an instant"));
         }
         let first = [&due_ms.to_be_bytes()[..], &[0; TaskId::LEN]].concat();
@@ -206,8 +196,8 @@ impl Order {
             Order::Timeline => 't',
             Order::OfClient(_) => 'c',
             Order::Labels(..) => 'd',
-            Order::Text(_, TagKind::Name | TagKind::Schedule, _) => 'n',
-            Order::Text(_, TagKind::Label, _) => 'l',
+            Order::Name(..) => 'n',
+            Order::LabelPrefix(..) => 'l',
         }
     }
 }
@@ -261,30 +251,20 @@ impl Filter {
         let state = TaskState::try_from(request.state)
             .map_err(|_| Invalid::new(format!("state: {} is unknown", request.state)))?;
         let mut labels = Label::parse_all(&request.labels)?;
-        if !labels.is_empty() || !request.name_part.is_empty() || request.is_schedule.is_some() {
-            // Others would overlook it, and list everything.
-            since(service, Format::SCHEDULES)?;
-        }
         if !request.label_prefix.is_empty() {
             if !request.label_prefix.contains('=') {
                 return Err(Invalid::new("label_prefix: is not key=beginning of the value").into());
             }
             labels.push(Label::beginning(&request.label_prefix));
         }
-        if !request.callback_prefix.is_empty() {
-            since(service, Format::QUOTAS)?;
-        }
         let (name_prefix, name_part) = (request.name_prefix.clone(), request.name_part.clone());
         let exact: Vec<String> = labels.iter().filter_map(Label::exact).map(str::to_owned).collect();
         let order = match (labels.first(), reach) {
-            // Nodes of an older release know no other places than those of texts.
-            _ if !exact.is_empty() && service.store.formats().written() >= Format::QUOTAS => {
-                Order::Labels(reach, exact)
-            }
-            (Some(label), _) => Order::Text(reach, TagKind::Label, label.place()),
+            _ if !exact.is_empty() => Order::Labels(reach, exact),
+            (Some(label), _) => Order::LabelPrefix(reach, label.place()),
             // Whatever has a name.
             (None, _) if !name_prefix.is_empty() || !name_part.is_empty() || request.is_schedule == Some(true) => {
-                Order::Text(reach, TagKind::Name, name_prefix.clone())
+                Order::Name(reach, name_prefix.clone())
             }
             (None, Reach::Own(owner)) => Order::OfClient(owner),
             (None, Reach::Namespace(_)) => Order::Timeline,
@@ -338,19 +318,13 @@ impl Filter {
         if !self.may_go_there(store, group)? {
             return Ok(Vec::new());
         }
-        let of_schedules = self.is_schedule == Some(true) && matches!(self.order, Order::Text(_, TagKind::Name, _));
-        let are_indexed = of_schedules && !store.has_old_schedules(group)?;
-        if of_schedules
-            && !are_indexed
-            && let Some(lanes) = self.schedule_lanes(store, group)?
-        {
-            return Ok(lanes);
-        }
         // What was removed at the beginning of a timeline is not looked at.
         let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(group))?;
         let begins = meta.unwrap_or_default().begins.due_ms.to_be_bytes().to_vec();
         let (first, until) = self.due();
         let by_due = |prefix: Key| Lane { group, prefix, from: (&first).max(&begins).clone(), until: until.clone() };
+        let by_text =
+            |prefix: Key, text: &str| Lane { group, prefix, from: text.into(), until: after(text.as_bytes()) };
         let mut lanes = Vec::new();
         match &self.order {
             Order::Timeline => lanes.push(by_due(Key::timeline_prefix(group))),
@@ -362,47 +336,20 @@ impl Filter {
                         lanes.push(by_due(Key::by_label_prefix(group, owner).join(&end(label))));
                     }
                 }
-                for owner in owners(store, group, Index::Tags(TagKind::Label), *reach)? {
-                    let prefix = Key::by_tag_prefix(group, owner, TagKind::Label).join(&end(&labels[0]));
-                    lanes.push(Lane { group, prefix, from: Place::new(), until: None });
+            }
+            Order::LabelPrefix(reach, text) => {
+                for owner in owners(store, group, Index::LabelUses, *reach)? {
+                    lanes.push(by_text(Key::by_label_prefix(group, owner), text));
                 }
             }
-            Order::Text(reach, kind, text) => {
-                // A schedule has the same place in both indexes, so shards need not agree on one.
-                let kind = if are_indexed { TagKind::Schedule } else { *kind };
-                let (first, until) = (text.as_bytes(), after(text.as_bytes()));
-                let by_text = |prefix: Key| Lane { group, prefix, from: first.to_vec(), until: until.clone() };
+            Order::Name(reach, text) => {
+                let kind = if self.is_schedule == Some(true) { TagKind::Schedule } else { TagKind::Name };
                 for owner in owners(store, group, Index::Tags(kind), *reach)? {
-                    lanes.push(by_text(Key::by_tag_prefix(group, owner, kind)));
-                }
-                if kind == TagKind::Label {
-                    let owners = owners(store, group, Index::LabelUses, *reach)?.into_iter();
-                    lanes.extend(owners.map(|owner| by_text(Key::by_label_prefix(group, owner))));
+                    lanes.push(by_text(Key::by_tag_prefix(group, owner, kind), text));
                 }
             }
         }
         Ok(lanes)
-    }
-
-    /// For a list of schedules, a lane of one row for each, so that a few are found at once among a million other names.
-    fn schedule_lanes(&self, store: &Store, group: GroupId) -> Result<Option<Vec<Lane>>, StoreError> {
-        let (from, until) = Key::schedule_range(group);
-        let rows = store.scan_state(&from, &until, SCHEDULES_MAX + 1)?;
-        if rows.len() > SCHEDULES_MAX {
-            return Ok(None);
-        }
-        let mut lanes = Vec::new();
-        for (_, row) in &rows {
-            let ScheduleRow(id) = codec::decode::<ScheduleRow>(row)?;
-            let found = boomerang_shard::read_task(store, group, id)?;
-            let Some((task, _)) = found.filter(|(task, at)| self.takes(task, at)) else { continue };
-            let name = task.tags.as_ref().and_then(Tags::name).unwrap_or_default();
-            let prefix = Key::by_tag_prefix(group, task.owner, TagKind::Name);
-            let key = Key::by_tag(group, task.owner, TagKind::Name, name, id);
-            let from = key.as_ref()[prefix.as_ref().len()..].to_vec();
-            lanes.push(Lane { group, prefix, until: after(&from), from });
-        }
-        Ok(Some(lanes))
     }
 
     /// The places to look at where they begin with the due instant: from the first and before the second.
@@ -421,7 +368,7 @@ impl Filter {
     /// False if the row of the index is enough to leave the task out. Does not read from the store.
     pub fn may_take(&self, place: &[u8], row: &[u8]) -> Result<bool, StoreError> {
         // The name is in the place, so most are passed over without reading the task.
-        if matches!(self.order, Order::Text(_, TagKind::Name, _))
+        if matches!(self.order, Order::Name(..))
             && !String::from_utf8_lossy(&place[..place.len().saturating_sub(TaskId::LEN)]).contains(&self.name_part)
         {
             return Ok(false);
@@ -561,20 +508,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_page_of_schedules_is_full_behind_many_other_names() {
-        for (format, schedules) in [(Format::QUEUES, 5), (Format::PANEL, 3 * SCHEDULES_MAX)] {
-            let rig = TestNode::start_in(format).await.with_all_shards().await;
-            let others = (0..LOOKED_AT_MIN).map(|n| Task { name: format!("a{n}"), ..in_an_hour() });
-            let hourly = Task { schedule: true, repeat_interval_ms: 3_600_000, ..Task::default() };
-            let schedules = (0..schedules).map(|n| Task { name: format!("s{n:03}"), ..hourly.clone() });
-            let client = rig.client();
-            for tasks in others.chain(schedules).collect::<Vec<_>>().chunks(100) {
-                futures::future::try_join_all(tasks.iter().map(|task| rig.ask(&client, task.clone()))).await.unwrap();
-            }
-            let request = ListTasksRequest { is_schedule: Some(true), limit: 3, ..Default::default() };
-            let found = rig.ask(&rig.admin(), request).await.unwrap().tasks;
-            let names: Vec<_> = found.into_iter().map(|task| task.name).collect();
-            assert_eq!(names, ["s000", "s001", "s002"], "{format:?}");
+        let rig = TestNode::start().await.with_all_shards().await;
+        let others = (0..LOOKED_AT_MIN).map(|n| Task { name: format!("a{n}"), ..in_an_hour() });
+        let hourly = Task { schedule: true, repeat_interval_ms: 3_600_000, ..Task::default() };
+        let schedules = (0..768).map(|n| Task { name: format!("s{n:03}"), ..hourly.clone() });
+        let client = rig.client();
+        for tasks in others.chain(schedules).collect::<Vec<_>>().chunks(100) {
+            futures::future::try_join_all(tasks.iter().map(|task| rig.ask(&client, task.clone()))).await.unwrap();
         }
+        let request = ListTasksRequest { is_schedule: Some(true), limit: 3, ..Default::default() };
+        let found = rig.ask(&rig.admin(), request).await.unwrap().tasks;
+        let names: Vec<_> = found.into_iter().map(|task| task.name).collect();
+        assert_eq!(names, ["s000", "s001", "s002"]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,14 +6,13 @@
 use std::sync::Arc;
 
 use boomerang_schema::codec;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::{Index, Key};
 use boomerang_schema::rows::LabelUseRow;
 use boomerang_task::{GroupId, Invalid, Right};
 use boomerang_wire::proto::{LabelCount, ListLabelsRequest, ListLabelsResponse};
 
 use super::list::owners;
-use super::{since, whose};
+use super::whose;
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, PartRead, Respond};
@@ -59,7 +58,6 @@ impl InParts for ListLabelsRequest {
     type Item = LabelCount;
 
     fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<LabelCount>, Problem> {
-        since(service, Format::QUOTAS)?;
         let reach = whose(service, session, &self.client_id, Right::See)?;
         let from = match self.next_token.as_str() {
             "" => Place::new(),

@@ -23,7 +23,6 @@ mod update;
 use boomerang_base::blocking;
 use boomerang_base::events::{Details, Subject, What};
 use boomerang_base::metrics::Metrics;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{CursorRow, NEVER, PolicyRow, ScheduleRow, TaskRow};
@@ -82,15 +81,6 @@ pub(crate) async fn named(service: &Service, session: &Session, task: &str) -> R
         Problem::new(Code::NotFound, text)
     })?;
     Ok((id, group))
-}
-
-/// Refuses what the cluster does not write yet, because some nodes may be of an older release.
-pub fn since(service: &Service, format: Format) -> Result<(), Problem> {
-    if service.store.formats().written() < format {
-        let text = "this takes a cluster that has left the older release behind: boomtool cluster upgrade";
-        return Err(Problem::new(Code::Conflict, text));
-    }
-    Ok(())
 }
 
 pub(crate) fn not_found(id: TaskId) -> Problem {

@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use boomerang_base::events::What;
 use boomerang_dispatch::propose::{Ask, Refused};
-use boomerang_schema::format::Format;
 use boomerang_shard::{Reply, Rider};
 use boomerang_wire::proto::{Detail, PauseTaskRequest, PauseTaskResponse};
 
-use super::{ChangeEvent, Wanted, not_found, since};
+use super::{ChangeEvent, Wanted, not_found};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
@@ -18,10 +17,6 @@ use crate::schedules::resume_plan;
 const NOTE_BYTES_MAX: usize = 1_024;
 
 impl Operation for PauseTaskRequest {
-    fn least_format(&self) -> Option<Format> {
-        (!self.note.is_empty()).then_some(Format::TIMETABLES)
-    }
-
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let (Wanted { id, group, reach }, rider) = match wanted(service, &session, &self).await {
             Ok(wanted) => wanted,
@@ -62,10 +57,7 @@ async fn wanted(
     let rider = match request.note.len() {
         _ if !request.paused => Box::pin(resume_plan(service, &wanted)).await?,
         0 => None,
-        1..=NOTE_BYTES_MAX => {
-            since(service, Format::TIMETABLES)?;
-            Some(Rider::Note(request.note.clone()))
-        }
+        1..=NOTE_BYTES_MAX => Some(Rider::Note(request.note.clone())),
         _ => return Err(Problem::invalid(format!("note: more than {NOTE_BYTES_MAX} bytes"))),
     };
     Ok((wanted, rider))

@@ -6,7 +6,6 @@ use std::time::Duration;
 use boomerang_base::events::{Details, Events, Subject, What};
 use boomerang_dispatch::propose::{Admission, Ask, Refused};
 use boomerang_schema::codec::write_fields;
-use boomerang_schema::format::Format;
 use boomerang_schema::rows::Schedule;
 use boomerang_schema::rows::schedules::{Timed, Timing};
 use boomerang_shard::{NewSchedule, Numbered, Reply, Rider, STAND_INS_MAX};
@@ -19,7 +18,7 @@ use futures::FutureExt;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::{due, due_or_zero, since};
+use super::{due, due_or_zero};
 use crate::auth::authenticator::random_hex;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond, answered};
@@ -40,10 +39,6 @@ const OWN_KEY_TTL_MS: u64 = 10 * 60_000;
 const OWN_KEY_BYTES: usize = 16;
 
 impl Operation for Task {
-    fn least_format(&self) -> Option<Format> {
-        self.timetable.is_some().then_some(Format::TIMETABLES)
-    }
-
     async fn here(mut self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         if !service.quotas.limits(session.caller.owner) {
             return register_one(service, &session, &mut self, Room::unlimited(), respond).await;
@@ -298,7 +293,6 @@ fn registration(
     let Place { mut group, mut numbered } = place;
     let mut schedule = None;
     if task.schedule {
-        since(service, Format::SCHEDULES)?;
         if task.name.is_empty() {
             return Err(Invalid::new("name: a schedule is known by its name").into());
         }

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_task::{GroupId, Invalid};
 use boomerang_wire::answers::Answer;
 use boomerang_wire::operations::Request;
@@ -25,10 +24,6 @@ use crate::{Service, operation};
 const ANSWER_BYTES: usize = 160;
 
 impl Operation for RegistrationBatch {
-    fn least_format(&self) -> Option<Format> {
-        self.tasks.iter().find_map(Task::least_format)
-    }
-
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let count = self.tasks.len();
         if count == 0 {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_dispatch::propose::{Ask, Refused};
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{DedupRow, TaskRow};
@@ -12,7 +11,7 @@ use boomerang_shard::Reply;
 use boomerang_task::{DedupHash, GroupId, TaskId};
 use boomerang_wire::proto::{TriggerTaskRequest, TriggerTaskResponse};
 
-use super::{Wanted, not_found, room_for, since};
+use super::{Wanted, not_found, room_for};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
@@ -36,7 +35,6 @@ impl Operation for TriggerTaskRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let found = async {
             let has_key = !self.dedup_key.is_empty();
-            since(service, if has_key { Format::QUOTAS } else { Format::SCHEDULES })?;
             let wanted = Wanted::of(service, &session, &self.task_id).await?;
             let key =
                 has_key.then(|| DedupHash::of_trigger(session.caller.owner, &self.dedup_key, wanted.id)).transpose()?;

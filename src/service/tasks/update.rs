@@ -57,7 +57,6 @@ async fn edit(
     if let Some(payload) = &request.payload {
         service.limits.with(session.limits).check_payload(payload.len())?;
     }
-    service.check_targets(request.callback.as_ref(), request.dlq.as_ref())?;
     let change = Change {
         due_ms: None,
         payload: request.payload,

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::workflows::RunPrefix;
 use boomerang_schema::keys::{Key, workflows};
 use boomerang_schema::overlay::get_row;
@@ -21,7 +20,6 @@ use crate::routing::leader::in_the_background;
 use crate::routing::pages;
 use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
 use crate::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
-use crate::tasks::since;
 use crate::workflows::read::shown;
 
 /// Of the cursors.
@@ -38,10 +36,7 @@ impl Operation for ListWorkflowRunsRequest {
 
     async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let other = service.clone();
-        let work = async move {
-            since(&other, Format::WORKFLOWS)?;
-            gather(&other, &session, &self).await.map(answer)
-        };
+        let work = async move { gather(&other, &session, &self).await.map(answer) };
         in_the_background(service, respond, work).await;
     }
 

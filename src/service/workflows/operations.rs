@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_wire::proto;
 use futures::FutureExt;
 
@@ -20,9 +19,6 @@ macro_rules! in_turn {
                 respond($answer(service, &session, self).boxed().await);
             }
 
-            fn least_format(&self) -> Option<Format> {
-                Some(Format::WORKFLOWS)
-            }
 
             fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
                 frame_bytes_max
@@ -53,9 +49,6 @@ macro_rules! by_readers {
                 tokio::spawn(async move { respond(service.read_page(session, read).await) }.boxed());
             }
 
-            fn least_format(&self) -> Option<Format> {
-                Some(Format::WORKFLOWS)
-            }
 
             fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
                 frame_bytes_max
@@ -99,10 +92,6 @@ impl Operation for proto::GetWorkflowRunRequest {
         }
         let (service, session) = (service.clone(), session.clone());
         Ok(Box::pin(async move { read::get(&service, &session, self).await }))
-    }
-
-    fn least_format(&self) -> Option<Format> {
-        Some(Format::WORKFLOWS)
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {

@@ -3,7 +3,6 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::workflows::{At, Part};
 use boomerang_schema::rows::workflows::{Phase, PlanRow, RunHistoryRow, RunRow, StepRow};
 use boomerang_task::workflow::{StepNumber, StepState};
@@ -22,7 +21,6 @@ use crate::jobs::state::from_leader;
 use crate::jobs::{WAIT_SLICE, millis, page_limit, wait};
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_BYTES, page_bytes};
-use crate::tasks::since;
 
 /// Steps that are looked at for one page.
 const LOOKED_AT_MAX: usize = 25_000;
@@ -92,7 +90,6 @@ pub(crate) async fn get(
     session: &Arc<Session>,
     mut request: GetWorkflowRunRequest,
 ) -> Result<GetWorkflowRunResponse, Problem> {
-    since(service, Format::WORKFLOWS)?;
     let (slot, until) = (run_id(&request.run_id)?.slot(), Instant::now() + wait(request.wait_ms)?);
     let places = if request.wait_ms > 0 { &service.work.waits } else { &service.work.asked };
     loop {

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use boomerang_base::{blocking, random};
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::workflows::hash_of;
 use boomerang_schema::rows::workflows::{Gate, KeptVersion, RunSpec};
 use boomerang_shard::workflows::{Blueprint, NewRun, RunRefusal, RunReply, RunRequest};
@@ -28,7 +27,6 @@ use crate::jobs::at_most;
 use crate::jobs::queues::caught_up;
 use crate::jobs::state::from_leader;
 use crate::problem::Problem;
-use crate::tasks::since;
 
 const KEY_BYTES_MAX: usize = 256;
 /// The beginning of `started_by` for a run that an event starts. Clients cannot choose that field.
@@ -90,7 +88,6 @@ fn any_slot(service: &Service) -> Slot {
 
 /// Returns when this node knows every definition that was acknowledged before.
 async fn refresh(service: &Arc<Service>, session: &Arc<Session>) -> Result<(), Problem> {
-    since(service, Format::WORKFLOWS)?;
     if service.router.is_alone() {
         return Ok(());
     }

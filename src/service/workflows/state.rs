@@ -5,7 +5,6 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_dispatch::propose::Ask;
 use boomerang_schema::codec::Stored;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::{At, Part};
 use boomerang_schema::overlay::get_row;
@@ -20,7 +19,6 @@ use tokio::time::{Instant, timeout_at};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::problem::Problem;
-use crate::tasks::since;
 
 const BUSY_RETRY: Duration = Duration::from_millis(100);
 
@@ -44,7 +42,6 @@ impl From<RunRefusal> for Problem {
 
 /// Proposes a request to a group that this node leads.
 pub(super) async fn propose(service: &Service, group: GroupId, request: RunRequest) -> Result<RunReply, Problem> {
-    since(service, Format::WORKFLOWS)?;
     match service.proposer.ask(group, Ask::Plain(Request::Run(Box::new(request)))).await? {
         Reply::Run(reply) => Ok(reply),
         other => unreachable!("a request about workflows is never answered with {other:?}"),

@@ -1,6 +1,5 @@
 //! The operations of workflows on a node without sockets.
 
-use boomerang_schema::format::Format;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::workflow_run::State;
@@ -210,14 +209,6 @@ async fn tasks_and_events_start_runs_and_nesting_has_an_end() {
     assert_eq!((started.len(), ended(&rig, &started[0].run_id).await.state()), (1, State::Failed));
     let failed = proto::ListWorkflowRunsRequest { state: State::Failed.into(), ..Default::default() };
     assert_eq!(rig.ask(&rig.client(), failed).await.unwrap().runs.len(), 9);
-}
-
-#[tokio::test(start_paused = true)]
-async fn there_are_no_workflows_before_the_upgrade() {
-    let rig = TestNode::start_in(Format::QUEUES).await;
-    check("put", &rig.refusal(&rig.client(), putting("w", &one_call())).await, Code::Conflict, "upgrade");
-    check("start", &rig.refusal(&rig.client(), starting("w")).await, Code::Conflict, "upgrade");
-    check("a task", &rig.refusal(&rig.client(), task_for("w")).await, Code::Conflict, "upgrade");
 }
 
 #[tokio::test(start_paused = true)]

@@ -82,7 +82,7 @@ pub(super) async fn create(
         }),
         ..Default::default()
     };
-    for draw in 1..=DRAWS_MAX {
+    for _ in 0..DRAWS_MAX {
         job.dedup_key = draw_id(rest.service.clock.now_ms()).to_string();
         let line = job.labels.get(SCHEDULE);
         let submitted = match line {
@@ -90,8 +90,7 @@ pub(super) async fn create(
             None => submit_one(&caller.0, QUEUE, job.clone()).await.map(|submitted| submitted.job_id),
         };
         let stored_id = match submitted {
-            // A cluster that writes an older format refuses a timetable with a conflict too.
-            Err(failure) if failure.code() == Code::Conflict && (line.is_none() || draw < DRAWS_MAX) => continue,
+            Err(failure) if failure.code() == Code::Conflict => continue,
             submitted => submitted?,
         };
         let stored = match line {

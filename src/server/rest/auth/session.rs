@@ -4,12 +4,10 @@ use axum::extract::{Extension, FromRequest, Request, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
-use boomerang_schema::format::Format;
 use boomerang_service::auth::logins::{Login, Signed};
 use boomerang_service::auth::oidc::{Flow, Provider};
 use boomerang_service::auth::sessions;
 use boomerang_service::problem::Problem;
-use boomerang_service::tasks::since;
 use boomerang_task::Right;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{AuthHandshake, LogOutRequest};
@@ -125,7 +123,7 @@ fn check_takes_logins(rest: &Rest) -> Result<(), Problem> {
     if rest.panel.is_off || rest.service.auth.is_open() {
         return Err(Problem::new(Code::NotFound, "this node takes no logins: it is open to all, or has --panel off"));
     }
-    since(&rest.service, Format::PANEL)
+    Ok(())
 }
 
 /// Log a browser in

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use axum::routing::{get, post};
 use boomerang_dispatch::propose::Ask;
-use boomerang_schema::format::Format;
 use boomerang_service::auth::audit_buffer::done_by_node;
 use boomerang_service::auth::flags::TokenFlags;
 use boomerang_service::auth::jwt::Tokens;
@@ -24,7 +23,7 @@ impl World {
     /// For tests in real time, which a provider's socket needs. Only the start, which waits for long, is in paused time.
     async fn trusting(tokens: Tokens, panel: PanelSettings) -> Self {
         tokio::time::pause();
-        let rig = TestNode::start_with_tokens(Format::NEWEST, Default::default(), Some(tokens)).await;
+        let rig = TestNode::start_with_tokens(tokens).await;
         let world = Self::on(rig, panel).await.founded().await;
         tokio::time::resume();
         world

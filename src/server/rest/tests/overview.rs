@@ -3,10 +3,7 @@
 use std::io::Read;
 use std::time::Duration;
 
-use boomerang_schema::format::Format;
-use boomerang_service::operation::Operation;
 use boomerang_service::test_util::Receivers;
-use boomerang_wire::proto::{DeadLetterFilter, ListDeadLettersRequest, ListTasksRequest, LogOutRequest};
 
 use super::*;
 
@@ -168,18 +165,6 @@ async fn a_queue_shows_its_oldest_waiting_job() {
         tokio::time::advance(Duration::from_millis(5)).await;
     }
     assert!(oldest[0].is_string() && oldest[0] == oldest[1], "{oldest:?}");
-}
-
-#[test]
-fn what_older_nodes_do_not_know_is_not_sent_to_them() {
-    let tasks = |cursor: &str| ListTasksRequest { next_token: cursor.into(), ..Default::default() }.least_format();
-    let letters = |callback: &str| {
-        let filter = Some(DeadLetterFilter { callback: callback.into(), ..Default::default() });
-        ListDeadLettersRequest { filter, ..Default::default() }.least_format()
-    };
-    let new = [tasks("@1"), tasks("T00"), letters("http://a"), LogOutRequest::default().least_format()];
-    assert_eq!(new, [Some(Format::PANEL); 4]);
-    assert_eq!([tasks(""), tasks("t00"), letters("")], [None; 3]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_task::{Fence, Role, Roles};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{AppendLogRequest, AppendLogResponse, GetJobRequest, LogChunk, run};
@@ -15,7 +14,6 @@ use crate::jobs::read;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::leader::spawn_holding;
-use crate::tasks::since;
 
 /// Memory of an append under way, besides its chunks.
 const REQUEST_BYTES: usize = 16 * 1024;
@@ -40,7 +38,6 @@ async fn append(
     session: Arc<Session>,
     request: AppendLogRequest,
 ) -> Result<AppendLogResponse, Problem> {
-    since(&service, Format::QUEUES)?;
     let AppendLogRequest { job_id, token, offset, chunks } = request;
     let (id, token) = (read::job_id(&job_id)?, token.parse::<Fence>()?.to_string());
     let stale = || Problem::stale_lease("the token is not that of a lease that this client has on the job");

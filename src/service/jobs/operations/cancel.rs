@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_shard::jobs::WorkRequest;
 use boomerang_task::Right;
 use boomerang_wire::problems::Code;
@@ -13,13 +12,9 @@ use crate::auth::sessions::Session;
 use crate::jobs::read::{change_job, job_id, shown_state};
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-use crate::tasks::since;
 
 impl Operation for CancelJobRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        if let Err(problem) = since(service, Format::QUEUES) {
-            return respond(Err(problem));
-        }
         let request = job_id(&self.job_id).map(|id| WorkRequest::Cancel(id, session.caller.reach(Right::Change)));
         // The only state that a cancel conflicts with is an end that has come first.
         let too_late = |problem: Problem| {

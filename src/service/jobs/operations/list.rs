@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix, inverted};
 use boomerang_schema::rows::jobs::{HolderRow, JobRow, KeyKind, PartitionRow};
@@ -22,7 +21,7 @@ use crate::routing::leader::in_the_background;
 use crate::routing::pages;
 use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
 use crate::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
-use crate::tasks::{since, whose};
+use crate::tasks::whose;
 
 /// Of the cursors.
 const INDEX: char = 'j';
@@ -40,10 +39,7 @@ impl Operation for ListJobsRequest {
 
     async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         let other = service.clone();
-        let work = async move {
-            since(&other, Format::QUEUES)?;
-            gather(&other, &session, &self).await.map(answer)
-        };
+        let work = async move { gather(&other, &session, &self).await.map(answer) };
         in_the_background(service, respond, work).await;
     }
 

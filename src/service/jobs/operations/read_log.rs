@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_schema::format::Format;
 use boomerang_wire::proto::{GetJobRequest, Job, LogChunk, ReadLogRequest, ReadLogResponse, run};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -15,7 +14,6 @@ use crate::jobs::read;
 use crate::operation::{Attended, Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
-use crate::tasks::since;
 
 /// How late a reader that waits learns that a run has begun or ended. New bytes wake it at once.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -41,7 +39,6 @@ async fn read(
     session: Arc<Session>,
     mut request: ReadLogRequest,
 ) -> Result<ReadLogResponse, Problem> {
-    since(&service, Format::QUEUES)?;
     crate::jobs::wait(request.wait_ms)?;
     // Any node answers this, so nobody is redirected to the leader of the job.
     let session = Arc::new(Session::of_node(session.caller.clone(), None, session.limits));
