@@ -57,7 +57,7 @@ fix: setup ## Apply clippy's suggestions and format the code
 	cargo clippy --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
 
-nightly: setup ## Run the slow test tier, for hours (ARGS='upgrade fuzz' selects steps)
+nightly: setup ## Run the slow test tier, for hours (ARGS='soak fuzz' selects steps)
 	@scripts/nightly.sh $(ARGS)
 
 release: setup ## Build optimized programs, man pages and shell completions (PROFILE=dist adds LTO)

@@ -50,6 +50,7 @@ fn registrations() -> Batch {
             headers: None,
             schedule: None,
             without_room: false,
+            timetable: None,
         })
     };
     Batch { policies: vec![Policy { callback, retry: Retry::default(), dead_letter: None }], ..entry(NOW_MS, register) }
@@ -57,7 +58,14 @@ fn registrations() -> Batch {
 
 fn settles() -> Batch {
     entry(NOW_MS + SPREAD_MS, |(dispatched_ms, id)| {
-        Request::Settle(Settle { id, occurrence: 0, attempt: 1, outcome: Outcome::Acknowledged, dispatched_ms })
+        Request::Settle(Settle {
+            id,
+            occurrence: 0,
+            attempt: 1,
+            outcome: Outcome::Acknowledged,
+            dispatched_ms,
+            plan: None,
+        })
     })
 }
 

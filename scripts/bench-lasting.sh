@@ -6,7 +6,6 @@
 #           Takes some five minutes and 40 GB in $TMPDIR.
 #   slow    A node that was away is sent a snapshot of 2 GB at 20 MB a second, while 1,000 tasks a second come and fire, and no log is
 #           kept but for its sake: how soon it has caught up, and how many snapshots that took. As root, alone: 'unshare --net <this> slow'.
-#   apart   Payloads of 10 KiB in their tasks' rows (format 10), and apart from them (format 11): three runs of each, in turn.
 # Needs the release build (`make bench-build`), whose folder BIN names; the ports from 19971 to 19993; and nothing else to do on the machine.
 set -euo pipefail
 export LC_ALL=C
@@ -104,21 +103,6 @@ slow() {
     echo "{\"bench\":\"slow\",\"caught_up_ms\":$caught_up_ms,\"snapshots\":$(grep -c 'a snapshot is here' "$WORK/log-3")}"
 }
 
-apart() {
-    figure() { sed -n "s/.*\"$1\":\([0-9]*\).*/\1/p"; }
-    local format registered late_us drained
-    for format in 10 11 10 11 10 11; do
-        start 1 --test-format $format
-        within 60 register --tasks 1
-        registered=$(register --tasks 100000 --payload 10240 --batch 20 --connections 2 --inflight 2 | figure per_second)
-        late_us=$("$BIN/boomerang-bench" --json fire --quiet --tasks 5000 --spread 5s --payload 10240 | sed 's/.*"lateness_us":{\([^}]*\).*/\1/' | figure p99)
-        drained=$("$BIN/boomerang-bench" --json drain --quiet --tasks 20000 --payload 10240 | figure per_second)
-        echo "{\"bench\":\"apart\",\"format\":$format,\"registered_per_second\":$registered,\"late_us_p99\":$late_us,\
-\"drained_per_second\":$drained,\"resident_kib_max\":$(awk '/VmHWM/ { print $2 }' /proc/$!/status)}"
-        stop_all
-    done
-}
-
 # The bytes that go into a large merge, while there is one. By RocksDB's own log, in which each merge begins and ends under a number.
 merging() {
     awk -v least="${MERGE_GB}e9" '
@@ -146,8 +130,8 @@ merge() {
 [ $# -gt 0 ] || set -- away merge
 for bench in "$@"; do
     case $bench in
-    away | merge | slow | apart) "$bench" ;;
-    *) echo "error: $bench: only away, merge, slow and apart are known" >&2 && exit 2 ;;
+    away | merge | slow) "$bench" ;;
+    *) echo "error: $bench: only away, merge and slow are known" >&2 && exit 2 ;;
     esac
     stop_all
 done

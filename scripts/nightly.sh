@@ -4,7 +4,7 @@
 # machine. CONTRIBUTING.md lists the tools that some steps need.
 set -eu
 cd "$(dirname "$0")/.."
-STEPS="timing random simulation upgrade faults load soak fuzz faktory panel advisories fresh"
+STEPS="timing random simulation faults load soak fuzz faktory panel advisories fresh"
 TARGET=${CARGO_TARGET_DIR:-target}
 
 jepsen() {
@@ -20,7 +20,6 @@ step() {
         ;;
     random) scripts/test-random.sh ;;
     simulation) jepsen sim --schedules 10000 ;;
-    upgrade) scripts/upgrade-test.sh ;;
     faults)
         make release
         jepsen run --time 1h --binaries "$(realpath "$TARGET/release")"

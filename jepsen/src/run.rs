@@ -116,13 +116,9 @@ pub async fn run(settings: RunSettings, say: impl Fn(&str)) -> Result<Outcome, R
         password: cluster.password().to_owned(),
         receiver_host: cluster.receiver_host(),
     };
-    let loads = load.loads.len();
     let has_timers = load.loads.iter().any(|name| is_of_timers(name));
+    let only_others = !load.loads.is_empty() && !has_timers;
     let mut load = Box::pin(Load::start(&target, &load, recorder.clone())).await?;
-    for name in load.left_out() {
-        say(&format!("the load '{name}' is left out: the cluster writes a format that is too old for it"));
-    }
-    let only_others = load.left_out().len() < loads && !has_timers;
     // All goes well before anything is broken.
     let calm = recorder.until(|history| (history.deliveries().count() >= CALM).then_some(()));
     if has_timers && tokio::time::timeout(CALM_WITHIN, calm).await.is_err() {

@@ -154,13 +154,3 @@ async fn a_hand_over_that_is_not_recognised_after_a_restart_is_found() {
     };
     timeout(WITHIN, doubled).await.expect("hand_over has seen no job doubled");
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_writes_an_older_format_gets_no_jobs() {
-    let mut trial = Trial::start(None, &["--test-format", "8"]).await;
-    assert_eq!(trial.load.left_out(), ["workers"], "workers were started without queues");
-    trial.load.stop().await;
-    Box::pin(trial.load.account(WITHIN)).await.unwrap();
-    let events = trial.recorder.so_far().events;
-    assert!(events.is_empty(), "something was asked anyway: {events:?}");
-}

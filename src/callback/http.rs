@@ -307,12 +307,8 @@ async fn verdict(place: &str, response: Response<Incoming>, deadline: Instant) -
     if !said.is_empty() {
         let _ = write!(text, ": {said}");
     }
-    let mut failure = Failure::new(FailureClass::BadStatus, text);
-    failure.retry_after_ms = match status {
-        StatusCode::GONE => Some(Failure::RETRY_NEVER),
-        _ => retry_after_ms.map(|delay_ms| delay_ms.min(Failure::RETRY_NEVER - 1)),
-    };
-    Err(failure)
+    let is_final = status == StatusCode::GONE;
+    Err(Failure { retry_after_ms, is_final, ..Failure::new(FailureClass::BadStatus, text) })
 }
 
 /// The original's receivers answer 200 even when they say no, so the body decides, and is waited for.

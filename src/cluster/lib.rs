@@ -59,13 +59,8 @@ pub struct NodeInfo {
     /// Replicas of a group are spread over zones; empty is a zone of its own kind.
     pub zone: String,
     pub version: String,
-    /// The newest format that it reads. The last release that does not say reads [`Format::PAYLOADS_APART`].
-    #[serde(default = "last_that_did_not_say")]
+    /// The newest storage format the node supports.
     pub format_known: Format,
-}
-
-fn last_that_did_not_say() -> Format {
-    Format::PAYLOADS_APART
 }
 
 impl NodeInfo {

@@ -1,6 +1,5 @@
 //! Dead letters that go although nobody has played them again or purged them: those that are too old, and the oldest of a
-//! client that has more of them than a shard keeps. So nobody fills the disk for the others. Those that were stored before the
-//! cluster was upgraded to [`Format::PAYLOADS_APART`] are not counted.
+//! client that has more of them than a shard keeps. So nobody fills the disk for the others.
 //!
 //! Before any go, that is told in the log, in the audit log, and by the metrics `dead_letters_fullest` and `dead_letters_oldest`.
 //! This looks once a minute: of a client that gets from 80 to 100 % sooner, the warning comes just ahead of the removal. What went is in
@@ -13,7 +12,6 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::clock::Clock;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{AuditRow, DeadLetterRow, SlotsRow, UsageRow};
@@ -32,9 +30,7 @@ use crate::propose::Ask;
 const OLD_AFTER: Duration = Duration::from_secs(3600);
 /// Removed by one request.
 const REMOVED_MAX: usize = 1_000;
-/// Looked at, of one client, to find those.
-const LOOKED_AT_MAX: usize = 10_000;
-/// Of payloads that lie in the rows themselves, as older releases wrote them: each row is read for it.
+/// Limits the row bytes read for one request.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// From this part on of what a shard keeps of one client, or of the age up to which it does, in percent, somebody should look.
 pub(crate) const NEARLY_FULL_PERCENT: u64 = 80;
@@ -149,14 +145,10 @@ impl DeadLetterExpiry {
 
     /// Returns whether there may be more that has to go.
     pub async fn look(&mut self, parts: &DispatchParts) -> Result<bool, StoreError> {
-        // Older releases know nothing of it, and keep them.
-        let format = parts.store.formats().written();
         let is_time = Instant::now() >= self.old_after;
-        if format >= Format::LETTERS_EXPIRE {
-            self.warn_of_age(parts)?;
-        }
-        let more_old = format >= Format::LETTERS_EXPIRE && is_time && self.remove_old(parts).await?;
-        let more_of_one = format >= Format::PAYLOADS_APART && self.remove_excess(parts).await?;
+        self.warn_of_age(parts)?;
+        let more_old = is_time && self.remove_old(parts).await?;
+        let more_of_one = self.remove_excess(parts).await?;
         self.tell(|told| told.is_none_or(|told| told.elapsed() >= TOLD_EVERY));
         Ok(more_old || more_of_one)
     }
@@ -342,18 +334,17 @@ fn oldest(
 ) -> Result<Vec<DeadLetterId>, StoreError> {
     let from = Key::letter_of_client_prefix(group, owner);
     let mut letters = Vec::new();
-    // Each is looked at, and those that are not counted stay.
-    for (key, _) in store.scan_state(&from, &from.join(&[u8::MAX; 25]), LOOKED_AT_MAX)? {
+    for (key, _) in store.scan_state(&from, &from.join(&[u8::MAX; 25]), REMOVED_MAX)? {
         let Some((_, Parsed::LetterOfClient(_, letter))) = parse_state(&key) else {
             return Err(StoreError::damaged("the dead letters of a client", "among them is something else"));
         };
-        if most.holds(&usage) || letters.len() == REMOVED_MAX {
+        if most.holds(&usage) {
             break;
         }
         // It may have been replayed or purged since.
         let row: Option<DeadLetterRow> = get_row(store, &Key::dead_letter(group, letter))?;
-        if let Some(bytes) = row.and_then(|row| row.counted_bytes) {
-            usage = usage.without(bytes);
+        if let Some(row) = row {
+            usage = usage.without(row.counted_bytes);
             letters.push(letter);
         }
     }
@@ -362,6 +353,7 @@ fn oldest(
 
 #[cfg(test)]
 mod tests {
+    use boomerang_schema::format::Format;
     use boomerang_schema::overlay::Write;
     use boomerang_store::memory::MemoryDisk;
     use boomerang_task::{Slot, TaskId};

@@ -23,7 +23,7 @@ use boomerang_callback::{Callbacks, Ticket};
 use boomerang_faults::Fault;
 use boomerang_raft::Group;
 use boomerang_schema::StoreError;
-use boomerang_shard::{OutAttempt, Reply, Rider, Settle};
+use boomerang_shard::{OutAttempt, Plan, Reply, Settle};
 use boomerang_task::{GroupId, InstantMs, Outcome, TaskId};
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -190,13 +190,13 @@ fn work(dispatcher: &mut Dispatcher, parts: &Arc<DispatchParts>) -> Result<Vec<E
                 let shared = parts.clone();
                 let moved = async move {
                     let _alarm = shared.groups.alarm("who moves a task on");
-                    let rider = plan(&standing, &shared).await;
-                    go_on(group, term, id, move || way.ask().with(rider.as_deref().cloned()), shared.clone()).await;
+                    let plan = plan(&standing, &shared).await;
+                    go_on(group, term, id, move || way.ask(plan.clone()), shared.clone()).await;
                 };
                 parts.deliveries.spawn_on(moved, &parts.work);
             }
             Done::Moves(id, way) => {
-                parts.deliveries.spawn(go_on(group, term, id, move || way.ask(), parts.clone()));
+                parts.deliveries.spawn(go_on(group, term, id, move || way.ask(None), parts.clone()));
             }
         }
     }
@@ -207,9 +207,8 @@ fn work(dispatcher: &mut Dispatcher, parts: &Arc<DispatchParts>) -> Result<Vec<E
 }
 
 /// Boxed, so that settling an ordinary task keeps no room for it.
-async fn plan(standing: &Standing, parts: &DispatchParts) -> Option<Box<Rider>> {
-    let plan = Box::pin(standing.plan(parts.proposer.calendar(), parts.clock.now_ms())).await?;
-    Some(Box::new(Rider::Plan(plan)))
+async fn plan(standing: &Standing, parts: &DispatchParts) -> Option<Box<Plan>> {
+    Box::pin(standing.plan(parts.proposer.calendar(), parts.clock.now_ms())).await.map(Box::new)
 }
 
 /// The plan for the occurrence after one that was dispatched at this instant, if the task has a timetable.
@@ -217,7 +216,7 @@ async fn plan_next(
     dispatched_ms: InstantMs,
     standing: Option<Box<Standing>>,
     parts: &DispatchParts,
-) -> Option<Box<Rider>> {
+) -> Option<Box<Plan>> {
     let mut standing = standing?;
     standing.timing.fire(dispatched_ms);
     standing.go_on(parts.clock.now_ms());
@@ -301,19 +300,19 @@ fn spawn_settling(parts: &Arc<DispatchParts>, group: GroupId, term: u64, settles
 async fn settle_all(parts: &DispatchParts, group: GroupId, term: u64, settles: Vec<Ended>) {
     let mut planned = Vec::with_capacity(settles.len());
     for (ended, standing) in settles {
-        let rider = plan_next(ended.dispatched_ms, standing, parts).await;
-        planned.push((ended, rider));
+        let plan = plan_next(ended.dispatched_ms, standing, parts).await;
+        planned.push(Settle { plan, ..ended });
     }
     let (answers, refusals) = settle_replies::gather(planned.len());
     let mut admission = parts.proposer.admission();
-    for ((ended, rider), answer) in planned.iter().zip(answers) {
-        admission.put(group, Ask::Settle(ended.clone()).with(rider.as_deref().cloned()), answer).await;
+    for (ended, answer) in planned.iter().zip(answers) {
+        admission.put(group, Ask::Settle(ended.clone()), answer).await;
     }
     admission.send();
     let mut again = Vec::new();
-    for (refused, (ended, rider)) in refusals.await.into_iter().zip(planned) {
+    for (refused, ended) in refusals.await.into_iter().zip(planned) {
         if refused.is_some() {
-            again.push(settle(parts, group, term, ended, rider, refused));
+            again.push(settle(parts, group, term, ended, refused));
         }
     }
     join_all(again).await;
@@ -332,8 +331,8 @@ fn follow_job(group: GroupId, term: u64, mut departure: Box<Departure>, parts: A
         let _alarm = parts.groups.alarm("who waits for a job");
         let ended = Box::pin(attempt(departure, &parts.callbacks, &parts.metrics, &*parts.clock));
         if let Some(ended) = abandoned.run_until_cancelled(ended).await {
-            let rider = plan_next(ended.dispatched_ms, standing, &parts).await;
-            settle(&parts, group, term, ended, rider, None).await;
+            let plan = plan_next(ended.dispatched_ms, standing, &parts).await;
+            settle(&parts, group, term, Settle { plan, ..ended }, None).await;
         }
     };
     deliveries.spawn_on(followed, &work);
@@ -364,21 +363,15 @@ pub(crate) async fn attempt(
 
 /// Stores how an attempt ended, however long that takes: until then the task counts as out. If the lead was given away meanwhile, whoever
 /// has it now is told. `refused` is the answer to a first try, if one was made.
-async fn settle(
-    parts: &DispatchParts,
-    group: GroupId,
-    term: u64,
-    settle: Settle,
-    rider: Option<Box<Rider>>,
-    refused: Option<Refused>,
-) {
+async fn settle(parts: &DispatchParts, group: GroupId, term: u64, settle: Settle, refused: Option<Refused>) {
     let Settle { id, occurrence, attempt, .. } = settle;
-    let ask = || Ask::Settle(settle.clone()).with(rider.as_deref().cloned());
+    let ask = || Ask::Settle(settle.clone());
     let stored = propose_until_stored(parts, group, term, id, ask, refused).await;
     if stored.is_none()
         && let Some(within) = parts.ledger.awaited_for(group, OutAttempt { id, occurrence, attempt })
     {
-        parts.next_leader.tell(group, settle, within).await;
+        // The next leader computes its own plan.
+        parts.next_leader.tell(group, Settle { plan: None, ..settle }, within).await;
     }
 }
 

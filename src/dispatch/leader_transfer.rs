@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use boomerang_raft::types::Command;
 use boomerang_raft::{Group, LEASE, ReplicaId};
-use boomerang_schema::format::Format;
 use boomerang_shard::{Batch, Request, StillOut};
 use boomerang_task::{GroupId, SlotSet};
 use openraft::ServerState;
@@ -81,7 +80,7 @@ pub(crate) async fn name_what_is_out<T, E: Display, F: Future<Output = Result<T,
 ) {
     loop {
         let (attempts, format) = (ledger.out(group, term), ledger.format());
-        if attempts.is_empty() || format < Format::PAYLOADS_APART {
+        if attempts.is_empty() {
             return;
         }
         let out = StillOut { attempts, until_ms: ledger.now_ms() + ledger.settings().awaited_ms };

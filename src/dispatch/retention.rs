@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{SenderRow, ShardMetaRow};
@@ -80,9 +79,6 @@ pub(crate) async fn run(group: GroupId, parts: &Arc<DispatchParts>) -> Result<In
 pub(crate) fn look_for_first(group: GroupId, store: &Store, far_ms: u64) -> Result<Option<Look>, StoreError> {
     // Before the look: what is scheduled after it is not forgotten.
     let meta: ShardMetaRow = get_row(store, &Key::shard_meta(group))?.unwrap_or_default();
-    if store.formats().written() < Format::PAYLOADS_APART {
-        return Ok(None);
-    }
     let from = Key::timeline_from(group, meta.begins.due_ms);
     let first = store.scan_state(&from, &Key::timeline_end(group), 1)?.pop();
     let first_ms = match first.as_ref().map(|(key, _)| parse_state(key)) {

@@ -26,7 +26,7 @@ use boomerang_schema::rows::schedules::Timed;
 use boomerang_schema::rows::workflows::{Duty, StepDuty};
 use boomerang_schema::rows::{ClientRow, CursorRow, Payload, PolicyRow, Role, TaskRow};
 use boomerang_schema::{StoreError, codec};
-use boomerang_shard::{CatchUp, Request, Settle};
+use boomerang_shard::{CatchUp, Plan, Request, Settle};
 use boomerang_store::Store;
 use boomerang_task::{
     DeadLetterNotice, Delivery, Failure, FailureClass, Fence, GroupId, InstantMs, Outcome, Owner, Policy, PolicyId,
@@ -189,7 +189,7 @@ impl EventsOfAttempt {
         let Self { owner, subject, details, is_last } = self;
         let (what, failure) = match outcome {
             Outcome::Acknowledged | Outcome::Answered(_) => (What::Acknowledged, String::new()),
-            Outcome::Failed(failure) if is_last || failure.is_final() => (What::Dead, failure.to_string()),
+            Outcome::Failed(failure) if is_last || failure.is_final => (What::Dead, failure.to_string()),
             Outcome::Failed(failure) => (What::Retried, failure.to_string()),
         };
         events.tell(now_ms, what, owner, subject, Details { failure, ..details });
@@ -209,16 +209,16 @@ pub(crate) struct Attempt {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Move {
     Wake(TaskId),
-    CatchUp(CatchUp),
+    CatchUp { id: TaskId, occurrence: u64 },
     Detach { id: TaskId, occurrence: u64 },
 }
 
 impl Move {
-    pub fn ask(self) -> Ask {
+    pub fn ask(self, plan: Option<Box<Plan>>) -> Ask {
         match self {
             Move::Wake(id) => Ask::Plain(Request::Wake(id)),
-            Move::CatchUp(catch_up) => Ask::Plain(Request::CatchUp(catch_up)),
-            Move::Detach { id, occurrence } => Ask::Detach { id, occurrence },
+            Move::CatchUp { id, occurrence } => Ask::Plain(Request::CatchUp(CatchUp { id, occurrence, plan })),
+            Move::Detach { id, occurrence } => Ask::Detach { id, occurrence, plan },
         }
     }
 }
@@ -347,7 +347,7 @@ impl Dispatcher {
                 let may_have_job =
                     callback.is_long() && !overlaps && ledger.was_armed_before(group, term, at.armed_by_ms());
                 if !may_have_job && boomerang_shard::must_catch_up(task, at, now_ms) {
-                    return Ok(Some(Done::Moves(id, Move::CatchUp(CatchUp { id, occurrence }))));
+                    return Ok(Some(Done::Moves(id, Move::CatchUp { id, occurrence })));
                 }
                 if overlaps && at.attempt == 1 {
                     return Ok(Some(Done::Moves(id, Move::Detach { id, occurrence })));
@@ -395,7 +395,14 @@ impl Dispatcher {
                     if let Some(told) = EventsOfAttempt::about(id, task, &ready.at, policy, now_ms, events) {
                         told.end(now_ms, &outcome, events);
                     }
-                    return Ok(Some(Done::Fails(Settle { id, occurrence, attempt, outcome, dispatched_ms: 0 })));
+                    return Ok(Some(Done::Fails(Settle {
+                        id,
+                        occurrence,
+                        attempt,
+                        outcome,
+                        dispatched_ms: 0,
+                        plan: None,
+                    })));
                 }
                 self.work.push_front(Work::PutBack(id));
             }
@@ -432,7 +439,7 @@ impl Dispatcher {
             !detaches && timing.due_ms().is_some() && ledger.was_armed_before(self.group, self.term, at.armed_by_ms())
         };
         if timing.needs_plan(now_ms) && !may_be_out() {
-            return Some(Move::CatchUp(CatchUp { id, occurrence }));
+            return Some(Move::CatchUp { id, occurrence });
         }
         detaches.then_some(Move::Detach { id, occurrence })
     }
@@ -528,7 +535,7 @@ impl Dispatcher {
 impl Attempt {
     pub fn ended(self, outcome: Outcome) -> Settle {
         let Self { id, occurrence, attempt, dispatched_ms } = self;
-        Settle { id, occurrence, attempt, outcome, dispatched_ms }
+        Settle { id, occurrence, attempt, outcome, dispatched_ms, plan: None }
     }
 }
 
@@ -752,8 +759,10 @@ mod tests {
             |overlap| Recurrence { interval_ms: 1_000, missed: Missed::Skip, overlap, count: None, until_ms: None };
         let ids = bench.due(1, NOW_MS - 600_000, Some(each_second(false)));
         let done = bench.dispatch();
-        let [Done::Moves(id, Move::CatchUp(catch_up))] = done[..] else { panic!("{} came of it", done.len()) };
-        assert_eq!((id, catch_up.id, catch_up.occurrence), (ids[0], ids[0], 0));
+        let [Done::Moves(id, Move::CatchUp { id: moved, occurrence })] = done[..] else {
+            panic!("{} came of it", done.len())
+        };
+        assert_eq!((id, moved, occurrence), (ids[0], ids[0], 0));
         // One that may overlap itself leaves by a stand-in.
         let mut bench = Bench::new();
         let ids = bench.due(1, NOW_MS, Some(each_second(true)));

@@ -207,7 +207,7 @@ impl Node {
     pub async fn start(settings: Settings) -> Result<Self, NodeError> {
         let files = share_out_files(&settings)?;
         let settings = with_files(settings, &files);
-        let known = settings.test_format.map_or(Format::NEWEST, Format).min(Format::NEWEST);
+        let known = settings.known_format;
         let identity = Identity {
             // What was there before tells whoever is not alone.
             format: if settings.placement == Placement::Alone { known } else { Format::OLDEST },

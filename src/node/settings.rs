@@ -22,6 +22,7 @@ use boomerang_dispatch::DispatchSettings;
 use boomerang_dispatch::flags::DispatchFlags;
 use boomerang_raft::flags::{CatchUpFlags, PeerFlags, PeerSettings};
 use boomerang_raft::log_retention::LogRetention;
+use boomerang_schema::format::Format;
 use boomerang_server::compat::faktory::flags::{FaktoryFlags, FaktorySettings};
 use boomerang_server::flags::{ServerFlags, ServerSettings};
 use boomerang_server::tls::TlsSettings;
@@ -88,7 +89,8 @@ pub struct Given {
     /// For tests: a file that says how wrong the clocks of this machine are
     #[arg(long, value_name = "FILE", env = "BOOMERANG_TEST_CLOCK", hide = true)]
     pub test_clock: Option<PathBuf>,
-    /// For tests: the newest format that this node knows, as if it were of an older release
+    /// For tests: the newest storage format this node supports, to simulate the next release
+    #[cfg(feature = "next-format")]
     #[arg(long, value_name = "FORMAT", env = "BOOMERANG_TEST_FORMAT", hide = true)]
     pub test_format: Option<u8>,
 }
@@ -189,8 +191,8 @@ pub struct Settings {
     pub accept_loss: bool,
     /// See [`boomerang_base::clock::SystemClock::skewed_by`].
     pub test_clock: Option<PathBuf>,
-    /// The newest format that this node knows, as if it were of an older release.
-    pub test_format: Option<u8>,
+    /// The newest storage format this node supports.
+    pub known_format: Format,
     /// All of them, for people.
     pub shown: Arc<[ShownSetting]>,
 }
@@ -252,7 +254,10 @@ impl Settings {
             accept_clock_jump: given.accept_clock_jump,
             accept_loss: given.accept_loss,
             test_clock: given.test_clock,
-            test_format: given.test_format,
+            #[cfg(feature = "next-format")]
+            known_format: given.test_format.map_or(Format::NEWEST, Format).clamp(Format::OLDEST, Format::NEXT),
+            #[cfg(not(feature = "next-format"))]
+            known_format: Format::NEWEST,
             shown: Arc::new([]),
         };
         let listeners = [

@@ -1,13 +1,30 @@
-//! The bytes of every stored value: the number of its format, then the fields.
+//! Encodes a stored value as its format byte followed by its fields in bincode.
 //!
-//! This is the one place that knows `bincode`, which is pinned to 2.0.1 because it is no longer maintained; nothing
-//! outside names it, so the encoding can be changed here alone.
+//! Only this module uses `bincode`, which is pinned to 2.0.1 because it is no longer maintained.
 //!
-//! To change a stored type, or one that is within it: raise [`Format::NEWEST`], and have [`Stored::read`] and
-//! [`Stored::write`] of each type that holds it go by the format they are given, with the fields as they were before. Enums are
-//! append only: a new variant is a new format, too, which an older release must not meet. `src/raft/inspect/tests/golden.rs`
-//! has rows of each format, and fails when one is not read, or is not written as it was.
+//! # Changing a stored type
+//!
+//! Until the first release, add a plain field and run `UPDATE_FORMATS=1 cargo test golden`.
+//! Existing data directories become unreadable.
+//!
+//! After that, raise [`Format::NEWEST`] and mark the addition with
+//! [`Since`](boomerang_task::since::Since). This works at any depth of a command or row:
+//!
+//! ```text
+//! #[serde(with = "Since::<19>")]
+//! pub deadline_ms: Option<u64>,
+//!
+//! #[serde(serialize_with = "Since::<19>::variant")]
+//! Archive(TaskId), // Variants are only appended.
+//! ```
+//!
+//! Until the cluster is upgraded, the proposer rejects commands that use the addition. The state
+//! machine needs no check, as long as the default value means the old behavior and other values
+//! come only from commands. Code that sends such a value to a peer outside the log must check
+//! [`can_encode`] itself.
 
+use bincode::enc::write::SizeWriter;
+use boomerang_task::since::in_format;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -18,19 +35,9 @@ use crate::format::Format;
 pub trait Stored: Serialize + DeserializeOwned {
     /// What it is called in errors.
     const NAME: &'static str;
-
-    /// Appends its fields as they are in `format`.
-    fn write(&self, _format: Format, out: &mut Vec<u8>) {
-        write_fields(self, out);
-    }
-
-    /// Reads all of `fields`, which are as they were in `format`.
-    fn read(_format: Format, fields: &[u8]) -> Result<Self, String> {
-        read_fields(fields)
-    }
 }
 
-/// Types whose fields have been the same since [`Format::OLDEST`], with their names.
+/// Implements [`Stored`] for each type, with its name for error messages.
 #[macro_export]
 macro_rules! stored {
     ($($type:ty: $name:literal),+ $(,)?) => {
@@ -51,8 +58,21 @@ fn config() -> impl bincode::config::Config {
     bincode::config::standard()
 }
 
+/// False if `value` uses a field or variant that `format` does not have.
+pub fn can_encode<T: Serialize>(format: Format, value: &T) -> bool {
+    in_format(format.0, || bincode::serde::encode_into_writer(value, SizeWriter::default(), config()).is_ok())
+}
+
+/// Appends `fields` without a format byte, for hashing or measuring. Uses the oldest format that
+/// can hold them, so a new field does not change the hash of an existing value.
 pub fn write_fields<T: Serialize>(fields: &T, out: &mut Vec<u8>) {
-    bincode::serde::encode_into_std_write(fields, out, config()).expect("our types always encode");
+    let older = (Format::OLDEST.0..Format::MAX.0).map(Format).find(|format| can_encode(*format, fields));
+    write(older.unwrap_or(Format::MAX), fields, out);
+}
+
+fn write<T: Serialize>(format: Format, fields: &T, out: &mut Vec<u8>) {
+    in_format(format.0, || bincode::serde::encode_into_std_write(fields, out, config()))
+        .expect("the proposer rejects values that the cluster's format cannot hold");
 }
 
 pub fn read_fields<T: DeserializeOwned>(fields: &[u8]) -> Result<T, String> {
@@ -63,6 +83,7 @@ pub fn read_fields<T: DeserializeOwned>(fields: &[u8]) -> Result<T, String> {
     Ok(value)
 }
 
+/// Panics unless [`can_encode`] is true.
 pub fn encode<T: Stored>(format: Format, value: &T) -> Vec<u8> {
     encode_sized(format, value, 64)
 }
@@ -71,7 +92,7 @@ pub fn encode<T: Stored>(format: Format, value: &T) -> Vec<u8> {
 pub fn encode_sized<T: Stored>(format: Format, value: &T, bytes: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes);
     out.push(format.0);
-    value.write(format, &mut out);
+    write(format, value, &mut out);
     out
 }
 
@@ -79,15 +100,15 @@ pub fn decode<T: Stored>(bytes: &[u8]) -> Result<T, StoreError> {
     let damaged = |why: String| StoreError::damaged(T::NAME, why);
     let (format, fields) = bytes.split_first().ok_or_else(|| damaged("is empty".to_owned()))?;
     let format = Format(*format);
-    if !(Format::OLDEST..=Format::NEWEST).contains(&format) {
-        let (Format(oldest), Format(newest)) = (Format::OLDEST, Format::NEWEST);
+    if !(Format::OLDEST..=Format::MAX).contains(&format) {
+        let (Format(oldest), Format(newest)) = (Format::OLDEST, Format::MAX);
         return Err(damaged(format!("format {} is unknown, this binary knows {oldest} to {newest}", format.0)));
     }
-    T::read(format, fields).map_err(damaged)
+    in_format(format.0, || read_fields(fields)).map_err(damaged)
 }
 
-/// Of what is only sent from node to node: `value` has had these fields in every format so far. Whatever is stored has its rows in
-/// `tests/data`.
+/// Golden check for values that are only sent between nodes: `value` encodes to the hex string
+/// `fields` in every format.
 #[cfg(any(test, feature = "test-util"))]
 pub fn assert_fields_are<T: Stored>(value: &T, fields: &str) {
     for format in (Format::OLDEST.0..=Format::NEWEST.0).map(Format) {
@@ -99,10 +120,54 @@ pub fn assert_fields_are<T: Stored>(value: &T, fields: &str) {
     }
 }
 
+/// Asserts that the file at `path` contains `actual`. With `UPDATE_FORMATS=1`, writes it instead.
+#[cfg(feature = "test-util")]
+pub fn assert_golden(path: &str, actual: &str) {
+    if std::env::var_os("UPDATE_FORMATS").is_some() {
+        return std::fs::write(path, actual).unwrap();
+    }
+    let expected = std::fs::read_to_string(path).unwrap_or_default();
+    assert!(
+        actual == expected,
+        "the stored bytes differ from {path}. If that is intended, read src/schema/codec.rs and run \
+         `UPDATE_FORMATS=1 cargo test golden`. First difference (actual, expected): {:?}",
+        actual.lines().zip(expected.lines()).find(|(actual, expected)| actual != expected)
+    );
+}
+
 #[cfg(test)]
 mod tests {
+    use boomerang_task::since::Since;
+    use serde::Deserialize;
+
     use super::*;
     use crate::rows::Applied;
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Evolved {
+        Old(u8, #[serde(with = "Since::<19>")] Option<u8>, u8),
+        #[serde(serialize_with = "Since::<19>::variant")]
+        New(u8),
+    }
+
+    #[test]
+    fn additions_exist_only_from_their_format_on() {
+        for (format, value, expected) in [
+            (18, Evolved::Old(7, None, 9), Some(vec![0, 7, 9])),
+            (18, Evolved::Old(7, Some(8), 9), None),
+            (18, Evolved::New(0), None),
+            (19, Evolved::Old(7, None, 9), Some(vec![0, 7, 0, 9])),
+            (19, Evolved::Old(7, Some(8), 9), Some(vec![0, 7, 1, 8, 9])),
+            (19, Evolved::New(0), Some(vec![1, 0])),
+        ] {
+            assert_eq!(can_encode(Format(format), &value), expected.is_some(), "{value:?} in {format}");
+            let Some(expected) = expected else { continue };
+            let mut bytes = Vec::new();
+            write(Format(format), &value, &mut bytes);
+            assert_eq!(bytes, expected);
+            assert_eq!(in_format(format, || read_fields(&bytes)), Ok(value));
+        }
+    }
 
     #[test]
     fn damage_is_named_and_never_a_panic() {
@@ -116,7 +181,7 @@ mod tests {
         let mut longer = bytes.clone();
         longer.push(0);
         assert!(decode::<Applied>(&longer).is_err());
-        for unknown in [Format::OLDEST.0 - 1, Format::NEWEST.0 + 1] {
+        for unknown in [Format::OLDEST.0 - 1, Format::MAX.0 + 1] {
             let mut other = bytes.clone();
             other[0] = unknown;
             let error = decode::<Applied>(&other).unwrap_err().to_string();

@@ -120,19 +120,6 @@ impl<'a> Overlay<'a> {
         self.removed.iter().any(|(from, until)| from <= key && key < until)
     }
 
-    /// In which a row was written, if it is there.
-    pub fn format_of(&self, key: &Key) -> Result<Option<Format>, StoreError> {
-        Ok(match self.writes.get(key) {
-            Some(Write::Put(bytes) | Write::PutOnce(bytes) | Write::ReplaceOnce(bytes)) => Format::of(bytes),
-            Some(Write::Delete | Write::DeleteOnce) => None,
-            _ if self.is_removed(key) => None,
-            Some(Write::DeleteRange(_)) | None => match self.ahead.get(key) {
-                Some(value) => value.as_deref().and_then(Format::of),
-                None => self.base.get(key)?.as_deref().and_then(Format::of),
-            },
-        })
-    }
-
     pub fn holds(&self, key: &Key) -> Result<bool, StoreError> {
         Ok(match self.writes.get(key) {
             Some(Write::Put(_) | Write::PutOnce(_) | Write::ReplaceOnce(_)) => true,

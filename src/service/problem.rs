@@ -184,6 +184,7 @@ impl From<Refused> for Problem {
             }
             Refused::Overloaded { retry_after_ms, .. } => Self::overloaded(text, Duration::from_millis(retry_after_ms)),
             Refused::Unknown | Refused::Stopping => Self::maybe_done(text),
+            Refused::UpgradeRequired(_) => Self::new(Code::Conflict, text),
         }
     }
 }

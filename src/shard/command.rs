@@ -1,7 +1,7 @@
 //! What can be asked of a shard, as it lies in the log. All enums are append only.
 
-use boomerang_schema::codec::{Stored, read_fields, stored, write_fields};
-use boomerang_schema::format::Format;
+use boomerang_schema::codec::stored;
+use boomerang_schema::format::{Format, TestField};
 use boomerang_schema::rows::{ApiKeyRow, Applied, AuditRow, BulkOrder, BulkProgress, SaidHash, Schedule};
 use boomerang_schema::sealing::{KeyName, WrappedKey};
 use boomerang_schema::{StoreError, codec};
@@ -13,14 +13,14 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::jobs::{WorkReply, WorkRequest};
-use crate::plan::{CalendarAct, Review, Rider};
+use crate::plan::{CalendarAct, NewTimetable, Plan, Review};
 use crate::slots::{Floors, Map, Move};
 use crate::workflows::{RunReply, RunRequest};
 
 /// One log entry: everything that reached a shard while the entry before it was under way.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Batch {
-    /// Its own, which is also that of the rows it writes.
+    /// The format of this entry and the rows it writes. Encoded as the entry's first byte.
     #[serde(skip)]
     pub format: Format,
     /// Its term and index, which whoever applies it fills in.
@@ -30,9 +30,9 @@ pub struct Batch {
     pub now_ms: InstantMs,
     /// From now on, whatever is due up to here may be dispatched. Goes down only by [`Request::SetBack`].
     pub armed_ms: InstantMs,
-    /// Of each client, so many occurrences that end within an hour are recorded; 0 is none. Before
-    /// [`Format::HISTORY_COUNTED`], none or all.
+    /// The maximum number of occurrences recorded per client and hour. 0 disables history.
     pub history_each: u64,
+    pub test_field: TestField,
     /// The policies that registrations of this batch name by position.
     pub policies: Vec<Policy>,
     pub requests: Vec<Request>,
@@ -44,94 +44,12 @@ impl Batch {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, StoreError> {
-        codec::decode(bytes)
-    }
-}
-
-impl Stored for Batch {
-    const NAME: &'static str = "a log entry";
-
-    fn write(&self, format: Format, out: &mut Vec<u8>) {
-        let Self { format: _, entry: _, now_ms, armed_ms, history_each, policies, requests } = self;
-        if format >= Format::HISTORY_COUNTED {
-            let said = requests.iter().enumerate().filter_map(|(position, request)| match request {
-                Request::Register(Register { headers: Some(headers), .. })
-                | Request::Edit(Edit { change: Change { headers: Some(headers), .. }, .. }) => {
-                    Some((position, headers))
-                }
-                _ => None,
-            });
-            write_fields(&(now_ms, armed_ms, history_each, policies, requests, said.collect::<Vec<_>>()), out);
-            if format >= Format::SCHEDULES {
-                let schedules = requests.iter().enumerate().filter_map(|(position, request)| match request {
-                    Request::Register(Register { schedule: Some(schedule), .. }) => Some((position, schedule)),
-                    _ => None,
-                });
-                write_fields(&schedules.collect::<Vec<_>>(), out);
-            }
-            if format >= Format::QUOTAS {
-                let more = requests.iter().enumerate().filter_map(|(position, request)| match request {
-                    Request::Register(Register { dedup, without_room, .. }) => {
-                        let said = dedup.and_then(|dedup| dedup.said);
-                        (said.is_some() || *without_room).then_some((position, said, *without_room))
-                    }
-                    _ => None,
-                });
-                write_fields(&more.collect::<Vec<_>>(), out);
-            }
-        } else {
-            write_fields(&(now_ms, armed_ms, *history_each > 0, policies, requests), out);
-        }
-    }
-
-    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
-        if format < Format::HISTORY_COUNTED {
-            let (now_ms, armed_ms, is_kept, policies, requests) = read_fields(fields)?;
-            let history_each = if is_kept { u64::MAX } else { 0 };
-            return Ok(Self { format, entry: Applied::default(), now_ms, armed_ms, history_each, policies, requests });
-        }
-        type HeadersByPlace = Vec<(usize, Box<Headers>)>;
-        type Fields = (InstantMs, InstantMs, u64, Vec<Policy>, Vec<Request>, HeadersByPlace);
-        type Schedules = Vec<(usize, NewSchedule)>;
-        type More = Vec<(usize, Option<SaidHash>, bool)>;
-        let (fields, schedules, more): (Fields, Schedules, More) = if format >= Format::QUOTAS {
-            read_fields(fields)?
-        } else if format >= Format::SCHEDULES {
-            let (fields, schedules) = read_fields(fields)?;
-            (fields, schedules, Vec::new())
-        } else {
-            (read_fields(fields)?, Vec::new(), Vec::new())
-        };
-        let (now_ms, armed_ms, history_each, policies, mut requests, said) = fields;
-        for (position, of) in schedules {
-            match requests.get_mut(position) {
-                Some(Request::Register(Register { schedule, .. })) => *schedule = Some(of),
-                _ => return Err("a schedule is no registration".into()),
-            }
-        }
-        for (position, said, is_without_room) in more {
-            let Some(Request::Register(Register { dedup, without_room, .. })) = requests.get_mut(position) else {
-                return Err("what is more about a registration is about something else".into());
-            };
-            *without_room = is_without_room;
-            if let Some(dedup) = dedup {
-                dedup.said = said;
-            }
-        }
-        for (position, said) in said {
-            match requests.get_mut(position) {
-                Some(
-                    Request::Register(Register { headers, .. })
-                    | Request::Edit(Edit { change: Change { headers, .. }, .. }),
-                ) => *headers = Some(said),
-                _ => return Err("something is said about the payload of a request that has none".into()),
-            }
-        }
-        Ok(Self { format, entry: Applied::default(), now_ms, armed_ms, history_each, policies, requests })
+        Ok(Self { format: Format::of(bytes).unwrap_or_default(), ..codec::decode(bytes)? })
     }
 }
 
 stored! {
+    Batch: "a log entry",
     Move: "a slot migration step",
     Floors: "the watermarks of a shard",
     Seen: "what a node has seen",
@@ -154,38 +72,28 @@ pub enum Request {
     Forget(Forget),
     /// Changes nothing. Every replica computes a digest of its state as it is now, to be found by this number.
     Mark(u64),
-    /// Removes dead letters that are too old; since [`Format::LETTERS_EXPIRE`].
+    /// Removes dead letters that are too old.
     Expire(Vec<DeadLetterId>),
-    /// Slots come or go; since [`Format::SLOTS_MOVE`], as the next one.
+    /// Slots come or go.
     Move(Box<Move>),
     Map(Box<Map>),
-    /// The timeline was looked at; since [`Format::PAYLOADS_APART`].
+    /// The timeline was looked at.
     Look(Look),
-    /// Since [`Format::PAYLOADS_APART`].
     SetBack(SetBack),
-    /// Changes nothing. Since [`Format::PAYLOADS_APART`].
+    /// Changes nothing.
     StillOut(StillOut),
-    /// Since [`Format::SCHEDULES`], as the next one.
     Trigger(Trigger),
     Backfill(Backfill),
-    /// A trigger with a deduplication key, which lies in the slot of the task. Since [`Format::QUOTAS`].
-    TriggerOnce(Trigger, Dedup),
-    /// About the bulk change of this owner and number. Since [`Format::QUOTAS`].
+    /// About the bulk change of this owner and number.
     Bulk(Owner, u64, Box<BulkStep>),
-    /// Since [`Format::QUEUES`].
     Work(Box<WorkRequest>),
-    /// Since [`Format::TIMETABLES`], as the next one.
-    Rider(Box<Rider>),
     Review(Box<Review>),
-    /// Since [`Format::WORKFLOWS`], as the next one.
     Run(Box<RunRequest>),
     /// A task of a run that is not delivered has come due.
     Wake(TaskId),
-    /// Ends the login of this client that began then and has this id. Since [`Format::PANEL`], as the next one.
+    /// Ends the login of this client that began then and has this id.
     LogOut(ClientNumber, InstantMs, u64),
-    /// A replay with another payload.
-    ReplayWith(Replay, Bytes),
-    /// Has a timetable that a wrong clock has carried ahead go on from now. Since [`Format::TIMETABLES`].
+    /// Has a timetable that a wrong clock has carried ahead go on from now.
     Replan(TaskId),
 }
 
@@ -252,15 +160,11 @@ pub struct Register {
     pub dedup: Option<Dedup>,
     pub numbered: Option<Numbered>,
     pub payload: Bytes,
-    /// Apart in the log entry, and only since [`Format::HEADERS`].
-    #[serde(skip)]
     pub headers: Option<Box<Headers>>,
-    /// Apart in the log entry, and only since [`Format::SCHEDULES`]. The id lies in the slot of the name.
-    #[serde(skip)]
+    /// If set, `id` is in the slot of the schedule's name.
     pub schedule: Option<NewSchedule>,
-    /// Its client has all that it may have: it is only answered what was stored before. Apart in the log entry, and only since
-    /// [`Format::QUOTAS`].
-    #[serde(skip)]
+    pub timetable: Option<Box<NewTimetable>>,
+    /// The client's quota is used up, so only a duplicate of an earlier registration succeeds.
     pub without_room: bool,
 }
 
@@ -288,8 +192,7 @@ pub struct Numbered {
 pub struct Dedup {
     pub hash: DedupHash,
     pub expires_ms: InstantMs,
-    /// A hash of everything that the client said. Apart in the log entry, and only since [`Format::QUOTAS`].
-    #[serde(skip)]
+    /// Hash of the registration request. `None` for a trigger.
     pub said: Option<SaidHash>,
 }
 
@@ -323,6 +226,8 @@ pub struct Settle {
     pub outcome: Outcome,
     /// When it left.
     pub dispatched_ms: InstantMs,
+    /// The next occurrence, if the task has a timetable.
+    pub plan: Option<Box<Plan>>,
 }
 
 /// Changes what is given, if no attempt is out.
@@ -345,8 +250,6 @@ pub struct Change {
     pub retry: Option<Retry>,
     /// `Some(None)` is none from now on.
     pub dead_letter: Option<Option<String>>,
-    /// As in [`Register`].
-    #[serde(skip)]
     pub headers: Option<Box<Headers>>,
 }
 
@@ -357,21 +260,27 @@ pub struct Pause {
     /// False resumes.
     pub paused: bool,
     pub claim: Claim,
+    /// The reason for a pause.
+    pub note: Option<Box<str>>,
+    /// The next occurrence, when resuming a task with a timetable.
+    pub plan: Option<Box<Plan>>,
 }
 
 /// This occurrence could not start before the next one came due: what was missed is left out or merged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CatchUp {
     pub id: TaskId,
     pub occurrence: u64,
+    pub plan: Option<Box<Plan>>,
 }
 
 /// This occurrence goes its own way, as a task named `stand_in`, and the next one does not wait for it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detach {
     pub id: TaskId,
     pub occurrence: u64,
     pub stand_in: TaskId,
+    pub plan: Option<Box<Plan>>,
 }
 
 /// A delivery now: the task is due at once, or, if it comes back again and again, another one is that is named `copy`.
@@ -381,6 +290,8 @@ pub struct Trigger {
     pub reach: Reach,
     pub claim: Claim,
     pub copy: TaskId,
+    /// The key must be in the task's slot.
+    pub dedup: Option<Dedup>,
 }
 
 /// Occurrences that were due from one instant to the other, both included, and are over, go out again.
@@ -392,6 +303,8 @@ pub struct Backfill {
     pub until_ms: InstantMs,
     /// Names for as many as can be.
     pub stand_ins: Vec<TaskId>,
+    /// The task's timetable, restricted to the range.
+    pub timetable: Option<Box<NewTimetable>>,
 }
 
 /// A dead letter becomes a task again, named `stand_in`.
@@ -400,6 +313,8 @@ pub struct Replay {
     pub letter: DeadLetterId,
     pub reach: Reach,
     pub stand_in: TaskId,
+    /// Replaces the stored payload.
+    pub payload: Option<Bytes>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -443,13 +358,12 @@ pub enum Act {
     PutSealing(WrappedKey, Option<KeyName>),
     /// From now on, the cluster writes in this format: older releases are left behind.
     Upgrade(Format),
-    /// The slots are to be spread over so many shards; of a cluster that began with so many. Since [`Format::SLOTS_MOVE`].
+    /// The slots are to be spread over so many shards; of a cluster that began with so many.
     Spread(u16, u16),
-    /// The most that somebody may have. Since [`Format::QUOTAS`], as the next one.
+    /// The most that somebody may have.
     PutQuota(Owner, Quota),
     /// Whom the namespace's operators have told of dead letters and missed occurrences.
     PutNotices(NamespaceName, Option<Policy>),
-    /// Since [`Format::TIMETABLES`].
     Calendar(CalendarAct),
 }
 

@@ -4,14 +4,13 @@ use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{DeadLetterRow, Role, TaskRow};
 use boomerang_task::{DeadLetterId, Reach};
-use bytes::Bytes;
 
 use crate::{Purge, Replay, Reply, Shard};
 
 impl Shard<'_, '_> {
     /// Due at once, with all its attempts; delivered in the name of the task that died.
-    pub(crate) fn replay(&mut self, replay: Replay, edited: Option<Bytes>) -> Result<Reply, StoreError> {
-        let Replay { letter, reach, stand_in } = replay;
+    pub(crate) fn replay(&mut self, replay: Replay) -> Result<Reply, StoreError> {
+        let Replay { letter, reach, stand_in, payload: edited } = replay;
         let Some(row) = self.take_letter(letter, Some(reach))? else { return Ok(Reply::NotFound) };
         let DeadLetterRow { owner, client, policy, payload, tags, headers, occurrence, due_ms, .. } = row;
         let payload = edited.map_or(payload, |edited| self.lay(stand_in, 1, edited));
@@ -59,7 +58,7 @@ impl Shard<'_, '_> {
         let row: Option<DeadLetterRow> = self.rows.get(&key)?;
         let Some(row) = row.filter(|row| reach.is_none_or(|reach| reach.holds(row.owner))) else { return Ok(None) };
         self.use_payload(&row.payload, -1);
-        self.uncount_letter(letter, &row)?;
+        self.uncount_letter(&row)?;
         self.rows.delete(key);
         self.rows.delete(Key::letter_of_client(self.group, row.owner, letter));
         self.meta.dead_letters =

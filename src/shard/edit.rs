@@ -3,12 +3,11 @@
 //! An edit happens only if no attempt is out and the task can do with it, and says so otherwise: then nothing is changed.
 
 use boomerang_schema::StoreError;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::{CursorRow, NEVER, Payload, Schedule, TaskRow};
+use boomerang_schema::rows::{CursorRow, NEVER, Schedule, TaskRow};
 use boomerang_task::{Invalid, Policy};
 
-use crate::{Change, Claim, Edit, Pause, Reply, Rider, Shard};
+use crate::{Change, Claim, Edit, Pause, Reply, Shard};
 
 impl Shard<'_, '_> {
     pub(crate) fn edit(&mut self, edit: Edit) -> Result<Reply, StoreError> {
@@ -29,15 +28,13 @@ impl Shard<'_, '_> {
         task.version += 1;
         // Whoever registers it again means what it said then.
         task.schedule = task.schedule.map(|schedule| Schedule { definition: [0; 16], ..schedule });
-        task.headers = match (headers.filter(|_| self.meta.format >= Format::HEADERS), task.headers) {
+        task.headers = match (headers, task.headers) {
             (Some(new), Some(before)) => Some(Box::new(new.over(*before))),
             (new, before) => new.or(before),
         };
-        task.payload = match (payload, task.payload) {
-            // The one that it had may be large, too, if an older release has stored it.
-            (Some(payload), _) | (None, Payload::Here(payload)) => self.lay(id, task.version, payload),
-            (None, apart) => apart,
-        };
+        if let Some(payload) = payload {
+            task.payload = self.lay(id, task.version, payload);
+        }
         if callback.is_some() || retry.is_some() || dead_letter.is_some() {
             let known = self.policy(before.policy)?;
             task.policy = self.bring(Policy {
@@ -57,9 +54,9 @@ impl Shard<'_, '_> {
             }
         }
         // All rows of the task anew: where it stands is told by how that differs from its first occurrence.
-        self.unschedule(id, &before, &at)?;
+        self.unschedule(id, &before, &at);
         self.replace(id, &before, &task)?;
-        self.schedule(id, &task, &to)?;
+        self.schedule(id, &task, &to);
         self.tell_due(id, &task, to.due_ms);
         Ok(Reply::Edited { version: task.version, due_ms: to.due_ms })
     }
@@ -87,19 +84,18 @@ impl Shard<'_, '_> {
     }
 
     pub(crate) fn pause(&mut self, pause: Pause) -> Result<Reply, StoreError> {
-        let Pause { id, reach, paused, claim } = pause;
+        let Pause { id, reach, paused, claim, note, plan } = pause;
         let Some(task) = self.reached(id, reach)? else { return Ok(Reply::NotFound) };
         let at = self.cursor(id, &task)?;
         let out = self.may_be_out(claim, &at);
         if !paused {
-            let due_ms = if at.is_paused() { self.resume(id, &task, &at, out.is_some())? } else { at.due_ms };
+            let due_ms = if at.is_paused() { self.resume(id, &task, &at, out.is_some(), plan)? } else { at.due_ms };
             return Ok(Reply::Resumed { due_ms });
         }
-        let note = if let Some(Rider::Note(note)) = self.rider.take() { Some(note.into_boxed_str()) } else { None };
         if !at.is_paused() {
             let to = CursorRow { due_ms: NEVER, note, out_due_ms: out.map(|_| at.armed_by_ms()), ..at.clone() };
-            self.unschedule(id, &task, &at)?;
-            self.schedule(id, &task, &to)?;
+            self.unschedule(id, &task, &at);
+            self.schedule(id, &task, &to);
             // No effect: an attempt that is out stays out, and what waits is held back by whoever asked.
         } else if note.is_some() {
             self.rows.put(Key::cursor(self.group, id), &CursorRow { note, ..at });

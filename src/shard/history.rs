@@ -1,7 +1,6 @@
 //! What became of occurrences, and how much of it is recorded of one client. Touches: history, history use.
 
 use boomerang_schema::StoreError;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CursorRow, Ended, HistoryRow, HistoryUseRow, TaskRow};
 use boomerang_task::{Failure, InstantMs, TaskId};
@@ -78,13 +77,10 @@ impl Shard<'_, '_> {
     /// Those for which there is room left in this hour.
     pub(crate) fn store_history(&mut self) -> Result<(), StoreError> {
         for (owner, rows) in std::mem::take(&mut self.history) {
-            let mut room = self.history_each;
-            if self.meta.format >= Format::HISTORY_COUNTED {
-                let key = Key::history_use(self.group, self.meta.now_ms, owner);
-                let HistoryUseRow { ended } = self.rows.get(&key)?.unwrap_or_default();
-                room = room.saturating_sub(ended);
-                self.rows.put(key, &HistoryUseRow { ended: ended.saturating_add(rows.len() as u64) });
-            }
+            let key = Key::history_use(self.group, self.meta.now_ms, owner);
+            let HistoryUseRow { ended } = self.rows.get(&key)?.unwrap_or_default();
+            let room = self.history_each.saturating_sub(ended);
+            self.rows.put(key, &HistoryUseRow { ended: ended.saturating_add(rows.len() as u64) });
             for (key, row) in rows.into_iter().take(usize::try_from(room).unwrap_or(usize::MAX)) {
                 self.rows.put(key, &row);
             }

@@ -1,12 +1,10 @@
 //! Names and labels of tasks, and how many tasks have a label. Touches: by tag, by label, label use.
 //!
-//! Tasks with a label lie in the order in which they are due, and move there whenever they are due at another instant. Those that
-//! were stored before [`Format::QUOTAS`] lie where they are, as names do.
+//! The label index is ordered by due time, so a task's entries move whenever it is rescheduled.
 
 use std::collections::BTreeMap;
 
 use boomerang_schema::StoreError;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::{Key, TagKind};
 use boomerang_schema::rows::{CursorRow, LabelUseRow, TaskRow, TimelineRow};
 use boomerang_task::{GroupId, InstantMs, Owner, Tags, TaskId};
@@ -28,44 +26,26 @@ fn labels(task: &TaskRow) -> Vec<String> {
     labels.map(|(key, value)| format!("{key}={value}")).collect()
 }
 
-/// The places of a task in the index of texts, as it is written in `format`.
-pub(crate) fn tag_keys(group: GroupId, id: TaskId, task: &TaskRow, format: Format) -> Vec<Key> {
+/// A task's keys in the name indexes.
+pub(crate) fn tag_keys(group: GroupId, id: TaskId, task: &TaskRow) -> impl Iterator<Item = Key> {
     let name = |kind| tags(task).and_then(Tags::name).map(|name| Key::by_tag(group, task.owner, kind, name, id));
-    let schedule = if task.schedule.is_some() && format >= Format::PANEL { name(TagKind::Schedule) } else { None };
-    let old_labels = if format < Format::QUOTAS { labels(task) } else { Vec::new() };
-    let old_labels = old_labels.iter().map(|label| Key::by_tag(group, task.owner, TagKind::Label, label, id));
-    name(TagKind::Name).into_iter().chain(schedule).chain(old_labels).collect()
+    name(TagKind::Name).into_iter().chain(task.schedule.and_then(|_| name(TagKind::Schedule)))
 }
 
 impl Shard<'_, '_> {
-    /// Those that lie in the order in which their tasks are due.
-    fn labels_by_due(&self, id: TaskId, task: &TaskRow) -> Result<Vec<String>, StoreError> {
-        let labels = labels(task);
-        let are_by_due = !labels.is_empty() && self.format_of(id)? >= Format::QUOTAS;
-        Ok(if are_by_due { labels } else { Vec::new() })
-    }
-
-    pub(crate) fn schedule_labels(
-        &mut self,
-        id: TaskId,
-        task: &TaskRow,
-        due_ms: InstantMs,
-        row: &TimelineRow,
-    ) -> Result<(), StoreError> {
-        for label in self.labels_by_due(id, task)? {
+    pub(crate) fn schedule_labels(&mut self, id: TaskId, task: &TaskRow, due_ms: InstantMs, row: &TimelineRow) {
+        for label in labels(task) {
             let key = Key::by_label(self.group, task.owner, &label, due_ms, id);
             self.rows.put_once(key, row, TIMELINE_ROW_BYTES);
             self.count_label(task.owner, &label, due_ms, row.attempt);
         }
-        Ok(())
     }
 
-    pub(crate) fn unschedule_labels(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
-        for label in self.labels_by_due(id, task)? {
+    pub(crate) fn unschedule_labels(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) {
+        for label in labels(task) {
             self.rows.delete_once(Key::by_label(self.group, task.owner, &label, at.due_ms, id));
             self.uncount_label(task.owner, &label, at.due_ms, at.attempt);
         }
-        Ok(())
     }
 
     pub(crate) fn count_label(&mut self, owner: Owner, label: &str, due_ms: InstantMs, attempt: u32) {

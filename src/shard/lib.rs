@@ -61,7 +61,6 @@ pub mod workflows;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::overlay::{Overlay, Rows};
@@ -87,7 +86,7 @@ use jobs::WorkEffect;
 use labels::LabelChanges;
 use payloads::PayloadChanges;
 pub use payloads::with_payload;
-pub use plan::{CalendarAct, LeftOut, Plan, Review, Rider};
+pub use plan::{CalendarAct, LeftOut, NewTimetable, Plan, Review};
 pub use recur::{STAND_INS_MAX, must_catch_up};
 pub use slots::{Floors, Map, MapStep, Move, MoveStep, owned};
 pub use trigger::past_occurrences;
@@ -98,7 +97,7 @@ const TASK_ROW_BYTES: usize = 64;
 const TIMELINE_ROW_BYTES: usize = 8;
 /// Rows that a plain registration writes: the task and its places in two timelines.
 const ROWS_PER_REQUEST: usize = 3;
-/// Requests whose rows are read at once; every second one may be a rider. Rows of older formats hold payloads of any size.
+/// The number of requests whose rows are prefetched together.
 const READ_TOGETHER: usize = 128;
 
 /// What is done after the writes are stored: by the leader, if nothing else is said.
@@ -192,7 +191,6 @@ pub fn apply(
         meta,
         history_each,
         history,
-        rider: None,
         owned,
         policies,
         policy_changes,
@@ -212,11 +210,7 @@ pub fn apply(
         let together = requests.len().min(READ_TOGETHER);
         shard.read_ahead(&requests.as_slice()[..together])?;
         for request in requests.by_ref().take(together) {
-            let is_rider = matches!(request, Request::Rider(_));
             replies.push(shard.carry_out(request)?);
-            if !is_rider {
-                shard.rider = None;
-            }
         }
     }
     shard.store_policy_changes()?;
@@ -240,8 +234,6 @@ struct Shard<'a, 'b> {
     history_each: u64,
     /// Those that ended in this batch; stored once, at the end.
     history: BTreeMap<Owner, Vec<(Key, HistoryRow)>>,
-    /// What came with the request that is being carried out.
-    rider: Option<Rider>,
     /// As it began, if that is not stored.
     owned: Option<OwnedRow>,
     /// What this batch brings, and what its requests need besides.
@@ -308,8 +300,7 @@ impl Shard<'_, '_> {
             Request::Pause(pause) => self.pause(pause),
             Request::CatchUp(catch_up) => self.catch_up(catch_up),
             Request::Detach(detach) => self.detach(detach),
-            Request::Replay(replay) => self.replay(replay, None),
-            Request::ReplayWith(replay, payload) => self.replay(replay, Some(payload)),
+            Request::Replay(replay) => self.replay(replay),
             Request::LogOut(client, began_ms, id) => self.log_out(client, began_ms, id),
             Request::Purge(purge) => self.purge(purge),
             Request::Forget(forget) => self.forget(forget),
@@ -323,13 +314,8 @@ impl Shard<'_, '_> {
             Request::Replan(id) => self.replan(id),
             Request::SetBack(to) => self.set_back(to),
             Request::Trigger(trigger) => self.trigger(trigger),
-            Request::TriggerOnce(trigger, dedup) => self.trigger_once(trigger, dedup),
             Request::Backfill(backfill) => self.backfill(backfill),
             Request::StillOut(out) => self.still_out(out),
-            Request::Rider(rider) => {
-                self.rider = Some(*rider);
-                Ok(Reply::Stored)
-            }
             Request::Review(review) => self.review(*review),
             Request::Mark(mark) => {
                 self.effects.push(Effect::Marked { mark });
@@ -340,11 +326,6 @@ impl Shard<'_, '_> {
 
     fn task(&self, id: TaskId) -> Result<Option<TaskRow>, StoreError> {
         self.rows.get(&Key::task(self.group, id))
-    }
-
-    /// In which a task was written that is stored.
-    fn format_of(&self, id: TaskId) -> Result<Format, StoreError> {
-        Ok(self.rows.format_of(&Key::task(self.group, id))?.expect("it is stored"))
     }
 
     /// Where `task` stands.
@@ -370,7 +351,7 @@ impl Shard<'_, '_> {
 
     fn add_at(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
         self.put_task(id, task)?;
-        self.schedule(id, task, at)?;
+        self.schedule(id, task, at);
         self.meta.pending += 1;
         Ok(())
     }
@@ -379,17 +360,17 @@ impl Shard<'_, '_> {
         let payload_bytes = if let Payload::Here(payload) = &task.payload { payload.len() } else { 0 };
         let bytes = TASK_ROW_BYTES + payload_bytes + task.client.as_str().len();
         self.rows.put_once(Key::task(self.group, id), task, bytes);
-        for key in labels::tag_keys(self.group, id, task, self.meta.format) {
+        for key in labels::tag_keys(self.group, id, task) {
             self.rows.put_once(key, &(), 1);
         }
         *self.policy_changes.entry(task.policy).or_default() += 1;
         self.use_payload(&task.payload, 1);
-        self.count_task(task, Some(self.meta.format))
+        self.count_task(task)
     }
 
     fn take_task(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
-        self.uncount_task(id, task)?;
-        for key in labels::tag_keys(self.group, id, task, self.format_of(id)?) {
+        self.uncount_task(task)?;
+        for key in labels::tag_keys(self.group, id, task) {
             self.rows.delete_once(key);
         }
         self.rows.delete_once(Key::task(self.group, id));
@@ -405,7 +386,7 @@ impl Shard<'_, '_> {
 
     /// Takes a task out of the state, wherever it stands.
     fn remove(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
-        self.unschedule(id, task, at)?;
+        self.unschedule(id, task, at);
         self.take_task(id, task)?;
         self.unenrol(id, task);
         if let Some(task) = task.stands_in_for() {
@@ -420,7 +401,7 @@ impl Shard<'_, '_> {
     }
 
     /// Writes where a task stands, which is stored itself already.
-    fn schedule(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
+    fn schedule(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) {
         let row = TimelineRow {
             occurrence: at.occurrence,
             attempt: at.attempt,
@@ -434,31 +415,29 @@ impl Shard<'_, '_> {
             let mine = Key::by_client(self.group, task.owner, at.due_ms, id);
             self.rows.put_once(mine, &row, TIMELINE_ROW_BYTES);
         }
-        self.schedule_labels(id, task, at.due_ms, &row)?;
+        self.schedule_labels(id, task, at.due_ms, &row);
         if *at != first_cursor(task) {
             self.rows.put(Key::cursor(self.group, id), at);
         }
-        Ok(())
     }
 
     /// To be called while the task is stored as it was when it was scheduled.
-    fn unschedule(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
+    fn unschedule(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) {
         self.rows.delete_once(Key::timeline(self.group, at.due_ms, id));
         if task.role.is_indexed_by_client() {
             self.rows.delete_once(Key::by_client(self.group, task.owner, at.due_ms, id));
         }
-        self.unschedule_labels(id, task, at)?;
+        self.unschedule_labels(id, task, at);
         if *at != first_cursor(task) {
             self.rows.delete(Key::cursor(self.group, id));
         }
-        Ok(())
     }
 
     /// Moves a task from where it stands to its next attempt.
     fn advance(&mut self, id: TaskId, task: &TaskRow, from: &CursorRow, mut to: CursorRow) -> Result<(), StoreError> {
         to.note = from.note.clone().filter(|_| to.is_paused());
-        self.unschedule(id, task, from)?;
-        self.schedule(id, task, &to)?;
+        self.unschedule(id, task, from);
+        self.schedule(id, task, &to);
         self.tell_due(id, task, to.due_ms);
         Ok(())
     }

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use boomerang_schema::StoreError;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{Rows, get_row};
 use boomerang_schema::rows::{Payload, PayloadId, PayloadRow, PayloadUsesRow};
@@ -32,7 +31,7 @@ pub(crate) struct PayloadChanges {
 impl Shard<'_, '_> {
     /// The payload that `version` of a task brings, as its row is to hold it.
     pub(crate) fn lay(&mut self, task: TaskId, version: u64, payload: Bytes) -> Payload {
-        if payload.len() <= WITH_TASK_BYTES_MAX || self.meta.format < Format::PAYLOADS_APART {
+        if payload.len() <= WITH_TASK_BYTES_MAX {
             return Payload::Here(payload);
         }
         let (id, bytes) = (PayloadId { task, version }, payload.len() as u64);
@@ -111,6 +110,8 @@ mod tests {
     use boomerang_schema::codec;
     use boomerang_schema::overlay::MemoryRows;
     use boomerang_task::Slot;
+
+    use boomerang_schema::format::Format;
 
     use super::*;
 

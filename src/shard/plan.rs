@@ -6,15 +6,11 @@ use boomerang_task::{InstantMs, NamespaceId, TaskId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// An addition to the request that follows it in the same log entry, and to no other.
+/// The timetable of a new task, and its starting position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rider {
-    /// With a settle, detach, catch-up or resume: how the task goes on.
-    Plan(Plan),
-    /// With a registration or backfill: the new task's timetable, and where it begins.
-    Timetable(Box<Timed>, Timing),
-    /// With a pause: why.
-    Note(String),
+pub struct NewTimetable {
+    pub timed: Box<Timed>,
+    pub timing: Timing,
 }
 
 /// A step in a timetable. It is stale unless the task still has this `version`, `occurrence` and `from`.
@@ -64,14 +60,10 @@ pub enum CalendarAct {
     RemoveDates(NamespaceId, String),
 }
 
-impl Rider {
+impl NewTimetable {
     /// About what it takes in the log.
     pub fn bytes(&self) -> usize {
-        match self {
-            Self::Plan(_) => size_of::<Plan>(),
-            Self::Timetable(timed, _) => encoded_bytes(timed),
-            Self::Note(note) => note.len(),
-        }
+        encoded_bytes(&self.timed)
     }
 }
 

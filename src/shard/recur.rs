@@ -12,7 +12,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CursorRow, Ended, NEVER, Role, StandInsRow, TaskRow};
 use boomerang_task::{InstantMs, Missed, Recurrence, TaskId};
 
-use crate::{CatchUp, Detach, Reply, Shard, first_attempt, occurrence_due, timing_of};
+use crate::{CatchUp, Detach, Plan, Reply, Shard, first_attempt, occurrence_due, timing_of};
 
 /// More occurrences of one task than this do not overlap; those that come due are left out.
 pub const STAND_INS_MAX: usize = 100;
@@ -94,9 +94,15 @@ pub fn must_catch_up(task: &TaskRow, at: &CursorRow, now_ms: InstantMs) -> bool 
 
 impl Shard<'_, '_> {
     /// After an occurrence has ended: to the next one, or to the end of the task.
-    pub(crate) fn go_on(&mut self, id: TaskId, task: &TaskRow, at: &CursorRow) -> Result<(), StoreError> {
+    pub(crate) fn go_on(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        at: &CursorRow,
+        plan: Option<Box<Plan>>,
+    ) -> Result<(), StoreError> {
         if let Some(timing) = timing_of(task, at) {
-            return self.go_on_timed(id, task, at, timing);
+            return self.go_on_timed(id, task, at, timing, plan);
         }
         self.go_to(id, task, at, at.occurrence.saturating_add(1), self.meta.now_ms)
     }
@@ -126,14 +132,14 @@ impl Shard<'_, '_> {
     }
 
     pub(crate) fn catch_up(&mut self, catch_up: CatchUp) -> Result<Reply, StoreError> {
-        let CatchUp { id, occurrence } = catch_up;
+        let CatchUp { id, occurrence, plan } = catch_up;
         let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
         let at = self.cursor(id, &task)?;
         if at.occurrence != occurrence || at.is_paused() {
             return Ok(Reply::Stale);
         }
         if let Some(timing) = timing_of(&task, &at) {
-            return self.catch_up_timed(id, &task, &at, timing);
+            return self.catch_up_timed(id, &task, &at, timing, plan);
         }
         if !must_catch_up(&task, &at, self.meta.now_ms) {
             return Ok(Reply::Stale);
@@ -143,14 +149,14 @@ impl Shard<'_, '_> {
     }
 
     pub(crate) fn detach(&mut self, detach: Detach) -> Result<Reply, StoreError> {
-        let Detach { id, occurrence, stand_in } = detach;
+        let Detach { id, occurrence, stand_in, plan } = detach;
         let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
         let at = self.cursor(id, &task)?;
         if (at.occurrence, at.attempt) != (occurrence, 1) || at.is_paused() {
             return Ok(Reply::Stale);
         }
         if let Some(timing) = timing_of(&task, &at) {
-            return self.detach_timed(id, &task, &at, timing, stand_in);
+            return self.detach_timed(id, &task, &at, timing, stand_in, plan);
         }
         if self.stand_ins(id)?.len() >= STAND_INS_MAX {
             self.miss(id, &task, occurrence, 1, Ended::Skipped);
@@ -206,9 +212,10 @@ impl Shard<'_, '_> {
         task: &TaskRow,
         at: &CursorRow,
         out: bool,
+        plan: Option<Box<Plan>>,
     ) -> Result<InstantMs, StoreError> {
         if let Some(timing) = timing_of(task, at) {
-            return self.resume_timed(id, task, at, timing, out);
+            return self.resume_timed(id, task, at, timing, out, plan);
         }
         let now_ms = self.meta.now_ms;
         if out {
@@ -216,8 +223,8 @@ impl Shard<'_, '_> {
             // It says more than the new due instant only if the time was set back meanwhile.
             let to =
                 CursorRow { due_ms, out_due_ms: at.out_due_ms.filter(|out_ms| *out_ms == 0), note: None, ..at.clone() };
-            self.unschedule(id, task, at)?;
-            self.schedule(id, task, &to)?;
+            self.unschedule(id, task, at);
+            self.schedule(id, task, &to);
             // No effect: it is settled as if nothing had been.
             return Ok(due_ms);
         }

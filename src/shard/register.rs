@@ -2,22 +2,20 @@
 
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CursorRow, DedupRow, NEVER, Role, ScheduleRow, TaskRow};
 use boomerang_task::{InstantMs, TaskId};
 
-use crate::{Dedup, Register, Reply, Rider, Shard, first_attempt};
+use crate::{Dedup, NewTimetable, Register, Reply, Shard, first_attempt};
 
 impl Shard<'_, '_> {
     pub(crate) fn register(&mut self, register: Register) -> Result<Reply, StoreError> {
-        // Rows are the same on every replica: as long as they have no place for a name, nobody keeps it.
-        let schedule = register.schedule.filter(|_| self.meta.format >= Format::SCHEDULES);
+        let schedule = register.schedule;
         let before = schedule.map(|schedule| self.scheduled(schedule.of.name)).transpose()?.flatten();
         if let Some(reply) = before.as_ref().and_then(|before| Self::same_schedule(before, &register)) {
             return Ok(reply);
         }
-        let timed_bytes = if let Some(Rider::Timetable(timed, _)) = &self.rider { timed.counted_bytes() } else { 0 };
+        let timed_bytes = register.timetable.as_ref().map_or(0, |new| new.timed.counted_bytes());
         let has_its_room =
             before.as_ref().is_some_and(|before| before.has_room_for(register.payload.len() + timed_bytes));
         let without_room = register.without_room && !has_its_room;
@@ -51,15 +49,16 @@ impl Shard<'_, '_> {
             .get(usize::from(policy))
             .ok_or_else(|| StoreError::damaged("a log entry", "a registration names a policy that is not in it"))?;
         let payload = self.lay(id, 1, payload);
-        let (role, first) = match self.rider.take() {
-            Some(Rider::Timetable(timed, mut timing)) => {
+        let (role, first) = match register.timetable {
+            Some(new) => {
+                let NewTimetable { timed, mut timing } = *new;
                 if let Some(before) = &before {
                     self.take_over(before, &timed, &mut timing);
                 }
                 self.enrol(id, &timed, &mut timing)?;
                 (Role::Timetable(timed), self.timed_cursor(0, timing, false))
             }
-            _ => (Role::Own, first_attempt(begins_ms, 0)),
+            None => (Role::Own, first_attempt(begins_ms, 0)),
         };
         let task = TaskRow {
             owner,
@@ -72,7 +71,7 @@ impl Shard<'_, '_> {
             tags,
             role,
             payload,
-            headers: headers.filter(|_| self.meta.format >= Format::HEADERS),
+            headers,
             schedule: schedule.map(|schedule| schedule.of),
         };
         if let Some(schedule) = schedule {

@@ -116,9 +116,9 @@ impl Shard<'_, '_> {
                 // Plans that are on their way know nothing of this end.
                 last.version += 1;
             }
-            self.unschedule(id, &old, &at)?;
+            self.unschedule(id, &old, &at);
             self.replace(id, &old, &last)?;
-            self.schedule(id, &last, &at)?;
+            self.schedule(id, &last, &at);
         } else {
             let attempts = if self.was_armed(&at) { at.attempt } else { at.attempt - 1 };
             self.end(id, &old, &at, attempts)?;

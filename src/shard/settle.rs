@@ -3,16 +3,15 @@
 //! Idempotent by (id, occurrence, attempt): only the attempt the task stands at can be settled, and settling moves it.
 
 use boomerang_schema::StoreError;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{CopyOf, CopyState, CursorRow, DeadLetterRow, Ended, NEVER, Role, TaskRow};
-use boomerang_task::{DeadLetterId, Failure, Outcome, Protocol, TaskId};
+use boomerang_task::{DeadLetterId, Failure, Outcome, TaskId};
 
 use crate::{Died, Effect, Reply, Settle, Shard, StillOut, Trouble, shown_as};
 
 impl Shard<'_, '_> {
     pub(crate) fn settle(&mut self, settle: Settle) -> Result<Reply, StoreError> {
-        let Settle { id, occurrence, attempt, outcome, dispatched_ms } = settle;
+        let Settle { id, occurrence, attempt, outcome, dispatched_ms, plan } = settle;
         let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
         let mut at = self.cursor(id, &task)?;
         if let Some(timing) = &mut at.timing {
@@ -36,7 +35,7 @@ impl Shard<'_, '_> {
                 let policy = self.policy(task.policy)?;
                 let random = spread(id, occurrence, attempt.into());
                 let next = policy.retry.next_due(attempt, self.meta.now_ms, failure.retry_after_ms, random);
-                if let Some(due_ms) = next.filter(|_| !failure.is_final()) {
+                if let Some(due_ms) = next.filter(|_| !failure.is_final) {
                     // Strictly later, so that a retry is never due at an instant that has been dispatched.
                     let due_ms =
                         if at.is_paused() { NEVER } else { due_ms.max(at.due_ms.saturating_add(1)).min(NEVER - 1) };
@@ -54,7 +53,7 @@ impl Shard<'_, '_> {
                 }
             }
         }
-        self.go_on(id, &task, &at)?;
+        self.go_on(id, &task, &at, plan)?;
         Ok(Reply::Settled)
     }
 
@@ -86,10 +85,7 @@ impl Shard<'_, '_> {
             step *= 2;
         }
         let due_ms = crate::shown_due(task, at);
-        // In older formats `queue://` and `workflow://` are plain text.
-        let copy = policy.for_copy().filter(|copy| !copy.callback.is_queue() || self.meta.format >= Format::QUEUES);
-        let copy =
-            copy.filter(|copy| copy.callback.protocol != Protocol::Workflow || self.meta.format >= Format::WORKFLOWS);
+        let copy = policy.for_copy();
         // Those of one recurring task share a payload.
         let own_bytes = if shown == id && !task.is_recurring() { task.payload.size() } else { 0 };
         let row = DeadLetterRow {
@@ -104,10 +100,10 @@ impl Shard<'_, '_> {
             failure: failure.clone(),
             copy: if copy.is_some() { CopyState::UnderWay } else { CopyState::None },
             policy,
-            counted_bytes: (self.meta.format >= Format::PAYLOADS_APART).then_some(own_bytes as u64),
+            counted_bytes: own_bytes as u64,
         };
         self.use_payload(&row.payload, 1);
-        self.count_letter(&row, Some(self.meta.format))?;
+        self.count_letter(&row)?;
         self.rows.put(Key::dead_letter(self.group, letter), &row);
         self.rows.put(Key::letter_of_client(self.group, task.owner, letter), &());
         self.meta.dead_letters += 1;
@@ -146,11 +142,6 @@ impl Shard<'_, '_> {
     fn copy_ended(&mut self, copy: &CopyOf, state: CopyState) -> Result<(), StoreError> {
         let key = Key::dead_letter(self.group, copy.letter);
         if let Some(row) = self.rows.get::<DeadLetterRow>(&key)? {
-            // It is written anew, perhaps in the first format in which it counts for its namespace as well.
-            if self.meta.format >= Format::QUOTAS {
-                self.uncount_letter(copy.letter, &row)?;
-                self.count_letter(&row, Some(self.meta.format))?;
-            }
             self.rows.put(key, &DeadLetterRow { copy: state, ..row });
         }
         Ok(())

@@ -18,7 +18,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_faults::Fault;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::workflows::{Part, RunKey};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
@@ -107,9 +106,9 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         Request::Pause(pause) => of(pause.id.slot()),
         Request::CatchUp(catch_up) => of(catch_up.id.slot()),
         Request::Detach(detach) => of(detach.id.slot()),
-        Request::Trigger(trigger) | Request::TriggerOnce(trigger, _) => of(trigger.id.slot()),
+        Request::Trigger(trigger) => of(trigger.id.slot()),
         Request::Backfill(backfill) => of(backfill.id.slot()),
-        Request::Replay(replay) | Request::ReplayWith(replay, _) => of(replay.letter.task.slot()),
+        Request::Replay(replay) => of(replay.letter.task.slot()),
         Request::Purge(purge) => of(purge.letter.task.slot()),
         Request::Run(request) => [request.slot(), None, None],
         Request::Wake(id) | Request::Replan(id) => of(id.slot()),
@@ -119,7 +118,6 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         | Request::LogOut(..)
         | Request::Seen(_)
         | Request::Bulk(..)
-        | Request::Rider(_)
         | Request::Review(_)
         | Request::Forget(_)
         | Request::Mark(_)
@@ -222,11 +220,11 @@ impl Shard<'_, '_> {
                 Parsed::Task(_) => {
                     let task: TaskRow = codec::decode(&value)?;
                     *self.policy_changes.entry(task.policy).or_default() += 1;
-                    self.count_task(&task, Format::of(&value))?;
+                    self.count_task(&task)?;
                     self.meta.pending += 1;
                 }
                 Parsed::DeadLetter(_) => {
-                    self.count_letter(&codec::decode(&value)?, Format::of(&value))?;
+                    self.count_letter(&codec::decode(&value)?)?;
                     self.meta.dead_letters += 1;
                 }
                 Parsed::Work(WorkKey::Job(_)) => self.count_job(&codec::decode(&value)?, 1)?,
@@ -265,9 +263,9 @@ impl Shard<'_, '_> {
                 continue;
             }
             match &parsed {
-                Parsed::Task(id) => {
+                Parsed::Task(_) => {
                     let task: TaskRow = self.rows.get(&key)?.expect("it is there");
-                    self.uncount_task(*id, &task)?;
+                    self.uncount_task(&task)?;
                     *self.policy_changes.entry(task.policy).or_default() -= 1;
                     self.meta.pending -= 1;
                 }
@@ -276,8 +274,8 @@ impl Shard<'_, '_> {
                     let run: RunRow = self.rows.get(&key)?.expect("it is there");
                     self.count_run(run.spec.owner, run.progress.kept_bytes, 0)?;
                 }
-                Parsed::DeadLetter(letter) => {
-                    self.uncount_letter(*letter, &self.rows.get(&key)?.expect("it is there"))?;
+                Parsed::DeadLetter(_) => {
+                    self.uncount_letter(&self.rows.get(&key)?.expect("it is there"))?;
                     self.meta.dead_letters -= 1;
                 }
                 Parsed::ByLabel(owner, label, due_ms, _) => {

@@ -1,6 +1,6 @@
 //! Tasks with a timetable, from one occurrence to the next. Touches: task, timeline, cursor, stand-ins, history, calendar user, moved.
 //!
-//! No timetable is evaluated here, since replicas of different releases could disagree. The leader's [`Plan`] rides with the request
+//! No timetable is evaluated here, since replicas of different releases could disagree. The leader's [`Plan`] is part of the request
 //! that calls for it. Without one that fits, the task stands *to be planned* ([`Next::After`]): it comes due at once, and the dispatcher
 //! proposes a plan instead of delivering it.
 
@@ -13,7 +13,7 @@ use boomerang_schema::rows::{CursorRow, Ended, HistoryRow, NEVER, Role, StandIns
 use boomerang_task::timetable::{BACKFILLED, Overlap};
 use boomerang_task::{InstantMs, Invalid, TaskId};
 
-use crate::plan::{LeftOut, Plan, Rider};
+use crate::plan::{LeftOut, NewTimetable, Plan};
 use crate::recur::{STAND_INS_MAX, once};
 use crate::{Reply, Shard, first_attempt};
 
@@ -56,10 +56,16 @@ impl Shard<'_, '_> {
         Ok((is_for_this && is_current) || Fault::AcceptStalePlan.is_on())
     }
 
-    /// The plan that came with this request, unless it is stale.
-    fn take_plan(&mut self, task: &TaskRow, occurrence: u64, timing: &Timing) -> Result<Option<Plan>, StoreError> {
-        let Some(Rider::Plan(plan)) = self.rider.take() else { return Ok(None) };
-        Ok(self.fits(&plan, task, occurrence, timing)?.then_some(plan))
+    /// Returns `plan` unless it is stale.
+    fn current_plan(
+        &self,
+        plan: Option<Box<Plan>>,
+        task: &TaskRow,
+        occurrence: u64,
+        timing: &Timing,
+    ) -> Result<Option<Plan>, StoreError> {
+        let Some(plan) = plan else { return Ok(None) };
+        Ok(self.fits(&plan, task, occurrence, timing)?.then_some(*plan))
     }
 
     /// The cursor of a first attempt. It is not due in the past, where it would pass for one that an earlier leader had armed.
@@ -120,6 +126,7 @@ impl Shard<'_, '_> {
         task: &TaskRow,
         at: &CursorRow,
         timing: &Timing,
+        plan: Option<Box<Plan>>,
     ) -> Result<(), StoreError> {
         let occurrence = at.occurrence.saturating_add(1);
         if task.timed().is_none_or(|timed| timed.left_from(occurrence) == 0) {
@@ -128,7 +135,7 @@ impl Shard<'_, '_> {
         // What passes during a pause is accounted for after the resume, of which a plan knows nothing if its attempt left before.
         let met_pause = at.is_paused() || timing.resumed_ms >= timing.fired_ms.max(timing.start_ms());
         let timing = timing.following(self.meta.now_ms);
-        match self.take_plan(task, occurrence, &timing)?.filter(|_| !met_pause) {
+        match self.current_plan(plan, task, occurrence, &timing)?.filter(|_| !met_pause) {
             Some(plan) => self.follow(id, task, at, timing, plan, false).map(drop),
             None => self.advance(id, task, at, self.timed_cursor(occurrence, timing, at.is_paused())),
         }
@@ -140,11 +147,12 @@ impl Shard<'_, '_> {
         task: &TaskRow,
         at: &CursorRow,
         timing: &Timing,
+        plan: Option<Box<Plan>>,
     ) -> Result<Reply, StoreError> {
         if at.attempt > 1 || !timing.needs_plan(self.meta.now_ms) {
             return Ok(Reply::Stale);
         }
-        if let Some(plan) = self.take_plan(task, at.occurrence, timing)? {
+        if let Some(plan) = self.current_plan(plan, task, at.occurrence, timing)? {
             self.follow(id, task, at, timing.clone(), plan, false)?;
         } else {
             // Asked again at once, a leader that lags would fill the log.
@@ -181,21 +189,22 @@ impl Shard<'_, '_> {
         at: &CursorRow,
         timing: &Timing,
         is_out: bool,
+        plan: Option<Box<Plan>>,
     ) -> Result<InstantMs, StoreError> {
         let now_ms = self.meta.now_ms;
         let begun = Some(Box::new(Timing { resumed_ms: now_ms, ..timing.clone() }));
         if is_out {
             // As with any other task: no effect, for it is settled as if nothing had been.
             let (due_ms, out_due_ms) = (timing.start_ms(), at.out_due_ms.filter(|out_ms| *out_ms == 0));
-            self.unschedule(id, task, at)?;
-            self.schedule(id, task, &CursorRow { due_ms, out_due_ms, timing: begun, note: None, ..at.clone() })?;
+            self.unschedule(id, task, at);
+            self.schedule(id, task, &CursorRow { due_ms, out_due_ms, timing: begun, note: None, ..at.clone() });
             return Ok(due_ms);
         }
         let to = if at.attempt > 1 {
             CursorRow { due_ms: now_ms, out_due_ms: None, timing: begun, ..at.clone() }
         } else {
             let timing = timing.resumed(now_ms);
-            if let Some(plan) = self.take_plan(task, at.occurrence, &timing)? {
+            if let Some(plan) = self.current_plan(plan, task, at.occurrence, &timing)? {
                 return self.follow(id, task, at, timing, plan, false);
             }
             self.timed_cursor(at.occurrence, timing, false)
@@ -211,6 +220,7 @@ impl Shard<'_, '_> {
         at: &CursorRow,
         timing: &Timing,
         stand_in: TaskId,
+        plan: Option<Box<Plan>>,
     ) -> Result<Reply, StoreError> {
         let Some(due_ms) = timing.due_ms() else { return Ok(Reply::Stale) };
         let cancels = task.timed().is_some_and(|timed| timed.own.timetable.overlap == Overlap::CancelPrevious);
@@ -223,7 +233,7 @@ impl Shard<'_, '_> {
                 LeftOut { count: 1, first_ms: due_ms, last_ms: 0, ended: Ended::Skipped, reason: Reason::OverCap };
             self.leave_out(id, task, at.occurrence, one);
         }
-        self.go_on_timed(id, task, at, timing).map(|()| Reply::Settled)
+        self.go_on_timed(id, task, at, timing, plan).map(|()| Reply::Settled)
     }
 
     /// False if the task has as many as it may.
@@ -261,8 +271,9 @@ impl Shard<'_, '_> {
         id: TaskId,
         task: &TaskRow,
         stand_ins: &[TaskId],
+        timetable: Option<NewTimetable>,
     ) -> Result<Reply, StoreError> {
-        let (Some(Rider::Timetable(timed, timing)), Some(stand_in)) = (self.rider.take(), stand_ins.first()) else {
+        let (Some(NewTimetable { timed, timing }), Some(stand_in)) = (timetable, stand_ins.first()) else {
             return Ok(Reply::Unfit(Invalid::new("task_id: was not known here a moment ago; try again")));
         };
         let at = self.timed_cursor(BACKFILLED, timing, false);

@@ -7,7 +7,7 @@ use boomerang_schema::rows::{CursorRow, DedupRow, TaskRow};
 use boomerang_task::{InstantMs, Invalid};
 
 use crate::recur::{STAND_INS_MAX, once};
-use crate::{Backfill, Dedup, Reply, Shard, Trigger};
+use crate::{Backfill, Reply, Shard, Trigger};
 
 /// The occurrences that are over and were due between two instants, both included, counted from the task's `first_occurrence`.
 /// `None` for a task that is due once.
@@ -24,12 +24,21 @@ pub fn past_occurrences(task: &TaskRow, at: &CursorRow, from_ms: InstantMs, unti
 impl Shard<'_, '_> {
     /// Also of a task that is paused.
     pub(crate) fn trigger(&mut self, trigger: Trigger) -> Result<Reply, StoreError> {
-        let Trigger { id, reach, claim, copy } = trigger;
+        let Trigger { id, reach, claim, copy, dedup } = trigger;
+        if let Some(dedup) = dedup
+            && let Some(DedupRow { id, due_ms, .. }) = self.known_key(dedup)?
+        {
+            return Ok(Reply::TriggeredBefore { id, due_ms });
+        }
         let Some(task) = self.reached(id, reach)? else { return Ok(Reply::NotFound) };
         let due_ms = self.meta.now_ms;
         if task.is_recurring() {
             self.add(copy, &once(&task, due_ms))?;
             self.tell_due(copy, &task, due_ms);
+            // Quotas count copies, which bounds these keys. Nothing would for a one-time task.
+            if let Some(dedup) = dedup {
+                self.remember_key(dedup, copy, due_ms);
+            }
             return Ok(Reply::Triggered { id: copy, due_ms });
         }
         let at = self.cursor(id, &task)?;
@@ -43,33 +52,19 @@ impl Shard<'_, '_> {
             ..task.clone()
         };
         let to = CursorRow { due_ms, out_due_ms: None, note: None, ..at.clone() };
-        self.unschedule(id, &task, &at)?;
+        self.unschedule(id, &task, &at);
         self.replace(id, &task, &moved)?;
-        self.schedule(id, &moved, &to)?;
+        self.schedule(id, &moved, &to);
         self.tell_due(id, &moved, due_ms);
         Ok(Reply::Triggered { id, due_ms })
     }
 
-    pub(crate) fn trigger_once(&mut self, trigger: Trigger, dedup: Dedup) -> Result<Reply, StoreError> {
-        if let Some(DedupRow { id, due_ms, .. }) = self.known_key(dedup)? {
-            return Ok(Reply::TriggeredBefore { id, due_ms });
-        }
-        let reply = self.trigger(trigger)?;
-        // Only with a copy, which quotas count: nothing would bound the keys for a task that is due once.
-        if let Reply::Triggered { id, due_ms } = reply
-            && id == trigger.copy
-        {
-            self.remember_key(dedup, id, due_ms);
-        }
-        Ok(reply)
-    }
-
     /// Each goes out in its own name, so that a receiver that has done it knows it again.
     pub(crate) fn backfill(&mut self, backfill: Backfill) -> Result<Reply, StoreError> {
-        let Backfill { id, reach, from_ms, until_ms, stand_ins } = backfill;
+        let Backfill { id, reach, from_ms, until_ms, stand_ins, timetable } = backfill;
         let Some(task) = self.reached(id, reach)? else { return Ok(Reply::NotFound) };
         if task.timed().is_some() {
-            return self.backfill_timed(id, &task, &stand_ins);
+            return self.backfill_timed(id, &task, &stand_ins, timetable.map(|new| *new));
         }
         let at = self.cursor(id, &task)?;
         let Some(Range { start: first, end }) = past_occurrences(&task, &at, from_ms, until_ms) else {

@@ -1,17 +1,13 @@
 //! What clients have in a shard: tasks and open jobs, dead letters, and the bytes of their payloads; each client by itself, and all clients of a
 //! namespace together. Touches: usage.
-//!
-//! Rows that were stored before [`Format::QUOTAS`] are not counted, so whoever removes one looks at its format: but for dead
-//! letters of single clients, which say themselves whether they are.
 
 use std::collections::BTreeMap;
 
 use boomerang_schema::StoreError;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::JobRow;
 use boomerang_schema::rows::{DeadLetterRow, Role, TaskRow, UsageRow};
-use boomerang_task::{DeadLetterId, Owner, TaskId};
+use boomerang_task::Owner;
 
 use crate::Shard;
 
@@ -19,31 +15,23 @@ use crate::Shard;
 pub(crate) type Usage = BTreeMap<Owner, UsageRow>;
 
 impl Shard<'_, '_> {
-    /// One has come, and was or will be written in `format`.
-    pub(crate) fn count_task(&mut self, task: &TaskRow, format: Option<Format>) -> Result<(), StoreError> {
-        self.change_tasks(task, format, |usage, bytes| {
+    pub(crate) fn count_task(&mut self, task: &TaskRow) -> Result<(), StoreError> {
+        self.change_tasks(task, |usage, bytes| {
             usage.tasks += 1;
             usage.task_bytes += bytes;
         })
     }
 
-    /// One goes that is still stored.
-    pub(crate) fn uncount_task(&mut self, id: TaskId, task: &TaskRow) -> Result<(), StoreError> {
-        let format = self.rows.format_of(&Key::task(self.group, id))?;
-        self.change_tasks(task, format, |usage, bytes| {
+    pub(crate) fn uncount_task(&mut self, task: &TaskRow) -> Result<(), StoreError> {
+        self.change_tasks(task, |usage, bytes| {
             usage.tasks = usage.tasks.checked_sub(1).expect("a task that is there was counted");
             usage.task_bytes = usage.task_bytes.checked_sub(bytes).expect("its payload was counted");
         })
     }
 
-    fn change_tasks(
-        &mut self,
-        task: &TaskRow,
-        format: Option<Format>,
-        change: impl Fn(&mut UsageRow, u64),
-    ) -> Result<(), StoreError> {
+    fn change_tasks(&mut self, task: &TaskRow, change: impl Fn(&mut UsageRow, u64)) -> Result<(), StoreError> {
         // The copy of a dead letter is nothing that the client has.
-        if format < Some(Format::QUOTAS) || matches!(task.role, Role::Copy(_)) {
+        if matches!(task.role, Role::Copy(_)) {
             return Ok(());
         }
         let bytes = task.counted_bytes() as u64;
@@ -76,24 +64,19 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    /// One has come, which says what it counts for, and was or will be written in `format`.
-    pub(crate) fn count_letter(&mut self, letter: &DeadLetterRow, format: Option<Format>) -> Result<(), StoreError> {
-        let Some(bytes) = letter.counted_bytes else { return Ok(()) };
-        for of in counted_for(letter, format) {
+    pub(crate) fn count_letter(&mut self, letter: &DeadLetterRow) -> Result<(), StoreError> {
+        for of in letter.owner.counted_for() {
             let usage = self.usage(of)?;
             usage.dead_letters += 1;
-            usage.dead_letter_bytes += bytes;
+            usage.dead_letter_bytes += letter.counted_bytes;
         }
         Ok(())
     }
 
-    /// One goes that is still stored.
-    pub(crate) fn uncount_letter(&mut self, id: DeadLetterId, letter: &DeadLetterRow) -> Result<(), StoreError> {
-        let Some(bytes) = letter.counted_bytes else { return Ok(()) };
-        let format = self.rows.format_of(&Key::dead_letter(self.group, id))?;
-        for of in counted_for(letter, format) {
+    pub(crate) fn uncount_letter(&mut self, letter: &DeadLetterRow) -> Result<(), StoreError> {
+        for of in letter.owner.counted_for() {
             let usage = self.usage(of)?;
-            *usage = usage.without(bytes);
+            *usage = usage.without(letter.counted_bytes);
         }
         Ok(())
     }
@@ -118,9 +101,4 @@ impl Shard<'_, '_> {
             }
         }
     }
-}
-
-fn counted_for(letter: &DeadLetterRow, format: Option<Format>) -> impl Iterator<Item = Owner> + use<> {
-    let owner = letter.owner;
-    owner.counted_for().filter(move |of| *of == owner || format >= Some(Format::QUOTAS))
 }

@@ -28,8 +28,8 @@ pub enum DataDirError {
     )]
     Newer { path: String, found: u32, known: u8 },
     #[error(
-        "data folder {path} has format {found}, of a version before the first release, which this one (from format \
-         {oldest}) does not carry over; choose an empty --data-dir",
+        "data directory {path} has storage format {found}, but this build reads only format {oldest} and later; nothing \
+         was changed. Use the build that wrote it, or start with an empty --data-dir",
         oldest = Format::OLDEST.0
     )]
     Older { path: String, found: u32 },
@@ -95,7 +95,7 @@ impl Identity {
     pub fn read(path: &Path) -> Result<Option<Self>, DataDirError> {
         let shown = path.display().to_string();
         match std::fs::read_to_string(path.join(IDENTITY_FILE)) {
-            Ok(text) => parse(&text, &shown, Format::NEWEST).map(Some),
+            Ok(text) => parse(&text, &shown, Format::MAX).map(Some),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(DataDirError::Io { path: shown, verb: "read boomerang.json", source }),
         }
@@ -142,7 +142,8 @@ impl DataDir {
         };
         std::fs::create_dir_all(path).map_err(io("create it"))?;
         let identity_path = path.join(IDENTITY_FILE);
-        let is_there = identity_path.try_exists().map_err(io("read it"))?;
+        // Before taking the lock, which writes to the directory: an unsupported one stays untouched.
+        let is_there = Identity::read(path)?.is_some();
         if !is_there {
             let others = std::fs::read_dir(path).map_err(io("list it"))?.filter_map(Result::ok);
             // `lost+found` is what a fresh file system has; a lock alone is a start that was cut off.
@@ -288,7 +289,7 @@ mod tests {
     }
 
     fn open(path: &Path, wanted: &Identity) -> Result<DataDir, DataDirError> {
-        DataDir::open(path, wanted, Format::NEWEST)
+        DataDir::open(path, wanted, Format::NEXT)
     }
 
     #[test]
@@ -328,18 +329,18 @@ mod tests {
     fn a_newer_format_is_kept_and_leaves_older_releases_behind() {
         let temp = tempfile::tempdir().unwrap();
         let formats = open(temp.path(), &identity()).unwrap().formats();
-        assert_eq!((formats.written(), formats.known()), (Format::OLDEST, Format::NEWEST));
+        assert_eq!((formats.written(), formats.known()), (Format::OLDEST, Format::NEXT));
         let older = |temp: &Path| DataDir::open(temp, &identity(), Format::OLDEST);
         older(temp.path()).expect("nothing newer was met so far");
-        formats.meet(Format::NEWEST).unwrap();
-        assert_eq!(formats.written(), Format::NEWEST);
+        formats.meet(Format::NEXT).unwrap();
+        assert_eq!(formats.written(), Format::NEXT);
         let error = older(temp.path()).unwrap_err().to_string();
-        let (newest, oldest) = (Format::NEWEST.0, Format::OLDEST.0);
+        let (newest, oldest) = (Format::NEXT.0, Format::OLDEST.0);
         let text = format!("has format {newest}, this release knows formats up to {oldest}");
         assert!(error.contains(&text), "{error}");
-        assert_eq!(open(temp.path(), &identity()).unwrap().formats().written(), Format::NEWEST);
-        let unknown = Format(Format::NEWEST.0 + 1);
+        assert_eq!(open(temp.path(), &identity()).unwrap().formats().written(), Format::NEXT);
+        let unknown = Format(Format::NEXT.0 + 1);
         assert!(formats.meet(unknown).unwrap_err().to_string().contains("the cluster has been upgraded past it"));
-        assert_eq!(formats.written(), Format::NEWEST);
+        assert_eq!(formats.written(), Format::NEXT);
     }
 }

@@ -2,14 +2,11 @@
 //!
 //! A search costs a seek in every file for each owner, and one more. So an index is searched once, and from then on each write notes
 //! its owner before it is stored. Nobody is struck off: the directory may name owners whose rows are gone, but never lacks one.
-//! In the same way it knows which shards have schedules that are older than their index.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use boomerang_schema::StoreError;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::{Index, Key, index_head};
 use boomerang_schema::overlay::Write;
 use boomerang_task::locks::Mutex;
@@ -27,10 +24,6 @@ const SEEKS_MAX: usize = 20_000;
 pub(crate) struct OwnerIndex {
     /// By [`Index::prefix`].
     entries: Mutex<BTreeMap<[u8; 3], Entry>>,
-    /// The sum of the two counters at the start of a shard's last search for an old schedule, and the one that it found.
-    schedule_searches: Mutex<BTreeMap<GroupId, (u64, Option<Key>)>>,
-    /// Batches that have stored old schedules.
-    old_schedules: AtomicU64,
     /// Snapshots taken in. Their rows are not noted, so each makes all earlier searches void.
     snapshots: AtomicU64,
 }
@@ -45,20 +38,14 @@ struct Entry {
 impl OwnerIndex {
     /// [`Engine::write_state`], taking note of what is written.
     pub fn write(&self, engine: &dyn Engine, writes: impl Iterator<Item = (Key, Write)>) -> Result<(), StoreError> {
-        let (mut last, mut has_old_schedule) = (None, false);
-        let written = engine.write_state(&mut writes.inspect(|(key, write)| {
+        let mut last = None;
+        engine.write_state(&mut writes.inspect(|(key, _)| {
             if let Some(head @ (group, index, owner)) = index_head(key.as_ref())
                 && last.replace(head) != Some(head)
             {
                 self.note(group, index, owner);
             }
-            has_old_schedule |= matches!(write, Write::Put(row) if key.is_schedule() && is_old(row));
-        }));
-        if has_old_schedule {
-            // After the write, so that a search beside it is void, too.
-            self.old_schedules.fetch_add(1, Ordering::SeqCst);
-        }
-        written
+        }))
     }
 
     pub fn note_snapshot(&self) {
@@ -74,30 +61,7 @@ impl OwnerIndex {
     }
 }
 
-fn is_old(schedule: &[u8]) -> bool {
-    Format::of(schedule) < Some(Format::PANEL)
-}
-
 impl Store {
-    /// Whether the index of schedules may lack some of a shard's, because they were stored before [`Format::PANEL`].
-    pub fn has_old_schedules(&self, group: GroupId) -> Result<bool, StoreError> {
-        let OwnerIndex { schedule_searches, old_schedules, snapshots, .. } = &*self.directory;
-        let now = old_schedules.load(Ordering::SeqCst) + snapshots.load(Ordering::SeqCst);
-        let last = schedule_searches.lock().get(&group).cloned();
-        match last {
-            Some((at, None)) if at == now => return Ok(false),
-            Some((_, Some(key))) if self.get_state(&key)?.is_some_and(|row| is_old(&row)) => return Ok(true),
-            _ => {}
-        }
-        let ((from, until), mut found) = (Key::schedule_range(group), None);
-        self.look_at_state(&from, &until, |(key, row)| {
-            found = is_old(row).then(|| Key::from_stored(key.to_vec()));
-            if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
-        schedule_searches.lock().insert(group, (now, found.clone()));
-        Ok(found.is_some())
-    }
-
     /// All within `reach` who have rows in an index, and perhaps some who have none. `None` if a search finds more than `most`, or
     /// takes too long.
     pub fn owners(
@@ -140,7 +104,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use boomerang_schema::keys::TagKind;
-    use boomerang_task::{ClientNumber, DedupHash, NamespaceId, TaskId};
+    use boomerang_task::{ClientNumber, NamespaceId, TaskId};
 
     use super::*;
     use crate::export::Staging;
@@ -166,24 +130,13 @@ mod tests {
     }
 
     #[test]
-    fn old_schedules_are_noticed_when_they_come_and_go() {
-        let (store, key) = (MemoryDisk::default().open(), Key::schedule(GROUP, DedupHash([1; 16])));
-        for (format, is_old) in [(Format::PANEL, false), (Format::QUEUES, true), (Format::PANEL, false)] {
-            store.write_state([(key.clone(), Write::Put(vec![format.0]))]).unwrap();
-            assert_eq!(store.has_old_schedules(GROUP).unwrap(), is_old, "{format:?}");
-        }
-        take_in(&store, &[(key.into_bytes(), vec![Format::QUEUES.0])]);
-        assert!(store.has_old_schedules(GROUP).unwrap(), "one came in a snapshot");
-    }
-
-    #[test]
     fn no_owner_is_missed_however_its_rows_have_come() {
         let store = MemoryDisk::default().open();
         assert_eq!(clients(&store, TagKind::Name), Some(vec![]));
-        take_in(&store, &[TagKind::Name, TagKind::Label].map(|kind| (tag(1, kind).into_bytes(), vec![8])));
+        take_in(&store, &[TagKind::Name, TagKind::Schedule].map(|kind| (tag(1, kind).into_bytes(), vec![8])));
         assert_eq!(clients(&store, TagKind::Name), Some(vec![1]), "after a snapshot");
-        store.write_state([(tag(1, TagKind::Label), Write::Delete)]).unwrap();
-        assert_eq!(clients(&store, TagKind::Label), Some(vec![1]), "remembered, not searched for again");
+        store.write_state([(tag(1, TagKind::Schedule), Write::Delete)]).unwrap();
+        assert_eq!(clients(&store, TagKind::Schedule), Some(vec![1]), "remembered, not searched for again");
         for last in 2..=101 {
             store.write_state([(tag(last, TagKind::Name), Write::Put(vec![8]))]).unwrap();
             assert_eq!(clients(&store, TagKind::Name), (last <= 100).then(|| (1..=last).collect()));

@@ -20,8 +20,6 @@ pub const ADMIN_PASSWORD: &str = "boomerang-test";
 pub const TOOL_ENDS_WITHIN: Duration = Duration::from_secs(200);
 /// The server binary that supports injected faults and panics.
 pub const FAULTY_SERVER: &str = env!("CARGO_BIN_EXE_boomerang-faulty");
-/// Names a folder with the binaries of an older release.
-pub const OLDER: &str = "BOOMERANG_OLDER";
 /// Of what the node has logged, shown when a test fails.
 const LOG_TAIL_LINES: usize = 40;
 
@@ -308,21 +306,17 @@ impl Home {
 /// What a node runs.
 #[derive(Clone)]
 pub struct Release {
-    binary: PathBuf,
     flags: Vec<String>,
 }
 
 impl Release {
     pub fn this() -> Self {
-        Self { binary: boomerang().to_owned(), flags: Vec::new() }
+        Self { flags: Vec::new() }
     }
 
-    /// That in the folder of binaries that [`OLDER`] names; else this one, as far as it knows the oldest format only.
-    pub fn older() -> Self {
-        match std::env::var_os(OLDER) {
-            Some(folder) => Self { binary: Path::new(&folder).join("boomerang"), flags: Vec::new() },
-            None => Self { flags: owned(&["--test-format", "8"]), ..Self::this() },
-        }
+    /// This build, with support for the test-only next storage format.
+    pub fn next() -> Self {
+        Self { flags: owned(&["--test-format", &boomerang_schema::format::Format::NEXT.0.to_string()]) }
     }
 }
 
@@ -491,7 +485,7 @@ fn command_of(home: &Home) -> Command {
         (Some(files), _) => command_with_files(files, &args),
         (None, Some(resolv_conf)) => command_with_names(resolv_conf, &args),
         (None, None) if home.fault.or(home.panics).is_some() => run_by(Command::new(FAULTY_SERVER), &args),
-        (None, None) => run_by(Command::new(&home.release.binary), &args),
+        (None, None) => run_by(Command::new(boomerang()), &args),
     };
     if let Some(fault) = home.fault {
         command.env(boomerang_faults::FAULTS_VARIABLE, fault);

@@ -3,7 +3,6 @@
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use boomerang_client::{Credentials, Due, Options, Registration};
@@ -23,8 +22,6 @@ use crate::common::tasks::register_all;
 
 /// From the start of a process to its start line, on a folder that has data. It takes a tenth of that.
 const START_MAX: Duration = Duration::from_secs(3);
-/// Of earlier formats only rows are kept.
-const FIRST_FROZEN_FOLDER: u8 = 17;
 
 /// Every file below a folder, with its bytes.
 fn contents(folder: &Path) -> Vec<(String, Vec<u8>)> {
@@ -42,25 +39,25 @@ fn contents(folder: &Path) -> Vec<(String, Vec<u8>)> {
     files
 }
 
-/// What `scripts/freeze-folder.sh` has left of an earlier release: rows in files, and others only in the log.
 #[test]
-fn the_folder_of_each_frozen_format_is_opened() {
-    let frozen = |format: u8| Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/data/folder-{format}"));
-    for format in FIRST_FROZEN_FOLDER..=Format::NEWEST.0 {
-        assert!(frozen(format).is_dir(), "a new format needs its folder: scripts/freeze-folder.sh {format}");
-        let temp = tempfile::tempdir().unwrap();
-        let folder = temp.path().join("data");
-        assert!(Command::new("cp").arg("-r").args([&frozen(format), &folder]).status().unwrap().success());
-        let node = NodeProcess::start_in(&folder, &["--shards", "2"]);
-        let mut orders = Client::login(node.started.tcp, "orders", "orders-password");
-        assert_eq!(orders.list_all(&ListTasksRequest::default()).len(), 4, "format {format}");
-        for (place, bytes) in [("files", 10), ("files", 2_000), ("log", 10), ("log", 2_000)] {
-            let name = format!("@{place}-{bytes}");
-            let task = orders.get(&name).task.unwrap_or_else(|| panic!("format {format} has no {name}"));
-            assert_eq!(task.payload, format!("{:0bytes$}", 7).as_bytes(), "format {format}, {name}");
-            assert_eq!(orders.cancel(&task.task_id).status, OK, "format {format}, {name}");
+fn old_format_is_rejected_and_left_untouched() {
+    let mut node = NodeProcess::start(&["--shards", "2"]);
+    node.kill();
+    let folder = node.data_dir();
+    let identity = r#"{"format": 17, "cluster": "boomerang", "node_id": 1, "shards": 2}"#;
+    std::fs::write(folder.join("boomerang.json"), identity).unwrap();
+    let (before, path) = (contents(&folder), folder.to_str().unwrap());
+    for ended in [
+        serve_to_its_end(&folder, &["--shards", "2", "--accept-loss"]),
+        run_to_its_end(&["dev", "--data-dir", path]),
+        inspect(&folder, &[]),
+    ] {
+        assert_eq!(ended.code, Some(1), "{}", ended.stderr);
+        for expected in [path, "storage format 17", "empty --data-dir"] {
+            assert!(ended.stderr.contains(expected), "{expected} is missing in: {}", ended.stderr);
         }
     }
+    assert!(contents(&folder) == before, "the directory was modified");
 }
 
 #[test]
@@ -272,7 +269,7 @@ fn inspect_refuses_what_it_cannot_show_and_says_what_to_do() {
         (folder.join("db"), vec![], 1, &near[..]),
         (folder.parent().unwrap().to_owned(), vec![], 1, &near[..]),
         (other("newer", &[("boomerang.json", r#"{"format": 4711}"#)]), vec![], 1, "format 4711"),
-        (other("older", &[("boomerang.json", r#"{"format": 1}"#)]), vec![], 1, "the one that wrote it can"),
+        (other("older", &[("boomerang.json", r#"{"format": 1}"#)]), vec![], 1, "the build that wrote it"),
         (other("damaged", &[("boomerang.json", "{ not json")]), vec![], 1, "boomerang.json is damaged"),
         (other("begun", &[("boomerang.json", &identity)]), vec![], 1, "holds no database"),
         (folder.clone(), vec!["--group", "3"], 1, "it holds groups 0, 1, 2"),

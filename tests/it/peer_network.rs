@@ -235,6 +235,7 @@ fn register(number: u64, payload_bytes: usize) -> Command {
         headers: None,
         schedule: None,
         without_room: false,
+        timetable: None,
     };
     let requests = vec![Request::Register(register)];
     Command(Batch { now_ms: number, policies: vec![policy], requests, ..Batch::default() }.encode(payload_bytes + 256))

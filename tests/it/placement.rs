@@ -346,17 +346,17 @@ fn a_node_with_a_damaged_log_gets_everything_anew_from_the_others() {
 fn a_release_that_is_too_old_for_the_cluster_is_given_nothing_and_says_why() {
     let etcd = Etcd::start();
     let flags = |id| in_etcd(&etcd, id, &["--bootstrap-expect", "1"]);
-    let world = World::start(&[flags(1)]);
+    let world = World::start(&[[flags(1), with(&["--test-format", "19"])].concat()]);
     wait_for("the cluster writes the newest format", || {
         let nodes = world.cluster(1).ok_or("no answer")?;
         let known = nodes.nodes[0].format_known;
         if nodes.format == known { Ok(()) } else { Err(format!("{} of {known}", nodes.format)) }
     });
     let folder = tempfile::tempdir().unwrap();
-    let older: Vec<String> = [flags(2), with(&["--test-format", "8"])].concat();
+    let older = flags(2);
     let ended = serve_to_its_end(folder.path(), &older.iter().map(String::as_str).collect::<Vec<_>>());
     assert_ne!(ended.code, Some(0));
-    assert!(ended.stderr.contains("this release knows formats up to 8"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("this release knows formats up to 18"), "{}", ended.stderr);
     let groups = world.groups(1).expect("the other one goes on");
     assert!(groups.groups.iter().all(|group| group.epoch == 1), "replicas were to come to it: {:?}", shown(&groups));
 }

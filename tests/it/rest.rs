@@ -243,7 +243,7 @@ async fn each_node_knows_how_much_there_is_and_may_be() {
     let trio = block_in_place(|| Trio::of(Cluster::with_peers(3, &["--insecure-plaintext"]).nodes));
     let nodes: Vec<SocketAddr> = trio.nodes.iter().map(|node| node.started.http).collect();
     let client = client();
-    until("the cluster has left the formats of older releases behind", || async {
+    until("the cluster serves stats", || async {
         let (status, _) = ask(&client, nodes[0], Method::GET, "/v1/stats", &Value::Null).await;
         (status == StatusCode::OK).then_some(())
     })

@@ -110,7 +110,6 @@ async function seedWorkflows() {
   return runs;
 }
 
-await until("the cluster writes format 16", async () => (await api("GET cluster")).format >= 16);
 await api("PUT namespaces/staging", {});
 for (const [name, role] of [
   ["shop", "producer"],

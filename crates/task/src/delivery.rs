@@ -92,15 +92,14 @@ pub struct Failure {
     /// What happened, at most [`Failure::TEXT_CHARS_MAX`] characters and dots, for people.
     pub text: String,
     /// The receiver wants the next attempt no sooner than so long after this one.
-    /// [`Failure::RETRY_NEVER`] makes the failure final.
     pub retry_after_ms: Option<u64>,
+    /// The occurrence fails now, even if it has attempts left. Set for HTTP 410.
+    pub is_final: bool,
 }
 
 impl Failure {
     /// No more of a text is kept.
     pub const TEXT_CHARS_MAX: usize = 500;
-    /// The `retry_after_ms` of an HTTP 410 response.
-    pub const RETRY_NEVER: u64 = u64::MAX;
 
     /// Cuts a text that is too long.
     pub fn new(class: FailureClass, text: impl Into<String>) -> Self {
@@ -109,12 +108,7 @@ impl Failure {
             text.truncate(end);
             text.push_str("...");
         }
-        Self { class, text, retry_after_ms: None }
-    }
-
-    /// Whether the occurrence fails now, even if it has attempts left.
-    pub fn is_final(&self) -> bool {
-        self.retry_after_ms == Some(Self::RETRY_NEVER)
+        Self { class, text, retry_after_ms: None, is_final: false }
     }
 }
 

@@ -37,6 +37,7 @@ mod queue;
 mod quota;
 mod recurrence;
 mod role;
+pub mod since;
 mod slot;
 mod tags;
 pub mod timetable;

@@ -268,7 +268,6 @@ pub fn dead_letter_from(message: &proto::DlqPolicy) -> Result<Option<String>, In
     }
     let copy = Callback::from_url(&message.destination).transpose();
     let copy = copy.map_err(|error| Invalid::new(format!("dlq.destination: {error}")))?;
-    // Each replica reads this URL when a task dies. One of an older release would make no copy, and differ from the others.
     if copy.is_some_and(|copy| copy.protocol == Protocol::Udp && copy.endpoint.wants_envelope()) {
         return Err(Invalid::new("dlq.destination: a copy over UDP cannot have #envelope"));
     }

@@ -35,7 +35,6 @@ use asker::Asker;
 use boomerang_client::{
     Client, ClientError, ClientSettings, Credentials, Options, OwnSettings, Registration as Request,
 };
-use boomerang_schema::format::Format;
 use boomerang_task::{Callback, CallbackOptions, ClientId, Invalid, Missed, Protocol, Retry};
 use flows::Flows;
 use flows::requests::Caller;
@@ -47,7 +46,6 @@ use tokio_util::sync::CancellationToken;
 use work::Work;
 
 use crate::history::{Due, Recorder, Registration, Token};
-use crate::patience::insist;
 use crate::payload::Payload;
 
 /// Which loads there are, by name.
@@ -57,12 +55,9 @@ pub const NAMES: [&str; 9] =
 pub const WORKERS: &str = "workers";
 const TIMETABLES: &str = "timetables";
 const WORKFLOWS: &str = "workflows";
-/// The loads that are not of timers, each with the format that it needs.
-const NEWER: [(&str, Format); 3] =
-    [(WORKERS, Format::POINTERS), (TIMETABLES, Format::TIMETABLES), (WORKFLOWS, Format::WORKFLOWS)];
 
 pub fn is_of_timers(load: &str) -> bool {
-    NEWER.iter().all(|(name, _)| *name != load)
+    ![WORKERS, TIMETABLES, WORKFLOWS].contains(&load)
 }
 
 /// A request without an answer is unknown after this.
@@ -214,7 +209,6 @@ pub struct Load {
     workers: JoinSet<()>,
     work: Option<Work>,
     flows: Option<Flows<Client>>,
-    left_out: Vec<&'static str>,
 }
 
 impl Load {
@@ -224,7 +218,7 @@ impl Load {
             NAMES.into_iter().find(|known| known == name).ok_or_else(|| LoadError::Unknown { name: name.clone() })
         });
         let loads = loads.collect::<Result<Vec<_>, _>>()?;
-        let (loads, newer): (Vec<_>, Vec<_>) = loads.into_iter().partition(|load| is_of_timers(load));
+        let (loads, others): (Vec<_>, Vec<_>) = loads.into_iter().partition(|load| is_of_timers(load));
         let receivers = Receivers::start(target.receiver_host, recorder.clone())
             .await
             .map_err(|source| LoadError::Listen { address: target.receiver_host, source })?;
@@ -247,13 +241,7 @@ impl Load {
                 workers.spawn(Worker { shared: shared.clone(), asker, rng, pause, load }.run());
             }
         }
-        let mut left_out: Vec<&'static str> = Vec::new();
-        for (load, format) in NEWER.into_iter().filter(|(load, _)| newer.contains(load)) {
-            let (written, _) =
-                insist(ANSWERED_WITHIN, ASK_EVERY, || Box::pin(admin.upgrade_cluster(true, Vec::new()))).await?;
-            left_out.extend((written < u32::from(format.0)).then_some(load));
-        }
-        let runs = |load: &'static str| newer.contains(&load) && !left_out.contains(&load);
+        let runs = |load: &'static str| others.contains(&load);
         let work = match runs(WORKERS) {
             true => Some(Box::pin(Work::start(target, settings, &admin, &shared, &processes, &mut workers)).await?),
             false => None,
@@ -272,12 +260,7 @@ impl Load {
                 flows.start_workflows();
             }
         }
-        Ok(Self { shared, admin, workers, work, flows, left_out })
-    }
-
-    /// The loads that were asked for and do not run, because the cluster writes a format that is too old for them.
-    pub fn left_out(&self) -> &[&'static str] {
-        &self.left_out
+        Ok(Self { shared, admin, workers, work, flows })
     }
 
     /// No more is begun; what is under way ends.

@@ -271,6 +271,7 @@ impl Client {
             headers: None,
             schedule: None,
             without_room: false,
+            timetable: None,
         };
         let recurring = registration.every_ms.is_some();
         self.call(Call::Register(registration));
@@ -401,7 +402,9 @@ impl Client {
     fn refused(&self, refused: &Refused) {
         self.end(match refused {
             Refused::Unknown | Refused::Stopping => End::Unknown(refused.to_string()),
-            Refused::NotLeader { .. } | Refused::Overloaded { .. } => End::Fail(refused.to_string()),
+            Refused::NotLeader { .. } | Refused::Overloaded { .. } | Refused::UpgradeRequired(_) => {
+                End::Fail(refused.to_string())
+            }
         });
     }
 

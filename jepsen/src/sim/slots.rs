@@ -103,10 +103,6 @@ pub async fn control(world: Arc<World>, stop: CancellationToken) {
         if stop.run_until_cancelled(sleep(pause)).await.is_none() {
             return;
         }
-        // Older releases know of no moves.
-        if !world.has_upgraded() {
-            continue;
-        }
         let slots = world.slots();
         let from = ShardId(rng.random_range(0..began_with));
         let to = ShardId((from.0 + 1) % began_with);

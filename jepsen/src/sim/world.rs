@@ -81,7 +81,6 @@ impl World {
         let receivers = Arc::new(Receivers::new(recorder.clone(), chance(seed, 2)));
         let applied = Arc::new(Notify::new());
         let placement = Placement::new(&plan);
-        let first = if plan.upgrades { Format::OLDEST } else { Format::NEWEST };
         let machines = (1..=plan.nodes).map(|node| Machine {
             node,
             nodes: plan.nodes,
@@ -94,7 +93,7 @@ impl World {
             net: net.clone(),
             receivers: receivers.clone(),
             applied: applied.clone(),
-            release: Mutex::new(Release { known: first, written: first }),
+            release: Mutex::new(Release { known: Format::NEWEST, written: Format::NEWEST }),
         });
         Arc::new(Self {
             machines: machines.collect(),
@@ -245,13 +244,13 @@ impl World {
 
     /// Which release `node` runs from its next start on. Nobody goes back once the cluster has left the older one behind.
     pub fn install(&self, node: NodeId, newer: bool) {
-        let known = if newer || self.has_upgraded() { Format::NEWEST } else { Format::OLDEST };
+        let known = if newer || self.has_upgraded() { Format::NEXT } else { Format::NEWEST };
         self.machine(node).release.lock().known = known;
         self.note("release", Stage::Note, format!("node {node} knows formats up to {}", known.0));
     }
 
     pub fn knows_newest(&self, node: NodeId) -> bool {
-        self.machine(node).release.lock().known == Format::NEWEST
+        !self.plan.upgrades || self.machine(node).release.lock().known == Format::NEXT
     }
 
     /// Somebody may write in the newest format.
@@ -265,9 +264,9 @@ impl World {
             return;
         }
         for node in self.nodes() {
-            self.machine(node).release.lock().written = Format::NEWEST;
+            self.machine(node).release.lock().written = Format::NEXT;
             if let Some(life) = self.life(node) {
-                life.store.meet(Format::NEWEST).expect("it knows it");
+                life.store.meet(Format::NEXT).expect("it knows it");
             }
         }
         self.note("upgrade", Stage::Note, "all nodes write in the newest format".to_owned());

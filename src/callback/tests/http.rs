@@ -262,7 +262,7 @@ async fn only_410_is_final() {
     .await;
     for path in ["/404", "/410", "/503"] {
         let failure = assert_failed(once(&callbacks, &hook(address, path)).await, FailureClass::BadStatus, &[]);
-        assert_eq!(failure.is_final(), path == "/410", "{path}");
+        assert_eq!(failure.is_final, path == "/410", "{path}");
     }
 }
 

@@ -18,7 +18,6 @@ pub mod steps;
 use std::time::Duration;
 
 use boomerang_dispatch::propose::Ask;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::SlotsRow;
@@ -73,9 +72,7 @@ pub async fn run(leaders: Everywhere) {
 async fn next(leaders: &Everywhere) -> Result<bool, String> {
     let here = leaders.here();
     let group = here.groups.get(GroupId::CLUSTER);
-    if group.is_none_or(|group| group.leads(Duration::ZERO).is_none())
-        || here.store.formats().written() < Format::SLOTS_MOVE
-    {
+    if group.is_none_or(|group| group.leads(Duration::ZERO).is_none()) {
         return Ok(false);
     }
     // What an earlier leader noted may not be applied yet. Then group 0 refuses what is made of this.

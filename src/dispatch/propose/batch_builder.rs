@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_base::clock::Clock;
+use boomerang_schema::codec::can_encode;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
@@ -107,6 +108,8 @@ pub(crate) struct BatchBuilder {
     clock: Arc<dyn Clock>,
     dispatches: Arc<dyn Dispatches>,
     term: u64,
+    /// The newest format this node supports.
+    known_format: Format,
     /// The shard's time: no stamp is earlier.
     last_stamp: InstantMs,
     /// As far as it is stored.
@@ -145,6 +148,7 @@ impl BatchBuilder {
             clock,
             dispatches,
             term: 0,
+            known_format: Format::NEWEST,
             last_stamp: 0,
             armed_ms: 0,
             history_each,
@@ -161,6 +165,7 @@ impl BatchBuilder {
             self.term = term;
             self.armed_ms = 0;
         }
+        self.known_format = store.formats().known();
         // A storage error shows itself to `apply` as well, and ends the node there.
         let meta = get_row::<ShardMetaRow>(store, &Key::shard_meta(self.group)).ok().flatten();
         self.last_stamp = meta.map_or(0, |meta| meta.now_ms);
@@ -179,7 +184,8 @@ impl BatchBuilder {
         Some(slots[random.checked_rem(slots.len())?])
     }
 
-    /// In this format; `None` when nothing has to be written.
+    /// Builds an entry in `format`, rejecting requests that need a newer format. `None` if there is
+    /// nothing to write.
     pub fn entry(&mut self, format: Format, asked: impl IntoIterator<Item = Asked>) -> Option<Entry> {
         let now_ms = self.clock.now_ms().max(self.last_stamp);
         // If the last one was given away since a task was sent here, `apply` says so, whichever it is in. A storage error shows itself
@@ -203,18 +209,17 @@ impl BatchBuilder {
         let mut arm_up_to = 0;
         let mut set_back = None;
         let mut size = 0;
+        // The checks encode each request again, so they run only during a rolling upgrade.
+        let is_upgrading = format < self.known_format;
         for Asked { ask, answer, room } in asked {
             size += ask.payload_bytes() + REQUEST_BYTES;
             let mut held = None;
-            let ask = match ask {
-                Ask::With(rider, ask) => {
-                    batch.requests.push(Request::Rider(rider));
-                    entry.answers.push(Waited { answer: Box::new(|_| ()), room: None, held: None });
-                    *ask
-                }
-                ask => ask,
-            };
             let request = match ask {
+                // Policies are stored in the batch, so the check of the request below misses them.
+                Ask::Register { policy, .. } if is_upgrading && !can_encode(format, &*policy) => {
+                    answer(Err(Refused::UpgradeRequired(format.0)));
+                    continue;
+                }
                 Ask::Register {
                     owner,
                     client,
@@ -227,6 +232,7 @@ impl BatchBuilder {
                     payload,
                     headers,
                     schedule,
+                    timetable,
                     without_room,
                 } => {
                     // Most neighbours have an equal one, and to compare costs far less than its id.
@@ -260,6 +266,7 @@ impl BatchBuilder {
                         payload,
                         headers,
                         schedule,
+                        timetable,
                         without_room,
                     })
                 }
@@ -274,35 +281,27 @@ impl BatchBuilder {
                     let change = Change { due_ms: due.map(|due| due.at(now_ms)), ..change };
                     Request::Edit(Edit { id, reach, claim, version, change })
                 }
-                Ask::Pause { id, reach, paused } => {
+                Ask::Pause { id, reach, paused, note, plan } => {
                     let claim = self.dispatches.hold(self.group, self.term, id);
                     held = Some(id);
-                    Request::Pause(Pause { id, reach, paused, claim })
+                    Request::Pause(Pause { id, reach, paused, claim, note, plan })
                 }
                 Ask::Trigger { id, reach, dedup } => {
                     let claim = self.dispatches.hold(self.group, self.term, id);
                     held = Some(id);
-                    let trigger = Trigger { id, reach, claim, copy: self.new_id(now_ms, id.slot()) };
-                    match dedup {
-                        Some((hash, ttl_ms)) => {
-                            Request::TriggerOnce(trigger, Dedup { hash, expires_ms: now_ms + ttl_ms, said: None })
-                        }
-                        None => Request::Trigger(trigger),
-                    }
+                    let dedup = dedup.map(|(hash, ttl_ms)| Dedup { hash, expires_ms: now_ms + ttl_ms, said: None });
+                    Request::Trigger(Trigger { id, reach, claim, copy: self.new_id(now_ms, id.slot()), dedup })
                 }
-                Ask::Backfill { id, reach, from_ms, until_ms } => {
+                Ask::Backfill { id, reach, from_ms, until_ms, timetable } => {
                     let stand_ins = (0..STAND_INS_MAX).map(|_| self.new_id(now_ms, id.slot())).collect();
-                    Request::Backfill(Backfill { id, reach, from_ms, until_ms, stand_ins })
+                    Request::Backfill(Backfill { id, reach, from_ms, until_ms, stand_ins, timetable })
                 }
-                Ask::Detach { id, occurrence } => {
-                    Request::Detach(Detach { id, occurrence, stand_in: self.new_id(now_ms, id.slot()) })
+                Ask::Detach { id, occurrence, plan } => {
+                    Request::Detach(Detach { id, occurrence, stand_in: self.new_id(now_ms, id.slot()), plan })
                 }
                 Ask::Replay { letter, reach, payload_bytes: _, edited } => {
-                    let replay = Replay { letter, reach, stand_in: self.new_id(now_ms, letter.task.slot()) };
-                    match edited {
-                        Some(payload) => Request::ReplayWith(replay, payload),
-                        None => Request::Replay(replay),
-                    }
+                    let stand_in = self.new_id(now_ms, letter.task.slot());
+                    Request::Replay(Replay { letter, reach, stand_in, payload: edited })
                 }
                 Ask::Settle(settle) => Request::Settle(settle),
                 Ask::Plain(mut request) => {
@@ -316,13 +315,19 @@ impl BatchBuilder {
                     }
                     request
                 }
-                Ask::With(..) => unreachable!("a request has one rider at most"),
                 Ask::Arm(up_to) => {
                     arm_up_to = arm_up_to.max(up_to);
                     entry.others.push(answer);
                     continue;
                 }
             };
+            if is_upgrading && !can_encode(format, &request) {
+                if let Some(id) = held {
+                    self.dispatches.release(self.group, self.term, id);
+                }
+                answer(Err(Refused::UpgradeRequired(format.0)));
+                continue;
+            }
             batch.requests.push(request);
             entry.answers.push(Waited { answer, room, held });
         }

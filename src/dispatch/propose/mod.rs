@@ -37,7 +37,8 @@ use boomerang_raft::types::{Command, leader_of};
 use boomerang_raft::{Group, Groups, LEASE};
 use boomerang_schema::rows::SaidHash;
 use boomerang_shard::{
-    Act, Change, Claim, MapStep, MoveStep, NewSchedule, Numbered, Reply, Request, Rider, STAND_INS_MAX, Settle,
+    Act, Change, Claim, MapStep, MoveStep, NewSchedule, NewTimetable, Numbered, Plan, Reply, Request, STAND_INS_MAX,
+    Settle,
 };
 use boomerang_store::Store;
 use boomerang_task::locks::Mutex;
@@ -92,6 +93,11 @@ pub enum Refused {
     Unknown,
     #[error("the node is stopping; the request may have been stored")]
     Stopping,
+    #[error(
+        "the request uses a feature that the cluster's storage format ({0}) does not support; upgrade all nodes, then \
+         run `boomtool cluster upgrade`"
+    )]
+    UpgradeRequired(u8),
 }
 
 pub type Answer = Box<dyn FnOnce(Result<Reply, Refused>) + Send>;
@@ -113,6 +119,7 @@ pub enum Ask {
         payload: Bytes,
         headers: Option<Box<Headers>>,
         schedule: Option<NewSchedule>,
+        timetable: Option<Box<NewTimetable>>,
         /// Its client has all that it may have: it is only answered what was stored before.
         without_room: bool,
     },
@@ -133,6 +140,8 @@ pub enum Ask {
         id: TaskId,
         reach: Reach,
         paused: bool,
+        note: Option<Box<str>>,
+        plan: Option<Box<Plan>>,
     },
     /// A delivery now.
     Trigger {
@@ -147,11 +156,13 @@ pub enum Ask {
         reach: Reach,
         from_ms: InstantMs,
         until_ms: InstantMs,
+        timetable: Option<Box<NewTimetable>>,
     },
     /// An occurrence goes its own way.
     Detach {
         id: TaskId,
         occurrence: u64,
+        plan: Option<Box<Plan>>,
     },
     Replay {
         letter: DeadLetterId,
@@ -166,31 +177,21 @@ pub enum Ask {
     Plain(Request),
     /// Whatever is due up to here is about to be dispatched.
     Arm(InstantMs),
-    /// A request with its rider, which go into one entry. Made by [`Ask::with`].
-    With(Box<Rider>, Box<Ask>),
 }
 
 impl Ask {
-    /// The same with a rider, if there is one. It must be a request, and have none yet.
-    pub fn with(self, rider: Option<Rider>) -> Self {
-        match rider {
-            Some(rider) => Ask::With(Box::new(rider), Box::new(self)),
-            None => self,
-        }
-    }
-
     /// What it takes besides [`REQUEST_BYTES`].
     pub fn payload_bytes(&self) -> usize {
         match self {
-            Ask::Register { payload, tags, headers, policy, .. } => {
+            Ask::Register { payload, tags, headers, policy, timetable, .. } => {
                 let tags = tags.as_ref().map_or(0, Tags::bytes) + headers.as_ref().map_or(0, |headers| headers.bytes());
                 // A session's policy is shared, a task's own is not.
                 let policy = if Arc::strong_count(policy) == 1 { policy.bytes() } else { 0 };
-                payload.len() + tags + policy
+                payload.len() + tags + policy + timetable.as_deref().map_or(0, NewTimetable::bytes)
             }
             Ask::Edit { change: Change { payload: Some(payload), .. }, .. } => payload.len(),
             Ask::Plain(Request::Work(request)) => request.bytes(),
-            Ask::With(rider, ask) => rider.bytes() + ask.payload_bytes(),
+            Ask::Pause { note: Some(note), .. } => note.len(),
             Ask::Plain(Request::Administer(administer)) => match &administer.act {
                 Act::Calendar(act) => act.bytes(),
                 _ => 0,
@@ -199,16 +200,15 @@ impl Ask {
             Ask::Settle(Settle { outcome: Outcome::Answered(output), .. }) => output.len(),
             Ask::Replay { payload_bytes, .. } => *payload_bytes,
             // Names for a hundred tasks, and what it takes to make them.
-            Ask::Backfill { .. } => STAND_INS_MAX * BACKFILLED_BYTES,
+            Ask::Backfill { timetable, .. } => {
+                STAND_INS_MAX * BACKFILLED_BYTES + timetable.as_deref().map_or(0, NewTimetable::bytes)
+            }
             _ => 0,
         }
     }
 
     /// Whether it is work that this node has not taken on yet, and need not.
     fn is_new(&self) -> bool {
-        if let Ask::With(_, ask) = self {
-            return ask.is_new();
-        }
         if let Ask::Plain(Request::Run(request)) = self {
             return request.is_new();
         }
@@ -224,7 +224,6 @@ impl Ask {
     /// Whether somebody waits for this who should rather be told than wait until there is room on the disk.
     fn refused_by(&self, disk: &DiskState) -> Option<String> {
         match (self, disk) {
-            (Ask::With(_, ask), _) => ask.refused_by(disk),
             // What makes room is let through as long as anything is.
             (
                 Ask::Plain(Request::Purge(_) | Request::Expire(_) | Request::Forget(_) | Request::Bulk(..)),
@@ -267,7 +266,6 @@ impl fmt::Debug for Ask {
             Ask::Settle(_) => "settle",
             Ask::Plain(_) => "plain",
             Ask::Arm(_) => "arm",
-            Ask::With(_, ask) => return fmt::Debug::fmt(ask, f),
         })
     }
 }

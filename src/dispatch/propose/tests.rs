@@ -247,6 +247,7 @@ impl Life {
             headers: None,
             schedule: None,
             without_room: false,
+            timetable: None,
         };
         match self.proposer.ask(GROUP, ask).await {
             Ok(Reply::Registered { due_ms, duplicate, .. }) => (due_ms, duplicate),

@@ -487,7 +487,6 @@ async fn slots_do_not_leave_before_a_new_leader_can_keep_them_back() {
 #[tokio::test(start_paused = true)]
 async fn a_hand_over_names_what_is_out_again_if_refused_and_tells_of_it_before_that_is_applied() {
     let mut bench = bench();
-    bench.store.meet(Format::NEWEST).unwrap();
     bench.arm(10_000);
     bench.schedule(1, 1_100);
     assert_eq!(bench.at(1_100), [1]);

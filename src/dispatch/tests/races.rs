@@ -516,6 +516,7 @@ impl<'r> World<'r> {
                 headers: None,
                 schedule,
                 without_room: false,
+                timetable: None,
             },
             Ask::Trigger(id) => propose::Ask::Trigger { id, reach, dedup: None },
             Ask::Cancel(id) => propose::Ask::Cancel { id, reach },
@@ -524,9 +525,9 @@ impl<'r> World<'r> {
                 let change = Change { payload, callback: destination.map(callback), ..Change::default() };
                 propose::Ask::Edit { id, reach, version, due: due_ms.map(Due::At), change }
             }
-            Ask::Pause(id, paused) => propose::Ask::Pause { id, reach, paused },
+            Ask::Pause(id, paused) => propose::Ask::Pause { id, reach, paused, note: None, plan: None },
             Ask::Settle(_, settle) => propose::Ask::Settle(settle),
-            Ask::Move(_, way) => way.ask(),
+            Ask::Move(_, way) => way.ask(None),
             Ask::Arm(up_to) => propose::Ask::Arm(up_to),
             Ask::Look(look) => propose::Ask::Plain(Request::Look(look)),
         };
@@ -757,7 +758,9 @@ impl<'r> World<'r> {
             for request in &entry.batch.requests {
                 match request {
                     Request::Settle(settle) => self.asks.push(Ask::Settle(entry.term, settle.clone())),
-                    Request::CatchUp(catch_up) => self.asks.push(Ask::Move(entry.term, Move::CatchUp(*catch_up))),
+                    &Request::CatchUp(CatchUp { id, occurrence, .. }) => {
+                        self.asks.push(Ask::Move(entry.term, Move::CatchUp { id, occurrence }))
+                    }
                     Request::Detach(Detach { id, occurrence, .. }) => {
                         self.asks.push(Ask::Move(entry.term, Move::Detach { id: *id, occurrence: *occurrence }));
                     }

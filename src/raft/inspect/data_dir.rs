@@ -17,12 +17,7 @@ pub struct OfflineDataDir {
 
 impl OfflineDataDir {
     pub fn open(path: &Path) -> Result<Self, InspectError> {
-        let identity = match Identity::read(path) {
-            Ok(Some(identity)) => identity,
-            Ok(None) => return Err(not_a_data_folder(path)),
-            Err(DataDirError::Older { path, found }) => return Err(InspectError::Older { path, found }),
-            Err(error) => return Err(error.into()),
-        };
+        let identity = Identity::read(path)?.ok_or_else(|| not_a_data_folder(path))?;
         check_stopped(path)?;
         let database = database_in(path);
         if !database.join("CURRENT").try_exists().map_err(|source| unreadable(&database, source))? {

@@ -71,11 +71,6 @@ pub enum InspectError {
     NotADataFolder { path: String, hint: String },
     #[error("{path} holds no database: a first start on it was cut off before anything was stored")]
     NoDatabase { path: String },
-    #[error(
-        "{path} has format {found}, of a version before the first release; this binary cannot read it, the one that wrote \
-         it can"
-    )]
-    Older { path: String, found: u32 },
     #[error(transparent)]
     Folder(#[from] DataDirError),
     #[error(transparent)]

@@ -405,7 +405,7 @@ impl LogRow {
             Self::Blank(id) => format!("term={} blank", term_of(&id)),
             Self::Membership(id, membership) => format!("term={} membership {membership}", term_of(&id)),
             Self::Command(id, batch, bytes) => {
-                let Batch { now_ms, armed_ms, policies, requests, history_each: _, format: _, entry: _ } = batch;
+                let Batch { now_ms, armed_ms, policies, requests, .. } = batch;
                 let (term, requests, policies) = (term_of(&id), requests.len(), policies.len());
                 format!(
                     "term={term} command now={now_ms} armed={armed_ms} requests={requests} policies={policies} bytes={bytes}"
@@ -580,7 +580,7 @@ fn dead_letter(row: DeadLetterRow) -> String {
     let name = tags.as_ref().and_then(|tags| tags.name());
     format!(
         "client={client} owner={} name={name:?} occurrence={occurrence} due={due_ms} attempts={attempts} error={:?} \
-         copy={copy:?} counted={counted_bytes:?}{} payload={} {}",
+         copy={copy:?} counted={counted_bytes}{} payload={} {}",
         owner(of),
         failure.text,
         headers.as_deref().map_or_else(String::new, headers_text),
@@ -595,7 +595,7 @@ fn applied(row: Applied) -> String {
 }
 
 fn shard_meta(row: ShardMetaRow) -> String {
-    let ShardMetaRow { now_ms, armed_ms, pending, dead_letters, missed, format, expired, begins } = row;
+    let ShardMetaRow { now_ms, armed_ms, pending, dead_letters, missed, format, expired, begins, test_field: _ } = row;
     format!(
         "now={now_ms} armed={armed_ms} pending={pending} dead-letters={dead_letters} missed={missed} expired={expired} \
          format={} begins={}",

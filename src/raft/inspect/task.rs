@@ -190,15 +190,14 @@ fn tasks_of(request: &Request) -> Vec<TaskId> {
         Request::Pause(pause) => [Some(pause.id), None],
         Request::CatchUp(catch_up) => [Some(catch_up.id), None],
         Request::Detach(detach) => [Some(detach.id), Some(detach.stand_in)],
-        Request::Trigger(trigger) | Request::TriggerOnce(trigger, _) => [Some(trigger.id), Some(trigger.copy)],
+        Request::Trigger(trigger) => [Some(trigger.id), Some(trigger.copy)],
         Request::Backfill(backfill) => [Some(backfill.id), None],
-        Request::Replay(replay) | Request::ReplayWith(replay, _) => [Some(replay.letter.task), Some(replay.stand_in)],
+        Request::Replay(replay) => [Some(replay.letter.task), Some(replay.stand_in)],
         Request::Purge(purge) => [Some(purge.letter.task), None],
         Request::Administer(_)
         | Request::LogOut(..)
         | Request::Seen(_)
         | Request::Bulk(..)
-        | Request::Rider(_)
         | Request::Forget(_)
         | Request::Mark(_)
         | Request::Move(_)
@@ -219,9 +218,9 @@ fn verb(request: &Request) -> &'static str {
         Request::Pause(_) => "resume",
         Request::CatchUp(_) => "catch up",
         Request::Detach(_) => "detach",
-        Request::Trigger(_) | Request::TriggerOnce(..) => "trigger",
+        Request::Trigger(_) => "trigger",
         Request::Backfill(_) => "backfill",
-        Request::Replay(_) | Request::ReplayWith(..) => "replay",
+        Request::Replay(_) => "replay",
         Request::LogOut(..) => "log out",
         Request::Purge(_) => "purge",
         Request::Administer(_) => "administer",
@@ -230,7 +229,6 @@ fn verb(request: &Request) -> &'static str {
         Request::Bulk(..) => "bulk",
         Request::Forget(_) => "forget",
         Request::Mark(_) => "mark",
-        Request::Rider(_) => "rider",
         Request::Review(_) => "review",
         Request::Run(_) => "workflow",
         Request::Replan(_) => "replan",

@@ -92,7 +92,7 @@ impl World {
                         Outcome::Acknowledged
                     };
                     let (occurrence, attempt) = (at.occurrence, at.attempt);
-                    Request::Settle(Settle { id, occurrence, attempt, outcome, dispatched_ms: now_ms })
+                    Request::Settle(Settle { id, occurrence, attempt, outcome, dispatched_ms: now_ms, plan: None })
                 }
                 _ => {
                     let payload: Vec<u8> = (0..rng.random_range(0..200)).map(|_| rng.random()).collect();
@@ -110,6 +110,7 @@ impl World {
                         headers: None,
                         schedule: None,
                         without_room: false,
+                        timetable: None,
                     })
                 }
             };

@@ -140,10 +140,8 @@ pub fn history_hour(at_ms: InstantMs) -> InstantMs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TagKind {
     Name = 0,
-    /// `key=value`, of tasks from before [`Format::QUOTAS`](crate::format::Format::QUOTAS).
-    Label = 1,
-    /// The name once more, of schedules since [`Format::PANEL`](crate::format::Format::PANEL).
-    Schedule = 2,
+    /// Names of schedules, which are also in the `Name` index.
+    Schedule = 1,
 }
 
 /// Rows whose keys begin with an owner, and which lists read for all owners.
@@ -186,8 +184,7 @@ pub fn index_head(key: &[u8]) -> Option<(GroupId, Index, Owner)> {
     let (owner, rest) = rest.split_first_chunk()?;
     let index = match (tag, rest.first()) {
         (BY_TAG, Some(0)) => Index::Tags(TagKind::Name),
-        (BY_TAG, Some(1)) => Index::Tags(TagKind::Label),
-        (BY_TAG, Some(2)) => Index::Tags(TagKind::Schedule),
+        (BY_TAG, Some(1)) => Index::Tags(TagKind::Schedule),
         (LABEL_USE, _) => Index::LabelUses,
         (USAGE, _) => Index::Usage,
         _ => return None,
@@ -297,14 +294,6 @@ impl Key {
     /// The task that is its client's schedule of a name.
     pub fn schedule(group: GroupId, name: DedupHash) -> Self {
         Self::new(group.0, SCHEDULE, &[&name.0])
-    }
-
-    pub fn schedule_range(group: GroupId) -> (Self, Self) {
-        (Self::new(group.0, SCHEDULE, &[]), Self::new(group.0, SCHEDULE + 1, &[]))
-    }
-
-    pub fn is_schedule(&self) -> bool {
-        self.0.get(2) == Some(&SCHEDULE)
     }
 
     pub fn dedup_end(group: GroupId, expires_ms: InstantMs, hash: DedupHash) -> Self {

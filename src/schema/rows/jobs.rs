@@ -1,5 +1,5 @@
-//! The rows of queues, jobs and workers, since [`Format::QUEUES`](crate::format::Format::QUEUES). Their keys are in
-//! [`crate::keys::jobs`]. All enums are append only.
+//! The rows of queues, jobs and workers. Their keys are in [`crate::keys::jobs`]. All enums are
+//! append only.
 
 use boomerang_task::{
     ClientId, ClientNumber, Fence, Headers, InstantMs, JobState, Owner, Partition, QueueName, QueueSettings, Resources,
@@ -225,7 +225,7 @@ pub struct EndedRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderRow(pub TaskId);
 
-/// Where the job with a deduplication key is, if not at the key's home. Since [`Format::POINTERS`](crate::format::Format::POINTERS).
+/// Where the job with a deduplication key is, if not at the key's home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PointerRow {
     pub partition: u8,

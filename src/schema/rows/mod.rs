@@ -19,16 +19,16 @@ use schedules::{Recorded, Timed, Timing};
 use serde::{Deserialize, Serialize};
 use workflows::Duty;
 
-use crate::codec::{Stored, read_fields, stored, write_fields};
+use crate::codec::stored;
 use crate::error::StoreError;
-use crate::format::Format;
+use crate::format::{Format, TestField};
 use crate::sealing::WrappedKey;
 
 /// What a client gave a task to carry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Payload {
     Here(Bytes),
-    /// In a row of its own, which several may name; since [`Format::PAYLOADS_APART`].
+    /// In a row of its own, which several may name.
     Apart {
         id: PayloadId,
         bytes: u64,
@@ -41,14 +41,6 @@ impl Payload {
         match self {
             Self::Here(bytes) => bytes.len(),
             Self::Apart { bytes, .. } => usize::try_from(*bytes).expect("it fits into a frame"),
-        }
-    }
-
-    /// As it was before [`Format::PAYLOADS_APART`].
-    fn into_here(self) -> Bytes {
-        match self {
-            Self::Here(bytes) => bytes,
-            Self::Apart { id, .. } => panic!("{id:?} lies apart, and the format that its shard writes never goes back"),
         }
     }
 }
@@ -70,7 +62,7 @@ pub struct PayloadUsesRow(pub u64);
 
 /// Written when the task is registered and when a client changes it, removed once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TaskRow<P = Payload> {
+pub struct TaskRow {
     pub owner: Owner,
     /// What its owner was called when it was registered: receivers are told.
     pub client: ClientId,
@@ -83,12 +75,9 @@ pub struct TaskRow<P = Payload> {
     pub version: u64,
     pub tags: Option<Tags>,
     pub role: Role,
-    pub payload: P,
-    /// None before [`Format::HEADERS`].
-    #[serde(skip)]
+    pub payload: Payload,
     pub headers: Option<Box<Headers>>,
-    /// If it is its client's schedule of a name; none is before [`Format::SCHEDULES`].
-    #[serde(skip)]
+    /// If it is its client's schedule of a name.
     pub schedule: Option<Schedule>,
 }
 
@@ -109,9 +98,7 @@ impl TaskRow {
     pub fn counted_bytes(&self) -> usize {
         self.payload.size() + self.timed().map_or(0, Timed::counted_bytes)
     }
-}
 
-impl<P> TaskRow<P> {
     pub fn timed(&self) -> Option<&Timed> {
         if let Role::Timetable(timed) = &self.role { Some(timed) } else { None }
     }
@@ -123,70 +110,6 @@ impl<P> TaskRow<P> {
     /// The task in whose name it delivers occurrences, if that is another one.
     pub fn stands_in_for(&self) -> Option<TaskId> {
         if let Role::StandIn { task, .. } = self.role { Some(task) } else { self.timed()?.backfills }
-    }
-
-    fn map_payload<Q>(self, map: impl FnOnce(P) -> Q) -> TaskRow<Q> {
-        let Self {
-            owner,
-            client,
-            policy,
-            first_due_ms,
-            first_occurrence,
-            recurrence,
-            version,
-            tags,
-            role,
-            payload,
-            headers,
-            schedule,
-        } = self;
-        let payload = map(payload);
-        TaskRow {
-            owner,
-            client,
-            policy,
-            first_due_ms,
-            first_occurrence,
-            recurrence,
-            version,
-            tags,
-            role,
-            payload,
-            headers,
-            schedule,
-        }
-    }
-}
-
-impl Stored for TaskRow {
-    const NAME: &'static str = "a task";
-
-    fn write(&self, format: Format, out: &mut Vec<u8>) {
-        if format >= Format::SCHEDULES {
-            return write_fields(&(self, &self.headers, self.schedule), out);
-        }
-        if format >= Format::HEADERS {
-            return write_fields(&(self, &self.headers), out);
-        }
-        if format >= Format::PAYLOADS_APART {
-            return write_fields(self, out);
-        }
-        write_fields(&self.clone().map_payload(Payload::into_here), out);
-    }
-
-    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
-        if format >= Format::SCHEDULES {
-            let (row, headers, schedule): (Self, _, _) = read_fields(fields)?;
-            return Ok(Self { headers, schedule, ..row });
-        }
-        if format >= Format::HEADERS {
-            let (row, headers): (Self, _) = read_fields(fields)?;
-            return Ok(Self { headers, ..row });
-        }
-        if format >= Format::PAYLOADS_APART {
-            return read_fields(fields);
-        }
-        Ok(read_fields::<TaskRow<Bytes>>(fields)?.map_payload(Payload::Here))
     }
 }
 
@@ -200,9 +123,9 @@ pub enum Role {
     StandIn { task: TaskId, occurrence: u64, due_ms: InstantMs },
     /// It takes the copy of a dead letter to its destination.
     Copy(Box<CopyOf>),
-    /// It is due by a timetable, and its cursor has a [`Timing`]. Since [`Format::TIMETABLES`].
+    /// It is due by a timetable, and its cursor has a [`Timing`].
     Timetable(Box<Timed>),
-    /// A workflow run has made it; since [`Format::WORKFLOWS`].
+    /// A workflow run has made it.
     Run(Box<Duty>),
 }
 
@@ -239,28 +162,8 @@ pub struct TimelineRow {
     pub recurring: bool,
     /// Whoever lists one namespace passes over the others by it.
     pub namespace: NamespaceId,
-    /// Whose turn it is when it is due; nobody's before [`Format::QUOTAS`].
-    #[serde(skip)]
+    /// Whose turn it is when it is due.
     pub client: ClientNumber,
-}
-
-impl Stored for TimelineRow {
-    const NAME: &'static str = "a row of the timeline";
-
-    fn write(&self, format: Format, out: &mut Vec<u8>) {
-        write_fields(self, out);
-        if format >= Format::QUOTAS {
-            write_fields(&self.client, out);
-        }
-    }
-
-    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
-        if format >= Format::QUOTAS {
-            let (row, client): (Self, _) = read_fields(fields)?;
-            return Ok(Self { client, ..row });
-        }
-        read_fields(fields)
-    }
 }
 
 /// The due instant of what is paused: it never comes.
@@ -277,32 +180,10 @@ pub struct CursorRow {
     /// When it was due, if it is paused and this attempt may have been out by then. 0: it may be out whatever the watermark says, because the
     /// shard's time was set back.
     pub out_due_ms: Option<InstantMs>,
-    /// Present for a task with a timetable, and for its stand-ins. Since [`Format::TIMETABLES`], as the next one.
-    #[serde(skip)]
+    /// Present for a task with a timetable, and for its stand-ins.
     pub timing: Option<Box<Timing>>,
     /// Why it is paused.
-    #[serde(skip)]
     pub note: Option<Box<str>>,
-}
-
-impl Stored for CursorRow {
-    const NAME: &'static str = "a cursor";
-
-    fn write(&self, format: Format, out: &mut Vec<u8>) {
-        write_fields(self, out);
-        if format >= Format::TIMETABLES {
-            write_fields(&self.timing, out);
-            write_fields(&self.note, out);
-        }
-    }
-
-    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
-        if format >= Format::TIMETABLES {
-            let (row, timing, note): (Self, _, _) = read_fields(fields)?;
-            return Ok(Self { timing, note, ..row });
-        }
-        read_fields(fields)
-    }
 }
 
 impl CursorRow {
@@ -326,85 +207,21 @@ pub struct PolicyRow {
 
 /// An occurrence whose every attempt failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeadLetterRow<P = Payload> {
+pub struct DeadLetterRow {
     pub owner: Owner,
     pub client: ClientId,
     /// In full: the task's own may be gone.
     pub policy: Policy,
-    pub payload: P,
+    pub payload: Payload,
     pub tags: Option<Tags>,
     pub occurrence: u64,
     pub due_ms: InstantMs,
     pub attempts: u32,
     pub failure: Failure,
     pub copy: CopyState,
-    /// What it adds to [`UsageRow::dead_letter_bytes`]; `None` when it is not counted, as none is before
-    /// [`Format::PAYLOADS_APART`].
-    #[serde(skip)]
-    pub counted_bytes: Option<u64>,
-    /// None before [`Format::HEADERS`].
-    #[serde(skip)]
+    /// What it adds to [`UsageRow::dead_letter_bytes`].
+    pub counted_bytes: u64,
     pub headers: Option<Box<Headers>>,
-}
-
-impl<P> DeadLetterRow<P> {
-    fn map_payload<Q>(self, map: impl FnOnce(P) -> Q) -> DeadLetterRow<Q> {
-        let Self {
-            owner,
-            client,
-            policy,
-            payload,
-            tags,
-            occurrence,
-            due_ms,
-            attempts,
-            failure,
-            copy,
-            counted_bytes,
-            headers,
-        } = self;
-        let payload = map(payload);
-        DeadLetterRow {
-            owner,
-            client,
-            policy,
-            payload,
-            tags,
-            occurrence,
-            due_ms,
-            attempts,
-            failure,
-            copy,
-            counted_bytes,
-            headers,
-        }
-    }
-}
-
-impl Stored for DeadLetterRow {
-    const NAME: &'static str = "a dead letter";
-
-    fn write(&self, format: Format, out: &mut Vec<u8>) {
-        if format >= Format::HEADERS {
-            return write_fields(&(self, self.counted_bytes, &self.headers), out);
-        }
-        if format >= Format::PAYLOADS_APART {
-            return write_fields(&(self, self.counted_bytes), out);
-        }
-        write_fields(&self.clone().map_payload(Payload::into_here), out);
-    }
-
-    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
-        if format >= Format::HEADERS {
-            let (row, counted_bytes, headers): (Self, _, _) = read_fields(fields)?;
-            return Ok(Self { counted_bytes, headers, ..row });
-        }
-        if format >= Format::PAYLOADS_APART {
-            let (row, counted_bytes) = read_fields(fields)?;
-            return Ok(Self { counted_bytes, ..row });
-        }
-        Ok(read_fields::<DeadLetterRow<Bytes>>(fields)?.map_payload(Payload::Here))
-    }
 }
 
 /// What became of the copy for the destination of dead letters. Append only.
@@ -420,39 +237,16 @@ pub enum CopyState {
 /// What a client has in a shard, in one namespace, or all clients of the namespace together; gone with the last of it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageRow {
-    /// Those that are counted.
     pub dead_letters: u64,
     /// Of their payloads, but for those that they have from recurring tasks: many share one.
     pub dead_letter_bytes: u64,
-    /// Those that were stored since [`Format::QUOTAS`], without copies of dead letters.
-    #[serde(skip)]
+    /// Excludes copies of dead letters.
     pub tasks: u64,
     /// Of their payloads and timetables, and of what workflow runs keep.
-    #[serde(skip)]
     pub task_bytes: u64,
 }
 
-impl Stored for UsageRow {
-    const NAME: &'static str = "what a client has";
-
-    fn write(&self, format: Format, out: &mut Vec<u8>) {
-        write_fields(self, out);
-        if format >= Format::QUOTAS {
-            write_fields(&(self.tasks, self.task_bytes), out);
-        }
-    }
-
-    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
-        if format >= Format::QUOTAS {
-            let (row, tasks, task_bytes): (Self, _, _) = read_fields(fields)?;
-            return Ok(Self { tasks, task_bytes, ..row });
-        }
-        read_fields(fields)
-    }
-}
-
-/// How many tasks of a client in a shard, in one namespace, have a label, by where they stand; gone with the last of them. Since
-/// [`Format::QUOTAS`].
+/// How many tasks of a client in a shard, in one namespace, have a label, by where they stand; gone with the last of them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabelUseRow {
     /// At their first attempt.
@@ -495,11 +289,11 @@ impl LabelUseRow {
     }
 }
 
-/// The most that somebody may have; since [`Format::QUOTAS`].
+/// The most that somebody may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaRow(pub Quota);
 
-/// The latest bulk changes of one owner, oldest first; since [`Format::QUOTAS`].
+/// The latest bulk changes of one owner, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BulkRow(pub Vec<BulkChange>);
 
@@ -552,6 +346,7 @@ pub struct BulkProgress {
     pub refused: u64,
     /// Why it has failed, or what holds it up; empty when nothing does.
     pub problem: String,
+    pub test_field: TestField,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -593,32 +388,12 @@ pub struct DedupRow {
     pub id: TaskId,
     pub due_ms: InstantMs,
     pub expires_ms: InstantMs,
-    /// A hash of everything that the client said; `None` before [`Format::QUOTAS`].
-    #[serde(skip)]
+    /// Hash of the registration request. `None` for a trigger.
     pub said: Option<SaidHash>,
 }
 
 /// By what it is known whether a client says the same again.
 pub type SaidHash = [u8; 8];
-
-impl Stored for DedupRow {
-    const NAME: &'static str = "a deduplication key";
-
-    fn write(&self, format: Format, out: &mut Vec<u8>) {
-        write_fields(self, out);
-        if format >= Format::QUOTAS {
-            write_fields(&self.said, out);
-        }
-    }
-
-    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
-        if format >= Format::QUOTAS {
-            let (row, said): (Self, _) = read_fields(fields)?;
-            return Ok(Self { said, ..row });
-        }
-        read_fields(fields)
-    }
-}
 
 /// What is known of a sender of registrations: those it may send again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -650,28 +425,8 @@ pub struct HistoryRow {
     pub dispatched_ms: InstantMs,
     pub attempts: u32,
     pub failure: Option<Failure>,
-    /// Present for a task with a timetable. Since [`Format::TIMETABLES`].
-    #[serde(skip)]
+    /// Present for a task with a timetable.
     pub timing: Option<Recorded>,
-}
-
-impl Stored for HistoryRow {
-    const NAME: &'static str = "history";
-
-    fn write(&self, format: Format, out: &mut Vec<u8>) {
-        write_fields(self, out);
-        if format >= Format::TIMETABLES {
-            write_fields(&self.timing, out);
-        }
-    }
-
-    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
-        if format >= Format::TIMETABLES {
-            let (row, timing): (Self, _) = read_fields(fields)?;
-            return Ok(Self { timing, ..row });
-        }
-        read_fields(fields)
-    }
 }
 
 /// How an occurrence ended. Append only.
@@ -701,10 +456,10 @@ pub struct ShardMetaRow {
     pub missed: u64,
     /// In which the rows of this shard are written from now on. Never goes back.
     pub format: Format,
-    /// Dead letters that were removed because they were too old or too many, ever; since [`Format::LETTERS_EXPIRE`].
+    /// Dead letters that were removed because they were too old or too many, ever.
     pub expired: u64,
-    /// Since [`Format::PAYLOADS_APART`].
     pub begins: Beginning,
+    pub test_field: TestField,
 }
 
 /// Where a shard's timeline begins. Rows that were removed stay on the disk for a while, and whoever reads the timeline from the
@@ -732,45 +487,6 @@ impl Beginning {
             self.due_ms = if Fault::ForgetEarlier.is_on() { first_ms } else { first_ms.min(self.since_ms) };
         }
         *self = Self { looks: self.looks + 1, since_ms: InstantMs::MAX, ..*self };
-    }
-}
-
-/// [`ShardMetaRow`] before [`Format::LETTERS_EXPIRE`].
-#[derive(Serialize, Deserialize)]
-struct ShardMetaRow8 {
-    now_ms: InstantMs,
-    armed_ms: InstantMs,
-    pending: u64,
-    dead_letters: u64,
-    missed: u64,
-    format: Format,
-}
-
-impl Stored for ShardMetaRow {
-    const NAME: &'static str = "shard meta";
-
-    fn write(&self, written: Format, out: &mut Vec<u8>) {
-        let Self { now_ms, armed_ms, pending, dead_letters, missed, format, expired, begins } = *self;
-        write_fields(&ShardMetaRow8 { now_ms, armed_ms, pending, dead_letters, missed, format }, out);
-        if written >= Format::LETTERS_EXPIRE {
-            write_fields(&expired, out);
-        }
-        if written >= Format::PAYLOADS_APART {
-            write_fields(&begins, out);
-        }
-    }
-
-    fn read(written: Format, fields: &[u8]) -> Result<Self, String> {
-        let (first, expired, begins) = if written >= Format::PAYLOADS_APART {
-            read_fields(fields)?
-        } else if written >= Format::LETTERS_EXPIRE {
-            let (first, expired) = read_fields(fields)?;
-            (first, expired, Beginning::default())
-        } else {
-            (read_fields(fields)?, 0, Beginning::default())
-        };
-        let ShardMetaRow8 { now_ms, armed_ms, pending, dead_letters, missed, format } = first;
-        Ok(Self { now_ms, armed_ms, pending, dead_letters, missed, format, expired, begins })
     }
 }
 
@@ -862,28 +578,8 @@ pub struct NamespaceRow {
     /// For people.
     pub note: String,
     pub since_ms: InstantMs,
-    /// Where its operators are told of dead letters and missed occurrences; nowhere before [`Format::QUOTAS`].
-    #[serde(skip)]
+    /// Where its operators are told of dead letters and missed occurrences.
     pub notices: Option<Policy>,
-}
-
-impl Stored for NamespaceRow {
-    const NAME: &'static str = "a namespace";
-
-    fn write(&self, format: Format, out: &mut Vec<u8>) {
-        write_fields(self, out);
-        if format >= Format::QUOTAS {
-            write_fields(&self.notices, out);
-        }
-    }
-
-    fn read(format: Format, fields: &[u8]) -> Result<Self, String> {
-        if format >= Format::QUOTAS {
-            let (row, notices): (Self, _) = read_fields(fields)?;
-            return Ok(Self { notices, ..row });
-        }
-        read_fields(fields)
-    }
 }
 
 /// What group 0 counts, and the secret that its nodes share.
@@ -935,6 +631,15 @@ impl AuditRow {
 }
 
 stored! {
+    TaskRow: "a task",
+    TimelineRow: "a row of the timeline",
+    CursorRow: "a cursor",
+    DeadLetterRow: "a dead letter",
+    UsageRow: "what a client has",
+    DedupRow: "a deduplication key",
+    HistoryRow: "history",
+    ShardMetaRow: "shard meta",
+    NamespaceRow: "a namespace",
     PayloadRow: "a payload",
     PayloadUsesRow: "the uses of a payload",
     QuotaRow: "a quota",

@@ -1,5 +1,4 @@
-//! What is stored of tasks with a timetable, and of the calendar: the zones and date lists in group 0. All of it since
-//! [`Format::TIMETABLES`](crate::format::Format::TIMETABLES).
+//! The rows of tasks with a timetable, and of the calendar: the zones and date lists in group 0.
 
 use boomerang_task::timetable::{Dates, Overlap, Timetable};
 use boomerang_task::{InstantMs, TaskId};

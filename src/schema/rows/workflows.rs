@@ -1,4 +1,4 @@
-//! The stored values of workflows and their runs; since [`Format::WORKFLOWS`](crate::format::Format::WORKFLOWS). All enums are append
+//! The stored values of workflows and their runs. All enums are append
 //! only. Instants are Unix milliseconds by the shard's time, and 0 until they have come.
 
 use std::collections::VecDeque;

@@ -37,21 +37,24 @@ async fn upgrade(service: &Service, session: &Session, request: UpgradeRequest) 
 #[cfg(test)]
 mod tests {
     use boomerang_cluster::{GroupRow, ReplicaAt};
-    use boomerang_schema::format::Format;
+    use boomerang_dispatch::propose::Ask;
+    use boomerang_schema::format::{Format, TestField};
+    use boomerang_schema::rows::BulkProgress;
+    use boomerang_shard::{BulkStep, Request};
     use boomerang_store::formats::Formats;
-    use boomerang_task::GroupId;
+    use boomerang_task::{GroupId, Owner};
 
     use super::*;
     use crate::test_util::{TestNode, check};
 
     #[tokio::test(start_paused = true)]
     async fn a_cluster_is_upgraded_once_all_its_nodes_know_the_format() {
-        let rig = TestNode::start_with_formats(Formats::new(Format::NEWEST, Format::OLDEST, None)).await;
+        let rig = TestNode::start_with_formats(Formats::new(Format::NEXT, Format::OLDEST, None)).await;
         let written = || rig.service.store.formats().written();
         let formats = |answer: UpgradeResponse| (answer.from_format, answer.to_format);
         let request = |dry_run| UpgradeRequest { dry_run, ..Default::default() };
         check("a client", &rig.refusal(&rig.client(), request(false)).await, Code::Unauthorized, "administrator");
-        let (old, new) = (Format::OLDEST.0.into(), Format::NEWEST.0.into());
+        let (old, new) = (Format::OLDEST.0.into(), Format::NEXT.0.into());
         assert_eq!(formats(rig.ask(&rig.admin(), request(true)).await.unwrap()), (old, new));
         assert_eq!(written(), Format::OLDEST, "it was only asked what would happen");
         let cluster = &rig.service.cluster;
@@ -66,8 +69,22 @@ mod tests {
         );
         let without = UpgradeRequest { lost_nodes: vec![2], ..Default::default() };
         assert_eq!(formats(rig.ask(&rig.admin(), without).await.unwrap()), (old, new));
-        assert_eq!(written(), Format::NEWEST);
+        assert_eq!(written(), Format::NEXT);
         cluster.set_table([].into());
         assert_eq!(formats(rig.ask(&rig.admin(), request(false)).await.unwrap()), (new, new), "there is nothing newer");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_field_is_rejected_until_the_upgrade() {
+        let node = TestNode::start_with_formats(Formats::new(Format::NEXT, Format::NEWEST, None)).await;
+        let propose = |value| {
+            let step = BulkStep::Advance(BulkProgress { test_field: TestField { value }, ..Default::default() });
+            node.service.proposer.ask(GroupId::CLUSTER, Ask::Plain(Request::Bulk(Owner::default(), 1, Box::new(step))))
+        };
+        let (unset, set) = tokio::join!(propose(0), propose(1));
+        unset.expect("other requests of the batch are not affected");
+        check("a new field", &set.unwrap_err().into(), Code::Conflict, "boomtool cluster upgrade");
+        node.ask(&node.admin(), UpgradeRequest::default()).await.unwrap();
+        propose(1).await.unwrap();
     }
 }

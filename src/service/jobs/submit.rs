@@ -316,11 +316,9 @@ pub(crate) async fn store(
         places.push(place);
     }
     let (client, length_max) = (session.caller.client.clone(), settings.share(settings.length_max));
-    let submit = Submit { owner, client, queue: queue.name, partition, length_max, jobs };
-    let request = match asked.until_ms.is_empty() {
-        true => WorkRequest::Submit(submit),
-        false => WorkRequest::SubmitUntil(submit, asked.until_ms),
-    };
+    let until_ms = asked.until_ms;
+    let request =
+        WorkRequest::Submit(Submit { owner, client, queue: queue.name, partition, length_max, jobs, until_ms });
     let WorkReply::Submitted(replies) = change(service, group, request).await? else {
         unreachable!("jobs are answered one by one")
     };

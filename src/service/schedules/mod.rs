@@ -17,7 +17,7 @@ use boomerang_schema::keys::calendar::CalendarKey;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::schedules::{Anchored, Timed, Timing};
 use boomerang_schema::rows::{ScheduleRow, TaskRow};
-use boomerang_shard::Rider;
+use boomerang_shard::{NewTimetable, Plan};
 use boomerang_task::timetable::{Every, Overlap, Timetable};
 use boomerang_task::{ClientLimits, DedupHash, GroupId, InstantMs, NamespaceId, NamespaceName, Owner, timetable};
 use boomerang_wire::convert::{timetable_from, timetable_of};
@@ -201,15 +201,15 @@ fn standing(service: &Service, wanted: &Wanted) -> Result<Option<(Box<Standing>,
     Ok(found.and_then(|(task, at)| Standing::of(&task, &at).zip(Some(at.is_paused()))))
 }
 
-/// The plan that rides with a resume, so that its answer names the next instant.
-pub(crate) async fn resume_plan(service: &Service, wanted: &Wanted) -> Result<Option<Rider>, Problem> {
+/// The plan for a resume, so that its answer names the next instant.
+pub(crate) async fn resume_plan(service: &Service, wanted: &Wanted) -> Result<Option<Box<Plan>>, Problem> {
     let Some((mut standing, true)) = standing(service, wanted)? else { return Ok(None) };
     let now_ms = service.clock.now_ms();
     standing.timing = standing.timing.resumed(now_ms);
     if standing.timing.due_ms().is_some() {
         return Ok(None);
     }
-    Ok(standing.plan(service.proposer.calendar(), now_ms).await.map(Rider::Plan))
+    Ok(standing.plan(service.proposer.calendar(), now_ms).await.map(Box::new))
 }
 
 /// The timetable of the stand-in that goes through a range, and the number of its instants. `None`: the task has no timetable.
@@ -218,7 +218,7 @@ pub(crate) async fn backfill_plan(
     wanted: &Wanted,
     from_ms: InstantMs,
     until_ms: InstantMs,
-) -> Result<Option<(Rider, u32)>, Problem> {
+) -> Result<Option<(Box<NewTimetable>, u32)>, Problem> {
     let Some((standing, is_paused)) = standing(service, wanted)? else { return Ok(None) };
     let Standing { namespace, mut timed, timing, .. } = *standing;
     if timed.backfills.is_some() {
@@ -246,5 +246,6 @@ pub(crate) async fn backfill_plan(
     let its = &mut timed.own.timetable;
     (its.end_ms, its.count, its.spread_ms, its.overlap) = (Some(until_ms), None, 0, Overlap::default());
     timed.backfills = Some(wanted.id);
-    Ok(Some((Rider::Timetable(Box::new(timed), Timing { revision, ..Timing::after(after_ms) }), count)))
+    let timing = Timing { revision, ..Timing::after(after_ms) };
+    Ok(Some((Box::new(NewTimetable { timed: Box::new(timed), timing }), count)))
 }

@@ -7,7 +7,7 @@ use boomerang_dispatch::propose::{Ask, Refused};
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{CursorRow, TaskRow};
-use boomerang_shard::{Reply, Rider, STAND_INS_MAX, first_cursor, past_occurrences};
+use boomerang_shard::{NewTimetable, Reply, STAND_INS_MAX, first_cursor, past_occurrences};
 use boomerang_task::Invalid;
 use boomerang_wire::proto::{BackfillTaskRequest, BackfillTaskResponse};
 
@@ -25,7 +25,7 @@ impl Operation for BackfillTaskRequest {
             Ok(wanted) => wanted,
             Err(problem) => return respond(Err(problem)),
         };
-        let (rider, occurrences) = plan.unzip();
+        let (timetable, occurrences) = plan.unzip();
         let planned = BackfillTaskResponse { occurrences: occurrences.unwrap_or(0), ..Default::default() };
         if occurrences == Some(0) {
             return respond(Ok(planned));
@@ -44,8 +44,8 @@ impl Operation for BackfillTaskRequest {
                 Err(refused) => Err(refused.into()),
             });
         };
-        let ask = Ask::Backfill { id, reach, from_ms: self.from_ms, until_ms: self.until_ms };
-        service.proposer.submit(group, ask.with(rider), Box::new(reply)).await;
+        let ask = Ask::Backfill { id, reach, from_ms: self.from_ms, until_ms: self.until_ms, timetable };
+        service.proposer.submit(group, ask, Box::new(reply)).await;
     }
 }
 
@@ -54,7 +54,7 @@ async fn wanted(
     service: &Service,
     session: &Session,
     request: &BackfillTaskRequest,
-) -> Result<(Wanted, Option<Room>, Option<(Rider, u32)>), Problem> {
+) -> Result<(Wanted, Option<Room>, Option<(Box<NewTimetable>, u32)>), Problem> {
     if request.until_ms < request.from_ms {
         return Err(Invalid::new("until_ms: is before from_ms").into());
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use boomerang_base::events::What;
 use boomerang_dispatch::propose::{Ask, Refused};
-use boomerang_shard::{Reply, Rider};
+use boomerang_shard::{Plan, Reply};
 use boomerang_wire::proto::{Detail, PauseTaskRequest, PauseTaskResponse};
 
 use super::{ChangeEvent, Wanted, not_found};
@@ -18,7 +18,7 @@ const NOTE_BYTES_MAX: usize = 1_024;
 
 impl Operation for PauseTaskRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let (Wanted { id, group, reach }, rider) = match wanted(service, &session, &self).await {
+        let (Wanted { id, group, reach }, plan) = match wanted(service, &session, &self).await {
             Ok(wanted) => wanted,
             Err(problem) => return respond(Err(problem)),
         };
@@ -41,9 +41,10 @@ impl Operation for PauseTaskRequest {
                 Err(refused) => Err(refused.into()),
             });
         };
+        let note = (self.paused && !self.note.is_empty()).then(|| self.note.into_boxed_str());
         service
             .proposer
-            .submit(group, Ask::Pause { id, reach, paused: self.paused }.with(rider), Box::new(reply))
+            .submit(group, Ask::Pause { id, reach, paused: self.paused, note, plan }, Box::new(reply))
             .await;
     }
 }
@@ -52,15 +53,14 @@ async fn wanted(
     service: &Service,
     session: &Session,
     request: &PauseTaskRequest,
-) -> Result<(Wanted, Option<Rider>), Problem> {
+) -> Result<(Wanted, Option<Box<Plan>>), Problem> {
     let wanted = Wanted::of(service, session, &request.task_id).await?;
-    let rider = match request.note.len() {
+    let plan = match request.note.len() {
         _ if !request.paused => Box::pin(resume_plan(service, &wanted)).await?,
-        0 => None,
-        1..=NOTE_BYTES_MAX => Some(Rider::Note(request.note.clone())),
+        0..=NOTE_BYTES_MAX => None,
         _ => return Err(Problem::invalid(format!("note: more than {NOTE_BYTES_MAX} bytes"))),
     };
-    Ok((wanted, rider))
+    Ok((wanted, plan))
 }
 
 #[cfg(test)]

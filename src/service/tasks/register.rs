@@ -8,7 +8,7 @@ use boomerang_dispatch::propose::{Admission, Ask, Refused};
 use boomerang_schema::codec::write_fields;
 use boomerang_schema::rows::Schedule;
 use boomerang_schema::rows::schedules::{Timed, Timing};
-use boomerang_shard::{NewSchedule, Numbered, Reply, Rider, STAND_INS_MAX};
+use boomerang_shard::{NewSchedule, NewTimetable, Numbered, Reply, STAND_INS_MAX};
 use boomerang_task::{DedupHash, Due, GroupId, Invalid, Limited, Policy, PolicyId, Retry, SLOTS, Tags};
 use boomerang_wire::convert::{headers_from, recurrence_from};
 use boomerang_wire::problems::Code;
@@ -187,7 +187,7 @@ pub(crate) async fn register(
         }
     }
     let (group, ask) =
-        match place.and_then(|place| registration(service, session, task, place, lack.is_some(), planned.as_ref())) {
+        match place.and_then(|place| registration(service, session, task, place, lack.is_some(), planned)) {
             Ok(found) => found,
             Err(problem) => return respond(Err(problem)),
         };
@@ -246,8 +246,7 @@ pub(crate) async fn register(
             Err(refused) => Err(refused.into()),
         });
     };
-    let rider = planned.map(|(timed, timing, _)| Rider::Timetable(timed, timing));
-    admission.put_new(group, ask.with(rider), Box::new(reply));
+    admission.put_new(group, ask, Box::new(reply));
 }
 
 fn registration(
@@ -256,13 +255,13 @@ fn registration(
     task: &mut Task,
     place: Place,
     without_room: bool,
-    planned: Option<&(Box<Timed>, Timing, Option<u64>)>,
+    planned: Option<(Box<Timed>, Timing, Option<u64>)>,
 ) -> Result<(GroupId, Ask), Problem> {
     let limits = service.limits.with(session.limits);
     limits.check_payload(task.payload.len())?;
     limits.check_interval(task.repeat_interval_ms)?;
     let due = due(service, session, Some(task.delay_ms).filter(|delay| *delay > 0), task.due_ms)?;
-    let due = planned.map(|(_, timing, _)| Due::At(timing.start_ms())).or(due);
+    let due = planned.as_ref().map(|(_, timing, _)| Due::At(timing.start_ms())).or(due);
     let recurrence = recurrence_from(task.repeat_interval_ms, task.recurrence.as_ref())?;
     // Or when the one before would have been.
     let goes_on = task.schedule && due.is_none();
@@ -304,7 +303,7 @@ fn registration(
         let name = DedupHash::of_schedule(session.caller.owner, &task.name)?;
         group = service.slots().group_of(name.slot());
         let mut definition = definition(task, &tags, policy.id());
-        if let Some((timed, ..)) = planned {
+        if let Some((timed, ..)) = &planned {
             // It is another one when a schedule that it excludes has changed.
             let mut said = definition.to_vec();
             write_fields(&timed.excluded, &mut said);
@@ -332,7 +331,7 @@ fn registration(
     // The hashes above exclude the default, so a repeated request matches on a node with another
     // --callback-retry-window.
     if policy.retry == Retry::UNSET {
-        let limit_ms = match planned {
+        let limit_ms = match &planned {
             Some((_, _, limit_ms)) => *limit_ms,
             None => recurrence
                 .filter(|every| every.count != Some(1))
@@ -355,6 +354,7 @@ fn registration(
         payload,
         headers,
         schedule,
+        timetable: planned.map(|(timed, timing, _)| Box::new(NewTimetable { timed, timing })),
         without_room,
     };
     Ok((group, ask))

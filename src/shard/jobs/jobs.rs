@@ -24,8 +24,7 @@ const TRIMMED_AT_ONCE: usize = 256;
 impl Shard<'_, '_> {
     pub(crate) fn work(&mut self, request: WorkRequest) -> Result<WorkReply, StoreError> {
         match request {
-            WorkRequest::Submit(submit) => self.submit(submit, &[]),
-            WorkRequest::SubmitUntil(submit, until_ms) => self.submit(submit, &until_ms),
+            WorkRequest::Submit(submit) => self.submit(submit),
             WorkRequest::Point(namespace, queue, home, keys) => self.point(namespace, queue, home, keys),
             WorkRequest::FindKeys(partition, keys) => self.find_keys(partition, keys),
             WorkRequest::Recheck(home, partition, found) => self.recheck(home, partition, found),
@@ -54,7 +53,7 @@ impl Shard<'_, '_> {
         Ok(self.read(&WorkKey::Holder(of, key))?.map(|HolderRow(id)| id))
     }
 
-    fn submit(&mut self, mut submit: Submit, until_ms: &[InstantMs]) -> Result<WorkReply, StoreError> {
+    fn submit(&mut self, mut submit: Submit) -> Result<WorkReply, StoreError> {
         let of = Partition::new(submit.owner.namespace, &submit.queue, submit.partition);
         if !self.partitions.contains_key(&of) {
             let (queue, number) = (submit.queue.clone(), submit.partition);
@@ -63,7 +62,8 @@ impl Shard<'_, '_> {
             let row = self.read(&WorkKey::Partition(of))?.unwrap_or(new);
             self.partitions.insert(of, row);
         }
-        let jobs = std::mem::take(&mut submit.jobs).into_iter().zip(until_ms.iter().chain(repeat(&InstantMs::MAX)));
+        let jobs =
+            std::mem::take(&mut submit.jobs).into_iter().zip(submit.until_ms.iter().chain(repeat(&InstantMs::MAX)));
         let (mut replies, mut is_held_up) = (Vec::new(), false);
         for (job, until_ms) in jobs {
             let reply =

@@ -59,10 +59,8 @@ pub enum WorkRequest {
     /// The shard's time was set back, and the job may have instants from before that.
     SetBack(TaskId),
     /// Asks the home of deduplication keys, by its number, where their jobs are or may go; each key comes with the partition that its
-    /// job belongs in. Since [`Format::POINTERS`](boomerang_schema::format::Format::POINTERS), as all that follow.
+    /// job belongs in.
     Point(NamespaceId, QueueName, u8, Vec<(Hash, u8)>),
-    /// With [`KeyAt::until_ms`] for each job.
-    SubmitUntil(Submit, Vec<InstantMs>),
     /// Asks which deduplication keys have a job here.
     FindKeys(Partition, Vec<Hash>),
     /// Tells their home what the partition with this number has answered to that.
@@ -94,6 +92,8 @@ pub struct Submit {
     /// Most waiting jobs in the partition; 0 is no limit.
     pub length_max: u64,
     pub jobs: Vec<NewJob>,
+    /// [`KeyAt::until_ms`] for each job. Empty if no job has a limit.
+    pub until_ms: Vec<InstantMs>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,9 +169,7 @@ pub enum WorkerStep {
 impl WorkRequest {
     pub fn slot(&self) -> Option<Slot> {
         match self {
-            Self::Submit(submit) | Self::SubmitUntil(submit, _) => {
-                Some(Partition::new(submit.owner.namespace, &submit.queue, submit.partition).slot)
-            }
+            Self::Submit(submit) => Some(Partition::new(submit.owner.namespace, &submit.queue, submit.partition).slot),
             Self::Point(namespace, queue, home, _) => Some(Partition::new(*namespace, queue, *home).slot),
             Self::FindKeys(partition, _) | Self::Recheck(partition, ..) => Some(partition.slot),
             Self::Claim(ClaimJobs { partition, .. }) | Self::Trim(partition, _) | Self::Purge(partition, ..) => {
@@ -196,7 +194,6 @@ impl WorkRequest {
             | Self::PutQueue(..)
             | Self::Worker(..)
             | Self::Point(..)
-            | Self::SubmitUntil(..)
             | Self::FindKeys(..)
             | Self::Recheck(..) => &[],
         }
@@ -208,9 +205,7 @@ impl WorkRequest {
             Self::Point(.., keys) => keys.len() * NAMED_JOB_BYTES,
             Self::FindKeys(_, keys) => keys.len() * NAMED_JOB_BYTES,
             Self::Recheck(.., found) => found.len() * NAMED_JOB_BYTES,
-            Self::Submit(submit) | Self::SubmitUntil(submit, _) => {
-                submit.jobs.iter().map(|job| job.spec.bytes() + job.work.len()).sum()
-            }
+            Self::Submit(submit) => submit.jobs.iter().map(|job| job.spec.bytes() + job.work.len()).sum(),
             Self::Heartbeat(_, progress) => progress.as_ref().map_or(0, Bytes::len),
             Self::Finish(_, finish) => finish.output.bytes() + finish.error.len(),
             _ => self.jobs().len().max(1) * NAMED_JOB_BYTES,
@@ -219,7 +214,7 @@ impl WorkRequest {
 
     /// Whether it brings work that a busy node, or one whose disk is nearly full, may refuse.
     pub fn is_new(&self) -> bool {
-        matches!(self, Self::Submit(_) | Self::Retry(..) | Self::Point(..) | Self::SubmitUntil(..))
+        matches!(self, Self::Submit(_) | Self::Retry(..) | Self::Point(..))
     }
 }
 

@@ -121,7 +121,6 @@ impl Shard<'_, '_> {
 #[cfg(test)]
 pub(crate) mod tests {
     use boomerang_schema::codec::decode;
-    use boomerang_schema::format::Format;
     use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
     use boomerang_seed::rounds;
     use boomerang_task::JobState;
@@ -145,12 +144,12 @@ pub(crate) mod tests {
     fn submit(key: &str, partition: u8) -> Submit {
         let job = NewJob { spec: JobSpec { dedup_key: key.into(), ..JobSpec::default() }, ..NewJob::default() };
         let (client, queue) = ("c".parse().unwrap(), "q".parse().unwrap());
-        Submit { owner: OWNER, client, queue, partition, length_max: 0, jobs: vec![job] }
+        Submit { owner: OWNER, client, queue, partition, length_max: 0, jobs: vec![job], until_ms: Vec::new() }
     }
 
     /// Submissions and checks whose second step comes at any later time, or twice. Returns the log, or the first key with two jobs.
     pub(crate) fn play(steps: usize, rng: &mut StdRng) -> Result<Vec<Bytes>, String> {
-        let (mut world, mut on_their_way) = (World::writing(Format::POINTERS), Vec::<WorkRequest>::new());
+        let (mut world, mut on_their_way) = (World::default(), Vec::<WorkRequest>::new());
         for _ in 0..steps {
             let (name, number) = (KEYS[rng.random_range(0..KEYS.len())], rng.random_range(0..3));
             let key = KeyKind::Dedup.of(name).unwrap();
@@ -165,7 +164,8 @@ pub(crate) mod tests {
             };
             match world.reply(rng.random_range(0..OPEN_MS / 2), request) {
                 WorkReply::Pointed(at) => {
-                    on_their_way.push(WorkRequest::SubmitUntil(submit(name, at[0].partition), vec![at[0].until_ms]));
+                    let until_ms = vec![at[0].until_ms];
+                    on_their_way.push(WorkRequest::Submit(Submit { until_ms, ..submit(name, at[0].partition) }));
                 }
                 WorkReply::Found(found) => on_their_way.push(WorkRequest::Recheck(partition(HOME), number, found)),
                 _ => {}
@@ -210,7 +210,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_pointer_from_a_time_that_was_set_back_holds_its_key_no_longer_than_another() {
-        let (mut world, key) = (World::writing(Format::POINTERS), KeyKind::Dedup.of("a").unwrap());
+        let (mut world, key) = (World::default(), KeyKind::Dedup.of("a").unwrap());
         world.reply(9_000_000, WorkRequest::Point(OWNER.namespace, "q".parse().unwrap(), HOME, vec![(key, 1)]));
         world.meta.now_ms = 0;
         for (later_ms, removed) in [(1, 0), (OPEN_MS - 1, 0), (1, 1)] {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use boomerang_faults::Fault;
 use boomerang_schema::codec::decode;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::{Parsed, parse_state};
 use boomerang_schema::overlay::{MemoryRows, Overlay};
@@ -118,24 +117,15 @@ impl World {
                 partition: 0,
                 length_max: 8,
                 jobs: vec![any_job(rng)],
+                until_ms: Vec::new(),
             }),
         }
-    }
-
-    pub(super) fn writing(format: Format) -> Self {
-        Self { meta: ShardMetaRow { format, ..ShardMetaRow::default() }, ..Self::default() }
     }
 
     pub(super) fn reply(&mut self, later_ms: u64, request: WorkRequest) -> WorkReply {
         let (now_ms, entry) =
             (self.meta.now_ms + later_ms, Applied { term: 1 + self.elections, index: self.log.len() as u64 });
-        let batch = Batch {
-            format: self.meta.format.max(Format::QUEUES),
-            entry,
-            now_ms,
-            requests: vec![Request::Work(Box::new(request))],
-            ..Batch::default()
-        };
+        let batch = Batch { entry, now_ms, requests: vec![Request::Work(Box::new(request))], ..Batch::default() };
         self.log.push(batch.encode(0));
         let mut overlay = Overlay::new(&self.rows);
         let reply = crate::apply(GroupId(1), &mut overlay, &mut self.meta, batch).unwrap().replies.remove(0);
@@ -294,7 +284,18 @@ fn leased(at_ms: InstantMs) -> (World, TaskId) {
     let (client, queue, jobs) =
         ("c".parse().unwrap(), "q".parse().unwrap(), vec![NewJob { spec, ..NewJob::default() }]);
     world
-        .step(at_ms, WorkRequest::Submit(Submit { owner: OWNER, client, queue, partition: 0, length_max: 0, jobs }))
+        .step(
+            at_ms,
+            WorkRequest::Submit(Submit {
+                owner: OWNER,
+                client,
+                queue,
+                partition: 0,
+                length_max: 0,
+                jobs,
+                until_ms: Vec::new(),
+            }),
+        )
         .unwrap();
     let id = world.jobs().into_keys().next().unwrap();
     let claim = ClaimJobs {

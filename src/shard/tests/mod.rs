@@ -3,6 +3,7 @@
 //!
 //! Where a line cannot say it, because it takes many requests, random ones, or rows made by hand, it is a test in Rust.
 
+mod golden;
 mod script;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,10 +72,10 @@ impl World {
     }
 
     /// Nothing else is left behind, the policy neither.
-    fn leaves_only_history(&self, rows: usize) {
+    fn leaves_only_history(&self, hours: usize) {
         let kinds: Vec<Parsed> = self.rows.0.keys().map(|key| parse_state(key.as_ref()).unwrap().1).collect();
-        assert!(kinds.iter().all(|kind| matches!(kind, Parsed::History(..))), "{kinds:?}");
-        assert_eq!(kinds.len(), rows, "{kinds:?}");
+        assert!(kinds.iter().all(|kind| matches!(kind, Parsed::History(..) | Parsed::HistoryUse(_))), "{kinds:?}");
+        assert_eq!(kinds.len(), 2 * hours, "one record and one counter per hour: {kinds:?}");
     }
 
     /// What became of a task's occurrences: `0 acknowledged, 1-3 skipped`.
@@ -114,14 +115,13 @@ impl World {
         };
         let (mut payloads, mut used, mut usage) = (0, BTreeMap::<Owner, UsageRow>::new(), BTreeMap::new());
         let (mut schedules, mut scheduled) = (BTreeMap::new(), BTreeMap::new());
-        for (key, value) in &self.rows.0 {
-            let is_counted = Format::of(value) >= Some(Format::QUOTAS);
+        for key in self.rows.0.keys() {
             match parse_state(key.as_ref()).expect("one of ours").1 {
                 Parsed::Task(id) => {
                     tasks += 1;
                     let (task, cursor) = read_task(&self.rows, GROUP, id).unwrap().unwrap();
                     *uses.entry(task.policy).or_default() += 1;
-                    if is_counted && !matches!(task.role, Role::Copy(_)) {
+                    if !matches!(task.role, Role::Copy(_)) {
                         for of in task.owner.counted_for() {
                             let used = used.entry(of).or_default();
                             (used.tasks, used.task_bytes) =
@@ -139,12 +139,11 @@ impl World {
                     assert_eq!(timeline, expected, "the timeline says of {id} what its cursor and its task say");
                     let mine = Key::by_client(GROUP, task.owner, cursor.due_ms, id);
                     assert_eq!(self.get::<TimelineRow>(&mine), Some(row), "its client's timeline says the same");
-                    let format = Format::of(value).expect("a row says its format");
-                    for key in labels::tag_keys(GROUP, id, &task, format) {
+                    for key in labels::tag_keys(GROUP, id, &task) {
                         assert!(self.rows.0.contains_key(&key), "no index by tag names {id}: {task:?}");
                         tags += 1;
                     }
-                    let own_tags = task.tags.iter().filter(|_| is_counted && !matches!(task.role, Role::Copy(_)));
+                    let own_tags = task.tags.iter().filter(|_| !matches!(task.role, Role::Copy(_)));
                     for (name, value) in own_tags.flat_map(Tags::labels) {
                         let label = format!("{name}={value}");
                         let place = Key::by_label(GROUP, task.owner, &label, cursor.due_ms, id);
@@ -213,12 +212,10 @@ impl World {
                     let of_client = Key::letter_of_client(GROUP, row.owner, letter);
                     assert!(self.rows.0.contains_key(&of_client), "not among its client's dead letters: {row:?}");
                     use_payload(&row.payload);
-                    if let Some(bytes) = row.counted_bytes {
-                        for of in row.owner.counted_for().filter(|of| is_counted || !of.is_everybody()) {
-                            let used = used.entry(of).or_default();
-                            used.dead_letters += 1;
-                            used.dead_letter_bytes += bytes;
-                        }
+                    for of in row.owner.counted_for() {
+                        let used = used.entry(of).or_default();
+                        used.dead_letters += 1;
+                        used.dead_letter_bytes += row.counted_bytes;
                     }
                     dead += 1;
                 }
@@ -449,6 +446,7 @@ fn an_edit_to_more_than_a_datagram_carries_changes_nothing() {
         headers: None,
         schedule: None,
         without_room: false,
+        timetable: None,
     }));
     let edit = |bytes, callback| {
         let change = Change { payload: Some(vec![b'x'; bytes].into()), callback, ..Change::default() };
@@ -536,13 +534,13 @@ fn a_timeline_begins_where_its_first_row_is_or_before() {
     boomerang_faults::on_this_thread(&[]);
 }
 
-/// Of shards that are told to write in the newest format, one of which owns nothing.
+/// Two empty shards in the next format. The second owns no slots.
 fn empty_worlds() -> [World; 2] {
     let mut without_slots = World::default();
     let nothing = codec::encode(Format::NEWEST, &OwnedRow::default());
     without_slots.rows.0.insert(Key::owned(GROUP), nothing);
     [World::default(), without_slots].map(|mut world| {
-        world.apply(vec![Batch { format: Format::NEWEST, ..Batch::default() }]);
+        world.apply(vec![Batch { format: Format::NEXT, ..Batch::default() }]);
         world
     })
 }
@@ -556,7 +554,7 @@ impl World {
     fn step_of(&mut self, turn: u64, step: MoveStep) -> Reply {
         let asked = Request::Move(Box::new(Move { turn, began_with: 1, step }));
         // As new as what it brings.
-        let batch = Batch { format: Format::NEWEST, requests: vec![asked], ..Batch::default() };
+        let batch = Batch { format: Format::NEXT, requests: vec![asked], ..Batch::default() };
         // Half way, what is here is not whole.
         self.apply_unseen(vec![batch]).remove(0).replies.remove(0)
     }
@@ -649,6 +647,7 @@ fn a_step_of_a_move_that_is_over_destroys_nothing() {
         headers: None,
         schedule: None,
         without_room: false,
+        timetable: None,
     });
     world.apply(vec![Batch {
         now_ms: 1_000,
@@ -716,8 +715,8 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
     for _ in 0..200 {
         now_ms += rng.random_range(0..80);
         let policies = policies.clone();
-        // In the middle of it, the cluster begins to write in the newest format.
-        let format = if log.len() < 50 { Format::OLDEST } else { Format::NEWEST };
+        // The cluster is upgraded partway through the log.
+        let format = if log.len() < 50 { Format::NEWEST } else { Format::NEXT };
         let mut batch =
             Batch { format, now_ms, armed_ms: now_ms, history_each: u64::MAX, policies, ..Batch::default() };
         world.apply_unseen(vec![batch.clone()]);
@@ -764,6 +763,7 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                             let definition = [rng.random_range(1..4); 16];
                             NewSchedule { of: Schedule { name: hash, definition }, goes_on: rng.random_bool(0.5) }
                         }),
+                        timetable: None,
                     })
                 }
                 5 => Request::Cancel(Cancel { id, reach: Reach::Namespace(NamespaceId::DEFAULT), claim }),
@@ -785,26 +785,39 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                     reach: Reach::Namespace(NamespaceId::DEFAULT),
                     claim,
                     paused: rng.random_ratio(1, 2),
+                    note: None,
+                    plan: None,
                 }),
-                8 => Request::CatchUp(CatchUp { id, occurrence }),
+                8 => Request::CatchUp(CatchUp { id, occurrence, plan: None }),
                 9 => {
                     let Some(stand_in) = unused_id().filter(|_| world.may_be_due(id)) else { continue };
-                    Request::Detach(Detach { id, occurrence, stand_in })
+                    Request::Detach(Detach { id, occurrence, stand_in, plan: None })
                 }
                 10 => {
                     let Some(stand_in) = unused_id() else { continue };
-                    Request::Replay(Replay { letter, reach: Reach::Namespace(NamespaceId::DEFAULT), stand_in })
+                    Request::Replay(Replay {
+                        letter,
+                        reach: Reach::Namespace(NamespaceId::DEFAULT),
+                        stand_in,
+                        payload: None,
+                    })
                 }
                 11 => Request::Purge(Purge { letter, reach: Reach::Namespace(NamespaceId::DEFAULT) }),
                 13 => {
                     let Some(copy) = unused_id() else { continue };
-                    Request::Trigger(Trigger { id, reach: Reach::Namespace(NamespaceId::DEFAULT), claim, copy })
+                    Request::Trigger(Trigger {
+                        id,
+                        reach: Reach::Namespace(NamespaceId::DEFAULT),
+                        claim,
+                        copy,
+                        dedup: None,
+                    })
                 }
                 14 => {
                     let stand_ins: Vec<TaskId> = (0..3).filter_map(|_| unused_id()).collect();
                     let (from_ms, until_ms) = (now_ms.saturating_sub(rng.random_range(0..200)), now_ms);
                     let reach = Reach::Namespace(NamespaceId::DEFAULT);
-                    Request::Backfill(Backfill { id, reach, from_ms, until_ms, stand_ins })
+                    Request::Backfill(Backfill { id, reach, from_ms, until_ms, stand_ins, timetable: None })
                 }
                 20 => Request::Look(look),
                 12 => {
@@ -817,7 +830,7 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
                     } else {
                         Outcome::Failed(Failure::new(FailureClass::Refused, "no"))
                     };
-                    Request::Settle(Settle { id, occurrence, attempt, outcome, dispatched_ms: now_ms })
+                    Request::Settle(Settle { id, occurrence, attempt, outcome, dispatched_ms: now_ms, plan: None })
                 }
             };
             world.apply_unseen(vec![Batch { requests: vec![request.clone()], ..batch.clone() }]);
@@ -905,7 +918,7 @@ fn no_more_than_so_many_overlap() {
     let limit = crate::recur::STAND_INS_MAX as u64;
     for occurrence in 0..=limit {
         let stand_in = TaskId::new(9, id_of("a").slot(), occurrence);
-        let requests = vec![Request::Detach(Detach { id: id_of("a"), occurrence, stand_in })];
+        let requests = vec![Request::Detach(Detach { id: id_of("a"), occurrence, stand_in, plan: None })];
         world.apply(vec![Batch { now_ms: 2000, history_each: u64::MAX, requests, ..Batch::default() }]);
     }
     assert_eq!((world.meta.pending, world.meta.missed), (limit + 1, 1));
@@ -922,8 +935,9 @@ fn a_copy_of_a_dead_letter_goes_to_its_destination() {
     let ask = |world: &mut World, now_ms, requests| {
         world.apply(vec![Batch { now_ms, history_each: u64::MAX, requests, ..Batch::default() }]).remove(0)
     };
-    let settle =
-        |id, attempt, outcome| vec![Request::Settle(Settle { id, occurrence: 0, attempt, outcome, dispatched_ms: 0 })];
+    let settle = |id, attempt, outcome| {
+        vec![Request::Settle(Settle { id, occurrence: 0, attempt, outcome, dispatched_ms: 0, plan: None })]
+    };
     let failed = || Outcome::Failed(Failure::new(FailureClass::Timeout, "no answer"));
     let applied = ask(&mut world, 2001, settle(id_of("a"), 1, failed()));
     let Effect::Scheduled { id: copy, due_ms: 2001, .. } = applied.effects[0] else { panic!("{applied:?}") };
@@ -971,9 +985,17 @@ fn of_each_client_so_much_history_is_kept_within_an_hour() {
                 headers: None,
                 schedule: None,
                 without_room: false,
+                timetable: None,
             }));
             let outcome = Outcome::Acknowledged;
-            requests.push(Request::Settle(Settle { id, occurrence: 0, attempt: 1, outcome, dispatched_ms: now_ms }));
+            requests.push(Request::Settle(Settle {
+                id,
+                occurrence: 0,
+                attempt: 1,
+                outcome,
+                dispatched_ms: now_ms,
+                plan: None,
+            }));
             if name == "quiet" {
                 break;
             }
@@ -1021,9 +1043,16 @@ fn history_is_kept_only_when_asked_for_and_forgotten_by_the_hour() {
                 headers: None,
                 schedule: None,
                 without_room: false,
+                timetable: None,
             };
-            let settle =
-                Settle { id, occurrence: 0, attempt: 1, outcome: Outcome::Acknowledged, dispatched_ms: now_ms };
+            let settle = Settle {
+                id,
+                occurrence: 0,
+                attempt: 1,
+                outcome: Outcome::Acknowledged,
+                dispatched_ms: now_ms,
+                plan: None,
+            };
             let requests = vec![Request::Register(register), Request::Settle(settle)];
             world.apply(vec![Batch {
                 now_ms,
@@ -1040,5 +1069,5 @@ fn history_is_kept_only_when_asked_for_and_forgotten_by_the_hour() {
         world.apply(vec![Batch { now_ms: 3 * HOUR, requests, ..Batch::default() }]);
         world.rows.0.len()
     };
-    assert_eq!((forget(HOUR - 1), forget(HOUR), forget(2 * HOUR + 9), forget(9 * HOUR)), (3, 2, 1, 0));
+    assert_eq!((forget(HOUR - 1), forget(HOUR), forget(2 * HOUR + 9), forget(9 * HOUR)), (6, 4, 2, 0));
 }

@@ -22,12 +22,12 @@
 //! review a revision=2 PLAN            still-out a 0.1
 //! ```
 //!
-//! A request may have a rider: `timetable=5` (due first at 5), or a PLAN, `plan=version.occurrence:from..to [skips=2] [revision=1]`.
+//! A request may also have `timetable=5` (due first at 5), or a PLAN, `plan=version.occurrence:from..to [skips=2] [revision=1]`.
 //! `from` is the instant after which the task is to be planned, or `@` and the one that it is planned for.
 //!
 //! `0.1` is the first attempt of occurrence 0. CLAIM is what the leader knows of the task's next attempt: `held` (it is
 //! kept in), `out=0.1` (this one may be out), or `unknown`. What can be shown: `rows`, `counts`, `task a`, `history a`,
-//! `dead-letter a@died`, `sender s`. What is registered with a `schedule`, with `said` or `without-room` is written in the newest format.
+//! `dead-letter a@died`, `sender s`.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -127,13 +127,8 @@ fn replay(text: &str) -> Result<Replayed, Malformed> {
                 policy = *new;
                 None
             }
-            Line::Ask { now_ms, request, rider } => {
-                let mut batch = batch(policy.clone(), now_ms, *request);
-                if let Some(rider) = rider {
-                    batch.format = Format::NEWEST;
-                    batch.requests.insert(0, Request::Rider(rider));
-                }
-                let applied = world.apply(vec![batch]).remove(0);
+            Line::Ask { now_ms, request } => {
+                let applied = world.apply(vec![batch(policy.clone(), now_ms, *request)]).remove(0);
                 applied.replies.last().map(|reply| reply_and_effects(reply, &applied.effects))
             }
             Line::Show(what) => Some(show(&world, &what)),
@@ -168,25 +163,14 @@ impl Drop for Place<'_> {
 }
 
 pub fn batch(policy: Policy, now_ms: InstantMs, request: Request) -> Batch {
-    let needs_newest = matches!(
-        request,
-        Request::Register(
-            Register { schedule: Some(_), .. }
-                | Register { without_room: true, .. }
-                | Register { dedup: Some(Dedup { said: Some(_), .. }), .. }
-        ) | Request::Trigger(_)
-            | Request::Backfill(_)
-            | Request::StillOut(_)
-    );
-    let format = if needs_newest { Format::NEWEST } else { Format::OLDEST };
     let (policies, requests) = (vec![policy], vec![request]);
-    Batch { format, now_ms, armed_ms: now_ms, history_each: u64::MAX, policies, requests, ..Batch::default() }
+    Batch { now_ms, armed_ms: now_ms, history_each: u64::MAX, policies, requests, ..Batch::default() }
 }
 
 enum Line {
     Comment,
     Policy(Box<Policy>),
-    Ask { now_ms: InstantMs, request: Box<Request>, rider: Option<Box<Rider>> },
+    Ask { now_ms: InstantMs, request: Box<Request> },
     Show(Show),
 }
 
@@ -216,11 +200,7 @@ impl Line {
             "show" => Self::Show(parse_show(&mut words)?),
             time => {
                 let now_ms = parse("a time in milliseconds", time)?;
-                Self::Ask {
-                    now_ms,
-                    request: Box::new(parse_request(&mut words)?),
-                    rider: parse_rider(&mut words)?.map(Box::new),
-                }
+                Self::Ask { now_ms, request: Box::new(parse_request(&mut words)?) }
             }
         };
         words.end()?;
@@ -267,35 +247,56 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
         }
         "pause" | "resume" => {
             let id = task()?;
-            Request::Pause(Pause { id, reach: words.reach(), claim: words.claim()?, paused: verb == "pause" })
+            Request::Pause(Pause {
+                id,
+                reach: words.reach(),
+                claim: words.claim()?,
+                paused: verb == "pause",
+                note: None,
+                plan: parse_plan(words)?,
+            })
         }
-        "catch-up" => {
-            Request::CatchUp(CatchUp { id: task()?, occurrence: parse("an occurrence", words.next("an occurrence")?)? })
-        }
+        "catch-up" => Request::CatchUp(CatchUp {
+            id: task()?,
+            occurrence: parse("an occurrence", words.next("an occurrence")?)?,
+            plan: parse_plan(words)?,
+        }),
         "review" => {
             let (id, plan) = (task()?, parse_plan(words)?.ok_or("plan= is missing")?);
             let progress = ReviewRow { revision: plan.revision.unwrap_or(0), ..ReviewRow::default() };
-            Request::Review(Box::new(Review { plans: vec![(id, plan, None)], progress }))
+            Request::Review(Box::new(Review { plans: vec![(id, *plan, None)], progress }))
         }
         "trigger" => {
             let (id, copy) = (task()?, parse_task(words.next("a copy")?)?);
-            Request::Trigger(Trigger { id, reach: words.reach(), claim: words.claim()?, copy })
+            Request::Trigger(Trigger { id, reach: words.reach(), claim: words.claim()?, copy, dedup: None })
         }
         "backfill" => {
             let id = task()?;
             let (from, until) = split(words.next("from..until")?, "..", "from..until")?;
             let (from_ms, until_ms) = (parse("an instant", from)?, parse("an instant", until)?);
             let stand_ins = words.next("stand-ins")?.split(',').map(parse_task).collect::<Result<_, _>>()?;
-            Request::Backfill(Backfill { id, reach: words.reach(), from_ms, until_ms, stand_ins })
+            Request::Backfill(Backfill {
+                id,
+                reach: words.reach(),
+                from_ms,
+                until_ms,
+                stand_ins,
+                timetable: parse_timetable(words)?,
+            })
         }
         "detach" => {
             let (id, occurrence) = (task()?, parse("an occurrence", words.next("an occurrence")?)?);
-            Request::Detach(Detach { id, occurrence, stand_in: parse_task(words.next("a stand-in")?)? })
+            Request::Detach(Detach {
+                id,
+                occurrence,
+                stand_in: parse_task(words.next("a stand-in")?)?,
+                plan: parse_plan(words)?,
+            })
         }
         "replay" => {
             let letter = parse_letter(words.next("a dead letter")?)?;
             let stand_in = parse_task(words.next("a stand-in")?)?;
-            Request::Replay(Replay { letter, reach: words.reach(), stand_in })
+            Request::Replay(Replay { letter, reach: words.reach(), stand_in, payload: None })
         }
         "purge" => {
             let letter = parse_letter(words.next("a dead letter")?)?;
@@ -321,7 +322,7 @@ fn parse_request(words: &mut Words<'_>) -> Result<Request, String> {
                 "failed" => Outcome::Failed(Failure::new(FailureClass::Refused, "refused")),
                 other => return Err(format!("'{other}' is neither 'ok' nor 'failed'")),
             };
-            Request::Settle(Settle { id, occurrence, attempt, outcome, dispatched_ms: 0 })
+            Request::Settle(Settle { id, occurrence, attempt, outcome, dispatched_ms: 0, plan: parse_plan(words)? })
         }
         "still-out" => {
             let id = task()?;
@@ -349,6 +350,7 @@ fn parse_register(id: TaskId, words: &mut Words<'_>) -> Result<Register, String>
         numbered: words.named("sent").map(parse_numbered).transpose()?,
         payload: bytes::Bytes::from_static(b"payload"),
         headers: None,
+        timetable: parse_timetable(words)?,
         schedule: words
             .named("schedule")
             .map(parse_schedule)
@@ -361,21 +363,21 @@ fn planned_at(due_ms: InstantMs) -> Next {
     Next::At { due_ms, spread_ms: 0, missed_ms: due_ms + 1_000, wall: (due_ms / 1_000) as i64 }
 }
 
-fn parse_rider(words: &mut Words<'_>) -> Result<Option<Rider>, String> {
-    let Some(due_ms) = words.wanted("timetable")? else { return Ok(parse_plan(words)?.map(Rider::Plan)) };
+fn parse_timetable(words: &mut Words<'_>) -> Result<Option<Box<NewTimetable>>, String> {
+    let Some(due_ms) = words.wanted("timetable")? else { return Ok(None) };
     let own = Anchored { timetable: Timetable::cron("never evaluated"), seed: 0, anchor_ms: 0 };
     let timed = Box::new(Timed { own, excluded: Vec::new(), backfills: None });
-    Ok(Some(Rider::Timetable(timed, Timing { next: planned_at(due_ms), ..Timing::after(0) })))
+    Ok(Some(Box::new(NewTimetable { timed, timing: Timing { next: planned_at(due_ms), ..Timing::after(0) } })))
 }
 
-fn parse_plan(words: &mut Words<'_>) -> Result<Option<Plan>, String> {
+fn parse_plan(words: &mut Words<'_>) -> Result<Option<Box<Plan>>, String> {
     let Some(text) = words.named("plan") else { return Ok(None) };
     let (of, step) = split(text, ":", "version.occurrence:from..to")?;
     let ((version, occurrence), (from, to)) = (split(of, ".", "version.occurrence")?, split(step, "..", "from..to")?);
     let from_ms = parse("an instant", from.trim_start_matches('@'))?;
     let skipped =
         |count| LeftOut { count, first_ms: from_ms, last_ms: 0, ended: Ended::Skipped, reason: Reason::Missed };
-    Ok(Some(Plan {
+    Ok(Some(Box::new(Plan {
         version: parse("a version", version)?,
         occurrence: parse("an occurrence", occurrence)?,
         from: if from.starts_with('@') { planned_at(from_ms) } else { Next::After(from_ms) },
@@ -383,7 +385,7 @@ fn parse_plan(words: &mut Words<'_>) -> Result<Option<Plan>, String> {
         left_out: words.wanted("skips")?.map(skipped).into_iter().collect(),
         done_ms: from_ms,
         next: Some(planned_at(parse("an instant", to)?)),
-    }))
+    })))
 }
 
 fn parse_recurrence(words: &mut Words<'_>) -> Result<Option<Recurrence>, String> {

@@ -38,7 +38,7 @@ impl Shard<'_, '_> {
             Outcome::Acknowledged => Ok(Bytes::new()),
             Outcome::Answered(output) => Ok(output.clone()),
             Outcome::Failed(failure)
-                if !failure.is_final() && cursor.attempt < self.policy(task.policy)?.retry.attempts_max =>
+                if !failure.is_final && cursor.attempt < self.policy(task.policy)?.retry.attempts_max =>
             {
                 return Ok(false);
             }

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::codec::Stored;
-use boomerang_schema::format::Format;
 use boomerang_schema::keys::workflows::Part;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::{MemoryRows, Overlay, Rows, get_row};
@@ -55,7 +54,14 @@ impl Call {
             true => Outcome::Answered(json!(self.name).to_string().into()),
             false => Outcome::Failed(Failure::new(FailureClass::BadStatus, "no")),
         };
-        Request::Settle(Settle { id: self.id, occurrence: 0, attempt: self.attempt, outcome, dispatched_ms: 0 })
+        Request::Settle(Settle {
+            id: self.id,
+            occurrence: 0,
+            attempt: self.attempt,
+            outcome,
+            dispatched_ms: 0,
+            plan: None,
+        })
     }
 }
 
@@ -72,8 +78,8 @@ struct World {
 impl World {
     fn apply(&mut self, requests: Vec<Request>) -> Vec<Reply> {
         self.now_ms += 1;
-        let (format, now_ms) = (Format::WORKFLOWS, self.now_ms);
-        let entry = Batch { format, now_ms, armed_ms: now_ms + 1_000, requests, ..Batch::default() }.encode(0);
+        let now_ms = self.now_ms;
+        let entry = Batch { now_ms, armed_ms: now_ms + 1_000, requests, ..Batch::default() }.encode(0);
         let counted = Counted(&self.rows, AtomicUsize::new(0));
         let mut overlay = Overlay::new(&counted);
         let applied = crate::apply(GROUP, &mut overlay, &mut self.meta, Batch::decode(&entry).unwrap()).unwrap();

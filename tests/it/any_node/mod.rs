@@ -173,7 +173,7 @@ impl<'a> Nodes<'a> {
         nodes
     }
 
-    /// A node shows them when it knows the namespace and has left the formats of older releases behind.
+    /// A node serves stats once it knows the namespace.
     async fn wait_for_stats(&self) {
         for _ in self.all {
             answer_when(self.request(Method::GET, "/v1/stats"), |status, _| status == 200).await;

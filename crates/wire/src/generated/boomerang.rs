@@ -1028,14 +1028,13 @@ pub struct Task {
     /// Makes it safe to send it again, where a dedup_key would be kept for longer than it is needed. Not both.
     #[prost(message, optional, tag = "29")]
     pub origin: ::core::option::Option<Origin>,
-    /// Kept and delivered since the cluster writes format 12.
     #[prost(message, optional, tag = "30")]
     pub headers: ::core::option::Option<Headers>,
     /// It is the client's schedule of this name: registered again as it is, it stays as it is; otherwise it takes the place of the one
-    /// before, and is due when that one would have been unless it says when. Wherever a task_id is asked for, "@name" means it. Since the cluster writes format 13. Not with a dedup_key or an origin.
+    /// before, and is due when that one would have been unless it says when. Wherever a task_id is asked for, "@name" means it. Not with a dedup_key or an origin.
     #[prost(bool, tag = "31")]
     pub schedule: bool,
-    /// When it is due, instead of delay_ms, due_ms, repeat_interval_ms and recurrence. Since the cluster writes format 16.
+    /// When it is due, instead of delay_ms, due_ms, repeat_interval_ms and recurrence.
     #[prost(message, optional, boxed, tag = "32")]
     pub timetable: ::core::option::Option<::prost::alloc::boxed::Box<Timetable>>,
 }
@@ -1720,7 +1719,7 @@ pub struct PauseTaskRequest {
     /// False resumes it.
     #[prost(bool, tag = "2")]
     pub paused: bool,
-    /// Why it is paused, at most 1,024 bytes; shown until it is resumed. Since the cluster writes format 16.
+    /// Why it is paused, at most 1,024 bytes; shown until it is resumed.
     #[prost(string, tag = "3")]
     pub note: ::prost::alloc::string::String,
 }
@@ -1747,7 +1746,7 @@ pub struct TriggerTaskRequest {
     #[prost(string, tag = "1")]
     pub task_id: ::prost::alloc::string::String,
     /// At most 256 bytes. For a day, the same key for the same recurring task gets the first answer, and no other copy is made.
-    /// A task that is due once needs none. Releases before format 14 ignore it.
+    /// A task that is due once needs none.
     #[prost(string, tag = "2")]
     pub dedup_key: ::prost::alloc::string::String,
 }
@@ -2388,8 +2387,7 @@ pub struct NamespaceDetails {
     #[prost(message, optional, tag = "6")]
     pub notices: ::core::option::Option<Notices>,
 }
-/// The most that somebody may have; 0 is no limit. Beyond it nothing new is registered, and what is there stays. Since the cluster
-/// writes format 14; what was registered before is not counted.
+/// The most that somebody may have; 0 is no limit. Beyond it nothing new is registered, and what is there stays.
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Quota {
@@ -2600,10 +2598,9 @@ pub mod callback_config {
         Grpc = 1,
         Http = 2,
         Udp = 3,
-        /// The endpoint is the name of a queue, in which each attempt becomes a job. Since the cluster writes format 15.
+        /// The endpoint is the name of a queue, in which each attempt becomes a job.
         Queue = 20,
         /// The endpoint is the name of a workflow. Each attempt starts a run, with the payload as its input, and ends as that run ends.
-        /// Since the cluster writes format 16.
         Workflow = 21,
     }
     impl Protocol {
@@ -2766,8 +2763,8 @@ pub struct ListTasksResponse {
     #[prost(string, tag = "21")]
     pub previous_token: ::prost::alloc::string::String,
 }
-/// Which labels tasks have, in the order of their texts, and how many tasks have each. Costs the same however many these are. Tasks
-/// that were registered before the cluster wrote format 14 are not counted; while slots move, some may be counted twice.
+/// Which labels tasks have, in the order of their texts, and how many tasks have each. Costs the same however many these are.
+/// While slots move, some may be counted twice.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListLabelsRequest {
@@ -4177,7 +4174,7 @@ pub struct NewJob {
     #[prost(uint64, tag = "10")]
     pub timeout_ms: u64,
     /// Each key has at most 256 bytes. While a job with this key is kept in the queue, ended or not, submitting it again answers with that job.
-    /// Its other keys may differ then, in a queue with several partitions since the cluster writes format 17.
+    /// Its other keys may differ then.
     #[prost(string, tag = "11")]
     pub dedup_key: ::prost::alloc::string::String,
     /// The same, but only until that job has ended.
@@ -5147,7 +5144,7 @@ pub mod partition_request {
         #[prost(uint64, repeated, tag = "3")]
         pub until_ms: ::prost::alloc::vec::Vec<u64>,
     }
-    /// About deduplication keys whose jobs may lie in another partition than their home. Since the cluster writes format 17.
+    /// About deduplication keys whose jobs may lie in another partition than their home.
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, ::prost::Message)]
     pub struct Keys {

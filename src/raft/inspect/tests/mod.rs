@@ -1,5 +1,6 @@
 //! A store with one row of every kind.
 
+mod golden;
 mod schedule_samples;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use boomerang_schema::codec;
 use boomerang_schema::codec::Stored;
 use boomerang_schema::format::Format;
-use boomerang_schema::keys::{Key, TagKind};
+use boomerang_schema::keys::{Key, TagKind, parse_state};
 use boomerang_schema::overlay::Write as StateWrite;
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkOrder, BulkProgress, BulkRow, BulkState,
     ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow, Ended, HistoryRow, HistoryUseRow, LabelUseRow, MovingRow,
-    NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Role, SaidHash,
-    Schedule, ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StandInsRow, StoredRow, TaskRow, TimelineRow, UsageRow,
+    NamespaceRow, OwnedRow, Payload, PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Role, Schedule,
+    ScheduleRow, SenderRow, ShardMetaRow, SlotsRow, StandInsRow, StoredRow, TaskRow, TimelineRow, UsageRow,
 };
 use boomerang_schema::sealing::{KeyName, WrappedKey};
 use boomerang_shard::{
@@ -35,10 +36,9 @@ use crate::types::{Command, LogEntry, Member, Membership, Vote, VoteRow, encode_
 
 pub const GROUP: GroupId = GroupId(1);
 
-/// What is said of a payload, as far as the format has room for it.
-fn headers(format: Format) -> Option<Box<Headers>> {
+fn headers() -> Option<Box<Headers>> {
     let trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-    Headers::new("text/plain", "order-7", trace).unwrap().filter(|_| format >= Format::HEADERS)
+    Headers::new("text/plain", "order-7", trace).unwrap()
 }
 
 fn policy() -> Policy {
@@ -51,15 +51,11 @@ pub fn id() -> TaskId {
 }
 
 pub fn put(store: &Store, key: Key, value: &impl Stored) {
-    put_in(Format::NEWEST, store, key, value);
+    store.write_state([(key, StateWrite::Put(codec::encode(Format::NEWEST, value)))]).unwrap();
 }
 
-pub fn put_in(format: Format, store: &Store, key: Key, value: &impl Stored) {
-    store.write_state([(key, StateWrite::Put(codec::encode(format, value)))]).unwrap();
-}
-
-/// One of each that there is in this format, with all that it can hold.
-fn every_request(format: Format) -> Vec<Request> {
+/// One request of each kind, except for jobs, workflows and timetables.
+fn every_request() -> Vec<Request> {
     let (owner, client): (_, ClientId) =
         (Owner { client: ClientNumber(2), namespace: NamespaceId(3) }, "orders".parse().unwrap());
     let (reach, letter) = (Reach::Own(owner), DeadLetterId { died_ms: 6, task: id() });
@@ -112,7 +108,7 @@ fn every_request(format: Format) -> Vec<Request> {
         callback: Some(policy().callback),
         retry: Some(Retry::default()),
         dead_letter: Some(None),
-        headers: headers(format),
+        headers: headers(),
     };
     let mut requests = vec![
         Request::Register(Register {
@@ -123,12 +119,13 @@ fn every_request(format: Format) -> Vec<Request> {
             due_ms: 5,
             recurrence: Some(Recurrence::every(9)),
             tags: Some(Tags::new("nightly", [("env".into(), "test".into())]).unwrap()),
-            dedup: Some(Dedup { hash, expires_ms: 50, said: said(format) }),
+            dedup: Some(Dedup { hash, expires_ms: 50, said: Some([8; 8]) }),
             numbered: Some(Numbered { sender: hash, number: 4, answered_below: 3 }),
             payload,
-            headers: headers(format),
-            schedule: schedule(format, hash).map(|of| NewSchedule { of, goes_on: true }),
-            without_room: format >= Format::QUOTAS,
+            headers: headers(),
+            schedule: Some(NewSchedule { of: schedule(hash), goes_on: true }),
+            without_room: true,
+            timetable: None,
         }),
         Request::Seen(Seen {
             keys: vec![("k1".into(), 4)],
@@ -138,70 +135,61 @@ fn every_request(format: Format) -> Vec<Request> {
             refused_from: 1,
         }),
         Request::Edit(Edit { id: id(), reach, claim: claims[0], version: Some(1), change }),
-        Request::Pause(Pause { id: id(), reach: Reach::Namespace(NamespaceId(3)), paused: true, claim: claims[1] }),
-        Request::CatchUp(CatchUp { id: id(), occurrence: 1 }),
-        Request::Detach(Detach { id: id(), occurrence: 1, stand_in: id() }),
-        Request::Replay(Replay { letter, reach, stand_in: id() }),
+        Request::Pause(Pause {
+            id: id(),
+            reach: Reach::Namespace(NamespaceId(3)),
+            paused: true,
+            claim: claims[1],
+            note: None,
+            plan: None,
+        }),
+        Request::CatchUp(CatchUp { id: id(), occurrence: 1, plan: None }),
+        Request::Detach(Detach { id: id(), occurrence: 1, stand_in: id(), plan: None }),
         Request::Purge(Purge { letter, reach }),
         Request::Forget(Forget { dedup: vec![(50, hash)], senders: vec![(hash, 4)], history_before: 3 }),
         Request::Mark(7),
     ];
     requests.extend(administer);
     requests.extend(claims.map(|claim| Request::Cancel(Cancel { id: id(), reach, claim })));
-    let settle = |outcome| Settle { id: id(), occurrence: 1, attempt: 2, outcome, dispatched_ms: 5 };
+    let settle = |outcome| Settle { id: id(), occurrence: 1, attempt: 2, outcome, dispatched_ms: 5, plan: None };
     requests.extend(outcomes.map(|outcome| Request::Settle(settle(outcome))));
-    if format >= Format::LETTERS_EXPIRE {
-        requests.push(Request::Expire(vec![letter]));
-    }
-    if format >= Format::PANEL {
-        requests.push(Request::LogOut(owner.client, 5, 6));
-        requests.push(Request::ReplayWith(Replay { letter, reach, stand_in: id() }, Bytes::from_static(b"edited")));
-    }
-    if format >= Format::SLOTS_MOVE {
-        let (slots, bytes) = (slot_move().slots, Bytes::from_static(b"row"));
-        let steps = [
-            MoveStep::Ask,
-            MoveStep::Leave { slots: slots.clone(), term: 3 },
-            MoveStep::Bring { policies: vec![policy()], rows: vec![(bytes.clone(), bytes.clone())] },
-            MoveStep::Take { slots, since: Floors { now_ms: 5, armed_ms: 6, fence: 7 } },
-            MoveStep::Clear { keys: vec![bytes] },
-        ];
-        let step = |step| Request::Move(Box::new(Move { turn: 4, began_with: 2, step }));
-        requests.extend(steps.map(step));
-        let steps = [MapStep::Begin(slot_move()), MapStep::Come(4), MapStep::End(4)];
-        requests.extend(steps.map(|step| Request::Map(Box::new(Map { began_with: 2, step }))));
-        let act = Act::Spread(3, 2);
-        requests.push(Request::Administer(Box::new(Administer { act, entry: entry.clone(), within: None })));
-    }
-    if format >= Format::PAYLOADS_APART {
-        requests.push(Request::Look(Look { looks: 2, first_ms: 5 }));
-        let attempts = vec![OutAttempt { id: id(), occurrence: 1, attempt: 2 }];
-        requests.push(Request::StillOut(StillOut { attempts, until_ms: 9 }));
-        let to = Some(ClockOfShard { now_ms: 5, armed_ms: 6 });
-        requests.push(Request::SetBack(SetBack { may_be_out: vec![id()], to }));
-    }
-    if format >= Format::SCHEDULES {
-        requests.push(Request::Trigger(Trigger { id: id(), reach, claim: claims[2], copy: id() }));
-        let (from_ms, until_ms, stand_ins) = (5, 6, vec![id()]);
-        requests.push(Request::Backfill(Backfill { id: id(), reach, from_ms, until_ms, stand_ins }));
-    }
-    if format >= Format::QUOTAS {
-        let dedup = Dedup { hash: DedupHash([7; 16]), expires_ms: 8, said: None };
-        requests.push(Request::TriggerOnce(Trigger { id: id(), reach, claim: claims[2], copy: id() }, dedup));
-        let BulkChange { number, order, client, roles, progress, .. } = bulk_changes().0.remove(0);
-        let steps =
-            [BulkStep::Start(order, client, roles), BulkStep::Advance(progress), BulkStep::Stop, BulkStep::Forget];
-        requests.extend(steps.map(|step| Request::Bulk(owner, number, Box::new(step))));
-        let acts = [Act::PutQuota(owner, quota()), Act::PutNotices("shop".parse().unwrap(), Some(policy()))];
-        requests.extend(
-            acts.map(|act| Request::Administer(Box::new(Administer { act, entry: entry.clone(), within: None }))),
-        );
-    }
+    requests.push(Request::Expire(vec![letter]));
+    requests.push(Request::LogOut(owner.client, 5, 6));
+    requests.push(Request::Replay(Replay { letter, reach, stand_in: id(), payload: Some("edited".into()) }));
+    let (slots, bytes) = (slot_move().slots, Bytes::from_static(b"row"));
+    let steps = [
+        MoveStep::Ask,
+        MoveStep::Leave { slots: slots.clone(), term: 3 },
+        MoveStep::Bring { policies: vec![policy()], rows: vec![(bytes.clone(), bytes.clone())] },
+        MoveStep::Take { slots, since: Floors { now_ms: 5, armed_ms: 6, fence: 7 } },
+        MoveStep::Clear { keys: vec![bytes] },
+    ];
+    let step = |step| Request::Move(Box::new(Move { turn: 4, began_with: 2, step }));
+    requests.extend(steps.map(step));
+    let steps = [MapStep::Begin(slot_move()), MapStep::Come(4), MapStep::End(4)];
+    requests.extend(steps.map(|step| Request::Map(Box::new(Map { began_with: 2, step }))));
+    let act = Act::Spread(3, 2);
+    requests.push(Request::Administer(Box::new(Administer { act, entry: entry.clone(), within: None })));
+    requests.push(Request::Look(Look { looks: 2, first_ms: 5 }));
+    let attempts = vec![OutAttempt { id: id(), occurrence: 1, attempt: 2 }];
+    requests.push(Request::StillOut(StillOut { attempts, until_ms: 9 }));
+    let to = Some(ClockOfShard { now_ms: 5, armed_ms: 6 });
+    requests.push(Request::SetBack(SetBack { may_be_out: vec![id()], to }));
+    let (from_ms, until_ms, stand_ins) = (5, 6, vec![id()]);
+    requests.push(Request::Backfill(Backfill { id: id(), reach, from_ms, until_ms, stand_ins, timetable: None }));
+    let dedup = Dedup { hash: DedupHash([7; 16]), expires_ms: 8, said: None };
+    requests.push(Request::Trigger(Trigger { id: id(), reach, claim: claims[2], copy: id(), dedup: Some(dedup) }));
+    let BulkChange { number, order, client, roles, progress, .. } = bulk_changes().0.remove(0);
+    let steps = [BulkStep::Start(order, client, roles), BulkStep::Advance(progress), BulkStep::Stop, BulkStep::Forget];
+    requests.extend(steps.map(|step| Request::Bulk(owner, number, Box::new(step))));
+    let acts = [Act::PutQuota(owner, quota()), Act::PutNotices("shop".parse().unwrap(), Some(policy()))];
+    requests
+        .extend(acts.map(|act| Request::Administer(Box::new(Administer { act, entry: entry.clone(), within: None }))));
     requests
 }
 
-fn schedule(format: Format, name: DedupHash) -> Option<Schedule> {
-    (format >= Format::SCHEDULES).then_some(Schedule { name, definition: [9; 16] })
+fn schedule(name: DedupHash) -> Schedule {
+    Schedule { name, definition: [9; 16] }
 }
 
 fn bulk_changes() -> BulkRow {
@@ -225,13 +213,10 @@ fn bulk_changes() -> BulkRow {
             refused: 8,
             is_second_pass: true,
             problem: "busy".into(),
+            ..BulkProgress::default()
         },
     };
     BulkRow(actions.into_iter().zip(states).map(change).collect())
-}
-
-fn said(format: Format) -> Option<SaidHash> {
-    (format >= Format::QUOTAS).then_some([8; 8])
 }
 
 fn quota() -> Quota {
@@ -255,16 +240,10 @@ fn wrapped_key() -> WrappedKey {
 
 /// One row of every kind.
 pub fn fill(store: &Store) {
-    fill_in(Format::NEWEST, store);
-}
-
-/// The same, as it is written in this format.
-pub fn fill_in(format: Format, store: &Store) {
     let client: ClientId = "orders".parse().unwrap();
     let owner = Owner { client: ClientNumber(2), namespace: NamespaceId(3) };
     let payload = bytes::Bytes::from(vec![b'x'; 100]);
-    put_in(
-        format,
+    put(
         store,
         Key::task(GROUP, id()),
         &TaskRow {
@@ -278,43 +257,28 @@ pub fn fill_in(format: Format, store: &Store) {
             tags: Some(Tags::new("nightly", [("env".into(), "test".into())]).unwrap()),
             role: Role::StandIn { task: id(), occurrence: 7, due_ms: 3 },
             payload: Payload::Here(payload.clone()),
-            headers: headers(format),
-            schedule: schedule(format, DedupHash::new(owner, "nightly").unwrap()),
+            headers: headers(),
+            schedule: Some(schedule(DedupHash::new(owner, "nightly").unwrap())),
         },
     );
-    let is_counted = format >= Format::QUOTAS;
-    let row = TimelineRow {
-        occurrence: 1,
-        attempt: 2,
-        recurring: true,
-        namespace: owner.namespace,
-        client: if is_counted { owner.client } else { ClientNumber::default() },
-    };
-    put_in(format, store, Key::timeline(GROUP, 5, id()), &row);
-    put_in(format, store, Key::by_client(GROUP, owner, 5, id()), &row);
-    put_in(format, store, Key::by_tag(GROUP, owner, TagKind::Name, "nightly", id()), &());
-    if format >= Format::QUOTAS {
-        put_in(format, store, Key::by_label(GROUP, owner, "env=test", 5, id()), &row);
-        let uses = LabelUseRow { scheduled: 1, retrying: 300, paused: 0 };
-        put_in(format, store, Key::label_use(GROUP, owner, "env=test"), &uses);
-    }
+    let row =
+        TimelineRow { occurrence: 1, attempt: 2, recurring: true, namespace: owner.namespace, client: owner.client };
+    put(store, Key::timeline(GROUP, 5, id()), &row);
+    put(store, Key::by_client(GROUP, owner, 5, id()), &row);
+    put(store, Key::by_tag(GROUP, owner, TagKind::Name, "nightly", id()), &());
+    put(store, Key::by_label(GROUP, owner, "env=test", 5, id()), &row);
+    let uses = LabelUseRow { scheduled: 1, retrying: 300, paused: 0 };
+    put(store, Key::label_use(GROUP, owner, "env=test"), &uses);
     let failure = Failure::new(FailureClass::Refused, "refused");
     let failed = Some((failure.clone(), 4));
     let cursor =
         CursorRow { due_ms: 5, occurrence: 1, attempt: 2, failure: failed, out_due_ms: None, timing: None, note: None };
-    put_in(format, store, Key::cursor(GROUP, id()), &cursor);
+    put(store, Key::cursor(GROUP, id()), &cursor);
     let key = DedupHash::new(owner, "key").unwrap();
-    put_in(
-        format,
-        store,
-        Key::dedup(GROUP, key),
-        &DedupRow { id: id(), due_ms: 5, expires_ms: 50, said: said(format) },
-    );
-    put_in(format, store, Key::dedup_end(GROUP, 50, key), &vec![key]);
-    if let Some(schedule) = schedule(format, key) {
-        put_in(format, store, Key::schedule(GROUP, schedule.name), &ScheduleRow(id()));
-    }
-    put_in(format, store, Key::stand_ins(GROUP, id()), &StandInsRow(vec![id()]));
+    put(store, Key::dedup(GROUP, key), &DedupRow { id: id(), due_ms: 5, expires_ms: 50, said: Some([8; 8]) });
+    put(store, Key::dedup_end(GROUP, 50, key), &vec![key]);
+    put(store, Key::schedule(GROUP, key), &ScheduleRow(id()));
+    put(store, Key::stand_ins(GROUP, id()), &StandInsRow(vec![id()]));
     let ended = HistoryRow {
         owner,
         ended: Ended::Acknowledged,
@@ -325,53 +289,39 @@ pub fn fill_in(format: Format, store: &Store) {
         failure: None,
         timing: None,
     };
-    put_in(format, store, Key::history(GROUP, 4, id(), 0), &ended);
-    put_in(format, store, Key::policy(GROUP, policy().id()), &PolicyRow { policy: policy(), tasks: 1 });
+    put(store, Key::history(GROUP, 4, id(), 0), &ended);
+    put(store, Key::policy(GROUP, policy().id()), &PolicyRow { policy: policy(), tasks: 1 });
+    let apart = PayloadId { task: id(), version: 2 };
+    put(store, Key::payload(GROUP, apart), &PayloadRow(payload));
+    put(store, Key::payload_uses(GROUP, apart), &PayloadUsesRow(2));
+    let usage = UsageRow { dead_letters: 1, dead_letter_bytes: 100, tasks: 2, task_bytes: 40 };
+    put(store, Key::usage(GROUP, owner), &usage);
+    put(store, Key::history_use(GROUP, 4, owner), &HistoryUseRow { ended: 300 });
     let died = DeadLetterRow {
         owner,
         client: client.clone(),
         policy: policy(),
-        payload: if format >= Format::PAYLOADS_APART {
-            let apart = PayloadId { task: id(), version: 2 };
-            put_in(format, store, Key::payload(GROUP, apart), &PayloadRow(payload));
-            put_in(format, store, Key::payload_uses(GROUP, apart), &PayloadUsesRow(2));
-            let (tasks, task_bytes) = if is_counted { (2, 40) } else { (0, 0) };
-            let usage = UsageRow { dead_letters: 1, dead_letter_bytes: 100, tasks, task_bytes };
-            put_in(format, store, Key::usage(GROUP, owner), &usage);
-            if format >= Format::HISTORY_COUNTED {
-                put_in(format, store, Key::history_use(GROUP, 4, owner), &HistoryUseRow { ended: 300 });
-            }
-            Payload::Apart { id: apart, bytes: 100 }
-        } else {
-            Payload::Here(payload)
-        },
+        payload: Payload::Apart { id: apart, bytes: 100 },
         occurrence: 1,
         due_ms: 5,
         attempts: 3,
         failure,
         tags: None,
         copy: CopyState::UnderWay,
-        counted_bytes: (format >= Format::PAYLOADS_APART).then_some(100),
-        headers: headers(format),
+        counted_bytes: 100,
+        headers: headers(),
     };
     let letter = DeadLetterId { died_ms: 6, task: id() };
-    put_in(format, store, Key::dead_letter(GROUP, letter), &died);
-    put_in(format, store, Key::letter_of_client(GROUP, owner, letter), &());
-    put_in(format, store, Key::applied(GROUP), &Applied { term: 1, index: 3 });
-    put_in(format, store, Key::shard_meta(GROUP), &ShardMetaRow::default());
-    if format >= Format::SLOTS_MOVE {
-        let moving = Some(MovingRow { of: slot_move(), has_come: true });
-        let ranges = vec![(Slot(0), ShardId(0)), (Slot(300), ShardId(1))];
-        put_in(format, store, Key::slots(), &SlotsRow { shards: 3, ranges, turn: 4, moving });
-        put_in(
-            format,
-            store,
-            Key::owned(GROUP),
-            &OwnedRow { slots: slot_move().slots, turn: 4, coming: 3, fence_base: 9 },
-        );
-    }
+    put(store, Key::dead_letter(GROUP, letter), &died);
+    put(store, Key::letter_of_client(GROUP, owner, letter), &());
+    put(store, Key::applied(GROUP), &Applied { term: 1, index: 3 });
+    put(store, Key::shard_meta(GROUP), &ShardMetaRow::default());
+    let moving = Some(MovingRow { of: slot_move(), has_come: true });
+    let ranges = vec![(Slot(0), ShardId(0)), (Slot(300), ShardId(1))];
+    put(store, Key::slots(), &SlotsRow { shards: 3, ranges, turn: 4, moving });
+    put(store, Key::owned(GROUP), &OwnedRow { slots: slot_move().slots, turn: 4, coming: 3, fence_base: 9 });
     let stored = vec![StoredRow { number: 4, id: id(), due_ms: 5 }];
-    put_in(format, store, Key::sender(GROUP, key), &SenderRow { answered_below: 3, stored, seen_ms: 4 });
+    put(store, Key::sender(GROUP, key), &SenderRow { answered_below: 3, stored, seen_ms: 4 });
     let options = CallbackOptions { secret: Some(Secret::new("whsec_c3dvcmRmaXNo").unwrap()), ..Default::default() };
     let signed = Callback::new(Protocol::Http, "http://me:swordfish@h/due").unwrap().with(options).unwrap();
     let with_secrets = Policy { callback: signed, dead_letter: Some("https://me:swordfish@dead".into()), ..policy() };
@@ -384,27 +334,18 @@ pub fn fill_in(format: Format, store: &Store) {
         since_ms: 1,
         api_keys: vec!["k1".into()],
     };
-    put_in(format, store, Key::client("orders"), &row);
+    put(store, Key::client("orders"), &row);
     let row = ApiKeyRow { client, label: "ci".into(), secret_hash: [7; 32], since_ms: 1, expires_ms: None, used_ms: 0 };
-    put_in(format, store, Key::api_key("k1"), &row);
+    put(store, Key::api_key("k1"), &row);
     let secret = b"swordfish".to_vec();
-    put_in(
-        format,
-        store,
-        Key::access_meta(),
-        &AccessMetaRow { last_client: ClientNumber(2), secret, ..Default::default() },
-    );
-    let row = NamespaceRow { id: NamespaceId(3), note: String::new(), since_ms: 1, notices: is_counted.then(policy) };
-    put_in(format, store, Key::namespace(&"shop".parse().unwrap()), &row);
-    if format >= Format::PANEL {
-        let mut logouts = LogoutsRow::default();
-        logouts.add(5, 6);
-        put_in(format, store, Key::logouts(owner.client), &logouts);
-    }
-    if is_counted {
-        put_in(format, store, Key::quota(owner), &QuotaRow(quota()));
-        put_in(format, store, Key::bulk(owner), &bulk_changes());
-    }
+    put(store, Key::access_meta(), &AccessMetaRow { last_client: ClientNumber(2), secret, ..Default::default() });
+    let row = NamespaceRow { id: NamespaceId(3), note: String::new(), since_ms: 1, notices: Some(policy()) };
+    put(store, Key::namespace(&"shop".parse().unwrap()), &row);
+    let mut logouts = LogoutsRow::default();
+    logouts.add(5, 6);
+    put(store, Key::logouts(owner.client), &logouts);
+    put(store, Key::quota(owner), &QuotaRow(quota()));
+    put(store, Key::bulk(owner), &bulk_changes());
     let row = AuditRow {
         at_ms: 1,
         client: "admin".into(),
@@ -416,11 +357,11 @@ pub fn fill_in(format: Format, store: &Store) {
         note: String::new(),
         count: 1,
     };
-    put_in(format, store, Key::audit(1), &row);
+    put(store, Key::audit(1), &row);
 
     let members = BTreeMap::from([(1, Member { node_id: 4 })]);
     let membership = Membership::new(vec![BTreeSet::from([1])], members).unwrap();
-    let batch = Batch { format, now_ms: 11, requests: every_request(format), ..Batch::default() }.encode(64);
+    let batch = Batch { now_ms: 11, requests: every_request(), ..Batch::default() }.encode(64);
     let payloads = [EntryPayload::Blank, EntryPayload::Membership(membership), EntryPayload::Normal(Command(batch))];
     for (index, payload) in (1..).zip(payloads) {
         let entry: LogEntry = Entry { log_id: log_id(1, index), payload };
@@ -429,9 +370,18 @@ pub fn fill_in(format: Format, store: &Store) {
     let vote = VoteRow::from(&Vote::new(3, 1));
     store
         .write_log(vec![
-            LogWrite::Put(Key::log_vote(GROUP), codec::encode(format, &vote)),
-            LogWrite::Put(Key::log_purged(GROUP), codec::encode(format, &Applied { term: 1, index: 0 })),
-            LogWrite::Put(Key::log_replica(GROUP), codec::encode(format, &1u64)),
+            LogWrite::Put(Key::log_vote(GROUP), codec::encode(Format::NEWEST, &vote)),
+            LogWrite::Put(Key::log_purged(GROUP), codec::encode(Format::NEWEST, &Applied { term: 1, index: 0 })),
+            LogWrite::Put(Key::log_replica(GROUP), codec::encode(Format::NEWEST, &1u64)),
         ])
         .unwrap();
+}
+
+#[test]
+fn job_and_workflow_rows_are_decoded() {
+    for line in include_str!("../../../shard/tests/golden.txt").lines().filter_map(|line| line.strip_prefix("row ")) {
+        let (key, value) = line.split_once(' ').unwrap();
+        let [key, value] = [key, value].map(|hex| data_encoding::HEXLOWER.decode(hex.as_bytes()).unwrap());
+        super::rows::decode_state(&parse_state(&key).unwrap().1, &value).unwrap();
+    }
 }

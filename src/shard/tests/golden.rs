@@ -1,0 +1,41 @@
+//! Detects accidental changes to the commands and rows of jobs and workflows. The golden test of
+//! `inspect` covers the other types.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+use boomerang_schema::codec::assert_golden;
+use boomerang_schema::keys::{Parsed, parse_state};
+use data_encoding::HEXLOWER;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use sha2::{Digest, Sha256};
+
+use crate::jobs::pointers;
+use crate::jobs::tests::{World, replayed};
+use crate::workflows::tests::sample_log;
+
+/// Records a hash of each log with its resulting rows, and one row of each kind for `inspect`.
+#[test]
+fn encoding_is_unchanged() {
+    let mut logs = vec![sample_log()];
+    for mut rng in (0..5).map(StdRng::seed_from_u64) {
+        logs.extend([World::after(300, &mut rng).unwrap().log, pointers::tests::play(150, &mut rng).unwrap()]);
+    }
+    let (mut text, mut by_tag) = (String::new(), BTreeMap::new());
+    for log in logs {
+        let mut hash = Sha256::new_with_prefix(log.concat());
+        for (key, value) in replayed(&log).0 {
+            let key: &[u8] = key.as_ref();
+            let line = format!("row {} {}\n", HEXLOWER.encode(key), HEXLOWER.encode(&value));
+            hash.update(&line);
+            if matches!(parse_state(key).unwrap().1, Parsed::Work(_) | Parsed::Run(_)) {
+                by_tag.entry(key[2]).or_insert(line);
+            }
+        }
+        writeln!(text, "log {}", HEXLOWER.encode(&hash.finalize())).unwrap();
+    }
+    assert_eq!(by_tag.len(), 34, "the logs must leave rows of every kind: {:?}", by_tag.keys());
+    text.extend(by_tag.into_values());
+    assert_golden(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden.txt"), &text);
+}
