@@ -9,4 +9,5 @@ pub mod events;
 pub mod flags;
 pub mod metrics;
 pub mod random;
+pub mod rate_limit;
 pub mod threads;

@@ -6,7 +6,9 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{Hash, Hasher};
+use std::time::Duration;
 
+use boomerang_base::rate_limit::{Rate, TokenBucket};
 use boomerang_task::{ClientNumber, InstantMs, TaskId};
 
 /// The line of what had its turn and was taken back, whoever's it is. It goes before all others.
@@ -18,7 +20,7 @@ const BURST_SPAN_MS: u64 = 100;
 /// Time for which bursts are paced after a task of another client has left.
 const PACED_FOR_MS: u64 = 10_000;
 /// Time whose allowance is saved up, for a driver that wakes late.
-const SAVED_MS_MAX: u64 = 4;
+const SAVED_MS_MAX: u32 = 4;
 
 /// A task in the wheel, by its id alone; and whose it is, as well as 32 bits tell: two clients may share a line.
 #[derive(Debug, Clone, Copy)]
@@ -57,9 +59,8 @@ impl Hash for Timer {
 
 /// How fast the bursts of all shards of a node leave together.
 pub(crate) struct Pace {
-    tasks_per_ms: u64,
-    /// Tasks that may still leave at `now_ms`.
-    allowance: u64,
+    rate: Rate,
+    bucket: TokenBucket,
     now_ms: InstantMs,
     /// The last two lines from which a task left outside of a burst, and when; the latest first. Two, since a client may have a burst in
     /// one shard and none in the next, and does not give way to itself.
@@ -68,12 +69,13 @@ pub(crate) struct Pace {
 
 impl Pace {
     pub fn new(tasks_per_second: u64) -> Self {
-        Self { tasks_per_ms: tasks_per_second.div_ceil(1_000), allowance: 0, now_ms: 0, steady: [None; 2] }
+        let tasks_per_ms = u32::try_from(tasks_per_second.div_ceil(1_000)).unwrap_or(u32::MAX);
+        let rate = Rate::new(tasks_per_ms.saturating_mul(SAVED_MS_MAX), Duration::from_millis(1) / tasks_per_ms);
+        Self { rate, bucket: TokenBucket::default(), now_ms: 0, steady: [None; 2] }
     }
 
     pub fn advance(&mut self, now_ms: InstantMs) {
-        let earned = now_ms.saturating_sub(self.now_ms).min(SAVED_MS_MAX) * self.tasks_per_ms;
-        (self.allowance, self.now_ms) = ((self.allowance + earned).min(SAVED_MS_MAX * self.tasks_per_ms), now_ms);
+        self.now_ms = now_ms;
     }
 
     fn note_steady(&mut self, line: u32) {
@@ -98,8 +100,11 @@ impl Pace {
         } else if line.unpaced > 0 {
             line.unpaced -= 1;
         } else if self.paces(number) {
-            let Some(left) = self.allowance.checked_sub(1) else { return false };
-            self.allowance = left;
+            let now = Duration::from_millis(self.now_ms);
+            if self.bucket.wait(self.rate, now).is_some() {
+                return false;
+            }
+            self.bucket.take(self.rate, now);
         }
         true
     }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::blocking;
+use boomerang_base::rate_limit::{Rate, TokenBucket};
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::{Hash, Place, WorkKey, WorkPrefix};
@@ -77,8 +78,8 @@ struct Matcher {
     ready: Ready,
     /// Oldest first.
     polls: VecDeque<Poll>,
-    /// The rate limit allows the next claim from this instant on.
-    next_claim: Instant,
+    /// Enforces this partition's share of the queue's rate limit.
+    claims: TokenBucket<Instant>,
     /// How many peeks are woken next, and from when on.
     next_peeks: (usize, Instant),
 }
@@ -131,9 +132,10 @@ async fn serve(home: Home, mut messages: mpsc::UnboundedReceiver<Message>) -> Re
     let mut changes = service.work.registry_changes(home.partition.namespace);
     changes.mark_changed();
     let ready = blocking::in_place(|| home.load())?;
-    let mut matcher = Matcher { home, ready, polls: VecDeque::new(), next_claim: started, next_peeks: (1, started) };
+    let claims = TokenBucket { full_at: started };
+    let mut matcher = Matcher { home, ready, polls: VecDeque::new(), claims, next_peeks: (1, started) };
     let (mut heard, mut polled) = (Vec::new(), started);
-    while polled.max(matcher.next_claim).elapsed() < IDLE {
+    while polled.max(matcher.claims.full_at).elapsed() < IDLE {
         tokio::select! {
             biased;
             _ = changes.changed() => matcher.read_settings()?,
@@ -163,25 +165,25 @@ impl Matcher {
     fn read_settings(&mut self) -> Result<(), Problem> {
         let Home { service, queue, .. } = &mut self.home;
         *queue = Queue::existing(service, queue.namespace, &queue.name)?;
-        self.next_claim = self.next_claim.min(Instant::now() + self.claim_interval());
+        self.claims.full_at = self.claims.full_at.min(Instant::now() + self.rate().interval);
         Ok(())
     }
 
-    fn claim_interval(&self) -> Duration {
+    fn rate(&self) -> Rate {
         let settings = &self.home.queue.settings;
         let period = Duration::from_millis(settings.rate_period_ms * u64::from(settings.partitions));
-        period.checked_div(settings.rate_limit).unwrap_or_default()
+        Rate { interval: period.checked_div(settings.rate_limit).unwrap_or_default(), tolerance: RATE_BURST }
     }
 
     fn may_claim(&self, now: Instant) -> bool {
-        self.ready.has_any() && !self.home.queue.settings.paused && self.next_claim <= now + RATE_BURST
+        self.ready.has_any() && !self.home.queue.settings.paused && self.claims.wait(self.rate(), now).is_none()
     }
 
     fn next_round(&self) -> Instant {
         let now = Instant::now();
         let Some(timeout) = self.polls.iter().map(|poll| poll.until).min() else { return now + LOOK_EVERY };
         let due = self.ready.next_due().map(|due_ms| now + self.home.service.clock.until(due_ms).min(LOOK_EVERY));
-        let rate = Some(self.next_claim).filter(|at| *at > now);
+        let rate = Some(self.claims.full_at).filter(|at| *at > now);
         let peeks = Some(self.next_peeks.1).filter(|_| self.next_peeks.0 > 1);
         [due, rate, peeks].into_iter().flatten().fold(timeout.min(now + LOOK_EVERY), Instant::min)
     }
@@ -265,7 +267,7 @@ impl Matcher {
             let found = self.ready.find(taker, &self.home)?;
             let Some((head, bytes)) = found.filter(|(_, bytes)| jobs.is_empty() || *bytes <= room) else { break };
             self.ready.take(head, taker, &self.home)?;
-            self.next_claim = self.next_claim.max(now) + self.claim_interval();
+            self.claims.take(self.rate(), now);
             room = room.saturating_sub(bytes);
             jobs.push(head.0.id);
         }

@@ -1,4 +1,7 @@
-//! How many there were within the last second: exact to a twentieth of it, and never too few.
+//! Sliding one-second counter with 50 ms resolution. It never undercounts.
+//!
+//! A quota holds in any one second, yet a single batch may use all of it. A token bucket with that
+//! burst size would admit twice the quota in the first second.
 
 use tokio::time::{Duration, Instant};
 
