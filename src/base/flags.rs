@@ -1,12 +1,15 @@
-//! What the flags of all rooms share: how a value is read, and the error that names the flag.
+//! Value parsers and errors shared by the server's command-line flags.
 //!
-//! Each room declares its own flags and checks them; [`boomerang::settings`] puts them together.
+//! Clap applies defaults and checks single values. Each crate checks its own flag combinations.
 
+use std::ffi::OsStr;
 use std::fmt::Display;
 use std::path::Path;
-use std::time::Duration;
+use std::str::FromStr;
 
-use boomerang_task::when::parse_duration;
+pub use boomerang_task::when::DurationMs;
+use clap::builder::TypedValueParser;
+use clap::{Arg, Command};
 
 /// A value that cannot be used, by the name of its flag.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +28,7 @@ pub fn contents(flag: &str, path: &Path) -> Result<Vec<u8>, WrongFlag> {
     std::fs::read(path).map_err(|error| wrong(flag, format!("cannot read {}: {error}", path.display())))
 }
 
-/// `value`, unless it is below `min` or above `max`.
+/// Checks inclusive bounds that depend on other flags. For fixed bounds, use [`range`].
 pub fn within<T: PartialOrd + Display>(flag: &str, value: T, min: T, max: T) -> Result<T, WrongFlag> {
     if value < min || value > max {
         return Err(wrong(flag, format!("{value} is not within {min} and {max}")));
@@ -33,15 +36,34 @@ pub fn within<T: PartialOrd + Display>(flag: &str, value: T, min: T, max: T) -> 
     Ok(value)
 }
 
-/// A duration as people write it, for example `10m`.
-pub fn duration(flag: &str, text: Option<&str>) -> Result<Option<Duration>, WrongFlag> {
-    text.map(|text| parse_duration(text).map_err(|why| wrong(flag, why))).transpose()
+/// Parses a value from `min` to `max`, inclusive.
+pub fn range<T>(min: T, max: T) -> impl TypedValueParser<Value = T>
+where
+    T: FromStr<Err: Display> + PartialOrd + Display + Copy + Send + Sync + 'static,
+{
+    move |text: &str| match text.parse::<T>() {
+        Ok(value) if (min..=max).contains(&value) => Ok(value),
+        Ok(_) => Err(format!("must be from {min} to {max}")),
+        Err(error) => Err(error.to_string()),
+    }
 }
 
-/// The same, in milliseconds.
-pub fn duration_ms(flag: &str, text: Option<&str>) -> Result<Option<u64>, WrongFlag> {
-    let duration = duration(flag, text)?;
-    Ok(duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
+/// Parses a duration within inclusive bounds such as `"1s"` and `"30d"`.
+pub fn duration(min: &'static str, max: &'static str) -> impl TypedValueParser<Value = DurationMs> {
+    range(min.parse().expect("a valid lower bound"), max.parse().expect("a valid upper bound"))
+}
+
+/// Replaces an empty value, typically a blank environment variable, with the flag's default.
+#[derive(Clone)]
+pub struct OrDefault<P>(pub P);
+
+impl<P: TypedValueParser> TypedValueParser for OrDefault<P> {
+    type Value = P::Value;
+
+    fn parse_ref(&self, command: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<P::Value, clap::Error> {
+        let default = arg.and_then(|arg| arg.get_default_values().first()).filter(|_| value.is_empty());
+        self.0.parse_ref(command, arg, default.map_or(value, |default| default.as_os_str()))
+    }
 }
 
 /// A setting as people read it.

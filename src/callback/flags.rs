@@ -1,21 +1,21 @@
-//! The flags of this room: how long a receiver may take, and how much of it at a time.
+//! Flags for callback timeouts, concurrency and allowed networks.
 
-use std::time::Duration;
-
-use boomerang_base::flags::{WrongFlag, duration_ms, within, wrong};
+use boomerang_base::flags::{DurationMs, WrongFlag, duration, range, wrong};
 
 use crate::CallbackSettings;
 use crate::guard::Allowed;
 
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Callbacks")]
 pub struct CallbackFlags {
-    /// How long a receiver may take to answer [default: 10s]
+    /// How long a receiver may take to respond
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_CALLBACK_TIMEOUT")]
-    pub callback_timeout: Option<String>,
-    /// Callbacks under way to one destination at most; 256 where each needs a connection of its own [default: 2048]
+    #[arg(default_value_t = CallbackSettings::default().answer_timeout.into(), value_parser = duration("10ms", "1h"))]
+    pub callback_timeout: DurationMs,
+    /// Maximum callbacks in flight per destination; at most 256 if each needs its own connection
     #[arg(long, value_name = "N", env = "BOOMERANG_DESTINATION_IN_FLIGHT_MAX")]
-    pub destination_in_flight_max: Option<usize>,
+    #[arg(default_value_t = CallbackSettings::default().in_flight_max, value_parser = range::<usize>(1, 1 << 20))]
+    pub destination_in_flight_max: usize,
     /// Networks, and ports of them, that callbacks may go to besides the public network: this machine, private networks
     /// and the like are refused otherwise. 'boomerang dev' allows this machine. For example 10.0.0.0/8,127.0.0.1:9000.
     /// Nodes of the cluster and its etcd are refused even so
@@ -32,14 +32,13 @@ impl CallbackFlags {
         Allowed::loopback().into_iter().filter(|_| open).map(Ok).chain(allowed).collect()
     }
 
-    /// `in_flight_of_all_max`: attempts that all destinations together may have out.
-    pub fn check(self, in_flight_of_all_max: usize) -> Result<CallbackSettings, WrongFlag> {
-        let mut settings = CallbackSettings { in_flight_of_all_max, ..CallbackSettings::default() };
-        if let Some(timeout) = duration_ms("--callback-timeout", self.callback_timeout.as_deref())? {
-            settings.answer_timeout = Duration::from_millis(within("--callback-timeout", timeout, 10, 3_600_000)?);
+    /// `in_flight_of_all_max` limits the attempts in flight across all destinations.
+    pub fn settings(self, in_flight_of_all_max: usize) -> CallbackSettings {
+        CallbackSettings {
+            answer_timeout: self.callback_timeout.into(),
+            in_flight_max: self.destination_in_flight_max,
+            in_flight_of_all_max,
+            ..CallbackSettings::default()
         }
-        let for_one = self.destination_in_flight_max.unwrap_or(settings.in_flight_max);
-        settings.in_flight_max = within("--destination-in-flight-max", for_one, 1, 1 << 20)?;
-        Ok(settings)
     }
 }

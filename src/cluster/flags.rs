@@ -1,20 +1,14 @@
-//! The flags of this room: where replicas are, and who decides it.
+//! Flags for replica placement and etcd.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use boomerang_base::flags::{WrongFlag, duration_ms, within, wrong};
+use boomerang_base::flags::{DurationMs, WrongFlag, duration, range, wrong};
 
 use crate::Placement;
 use crate::etcd::access::{AccessSettings, IdentityFiles, PasswordFrom};
 
-const REPLICAS_DEFAULT: u16 = 3;
-const REPLICAS_MAX: u16 = 9;
-const NODES_MAX: u16 = 1_000;
-const NODE_GRACE_MS: u64 = 5 * 60_000;
-
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Placement")]
 pub struct PlacementFlags {
     /// etcd of the cluster, which decides where replicas are. Without it and without --peers the node is alone
@@ -29,7 +23,7 @@ pub struct PlacementFlags {
     /// Not in --help: whoever is on the machine can read arguments.
     #[arg(long, value_name = "TEXT", env = "BOOMERANG_ETCD_PASSWORD", hide = true)]
     pub etcd_password: Option<String>,
-    /// Who signs the certificates of etcd, PEM [default: whom this machine trusts]
+    /// CA certificates for etcd, PEM. If unset, the system's trust store is used
     #[arg(long, value_name = "FILE", env = "BOOMERANG_ETCD_CA")]
     pub etcd_ca: Option<PathBuf>,
     /// Certificate to show to etcd, PEM
@@ -42,39 +36,37 @@ pub struct PlacementFlags {
     /// the same on every node and never changes but for the addresses
     #[arg(long, value_name = "N=ADDR,N=ADDR", env = "BOOMERANG_PEERS")]
     pub peers: Option<String>,
-    /// Copies of each shard [default: 3, or as many as there are nodes]
-    #[arg(long, value_name = "N", env = "BOOMERANG_REPLICAS")]
-    pub replicas: Option<u16>,
+    /// Replicas per shard, limited by the number of nodes
+    #[arg(long, value_name = "N", env = "BOOMERANG_REPLICAS", default_value_t = 3, value_parser = range::<u16>(1, 9))]
+    pub replicas: u16,
     /// Nodes that a new cluster waits for before it makes its shards [default: --replicas]
-    #[arg(long, value_name = "N", env = "BOOMERANG_BOOTSTRAP_EXPECT")]
+    #[arg(long, value_name = "N", env = "BOOMERANG_BOOTSTRAP_EXPECT", value_parser = range::<u16>(1, 1_000))]
     pub bootstrap_expect: Option<u16>,
     /// What fails together with this node: replicas are spread over zones
     #[arg(long, value_name = "NAME", env = "BOOMERANG_ZONE")]
     pub zone: Option<String>,
-    /// A node that is away for longer is replaced [default: 5m]
+    /// How long a node may be unreachable before it is replaced
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_NODE_GRACE")]
-    pub node_grace: Option<String>,
+    #[arg(default_value = "5m", value_parser = duration("1s", "30d"))]
+    pub node_grace: DurationMs,
 }
 
 impl PlacementFlags {
     /// For the node `node_id`.
     pub fn check(&self, node_id: u64) -> Result<Placement, WrongFlag> {
-        let replicas = within("--replicas", self.replicas.unwrap_or(REPLICAS_DEFAULT), 1, REPLICAS_MAX)?;
+        let replicas = self.replicas;
         match (self.etcd.as_deref(), self.peers.as_deref()) {
             (Some(_), Some(_)) => Err(wrong("--peers", "cannot be given together with --etcd")),
             (None, None) => Ok(Placement::Alone),
             (None, Some(text)) => Ok(Placement::Static { peers: peers(text, node_id)?, replicas }),
             (Some(text), None) => {
-                let grace = duration_ms("--node-grace", self.node_grace.as_deref())?;
-                let grace = within("--node-grace", grace.unwrap_or(NODE_GRACE_MS), 1_000, 30 * 24 * 3_600_000)?;
-                let expected = self.bootstrap_expect.unwrap_or(replicas);
                 let endpoints = endpoints(text)?;
                 Ok(Placement::Etcd {
                     access: self.etcd_access(&endpoints)?,
                     endpoints,
                     replicas,
-                    bootstrap_expect: within("--bootstrap-expect", expected, 1, NODES_MAX)?,
-                    node_grace: Duration::from_millis(grace),
+                    bootstrap_expect: self.bootstrap_expect.unwrap_or(replicas),
+                    node_grace: self.node_grace.into(),
                 })
             }
         }

@@ -1,105 +1,92 @@
-//! The flags of this room: how precise, how far ahead, how much at a time.
+//! Flags for timer precision, dispatch concurrency and retention.
 
-use boomerang_base::flags::{WrongFlag, duration_ms, within, wrong};
+use boomerang_base::flags::{DurationMs, WrongFlag, duration, range, wrong};
 use boomerang_base::threads;
 
 use crate::{BURST_RATE_PER_CORE, DispatchSettings};
 
-/// Whoever wants to look back further wants it somewhere else.
-const HISTORY_MS_MAX: u64 = 31 * 24 * 3_600_000;
-
-/// More than any disk has room for.
-const HISTORY_EACH_MAX: u64 = 1 << 40;
-
-const DEAD_LETTERS_MS_MAX: u64 = 36_500 * 24 * 3_600_000;
-/// More than any disk has room for.
-const DEAD_LETTERS_EACH_MAX: u64 = 1 << 40;
-
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, clap::Parser)]
 #[command(next_help_heading = "Firing")]
 pub struct DispatchFlags {
-    /// Tick of the timing wheel, in milliseconds [default: 1]
+    /// Tick of the timing wheel, in milliseconds
     #[arg(long, value_name = "MS", env = "BOOMERANG_TICK_MS")]
-    pub tick_ms: Option<u64>,
-    /// Levels of the timing wheel, 64 slots each [default: 4]
+    #[arg(default_value_t = DispatchSettings::default().wheel.tick_ms)]
+    pub tick_ms: u64,
+    /// Levels of the timing wheel, 64 slots each
     #[arg(long, value_name = "N", env = "BOOMERANG_WHEEL_LEVELS")]
-    pub wheel_levels: Option<u32>,
-    /// Run the thread that drives the wheels under SCHED_FIFO with this priority, 1 to 99. Needs CAP_SYS_NICE, or a 'ulimit -r' that
-    /// high [default: an ordinary thread]
-    #[arg(long, value_name = "N", env = "BOOMERANG_DRIVER_PRIORITY")]
+    #[arg(default_value_t = DispatchSettings::default().wheel.levels)]
+    pub wheel_levels: u32,
+    /// Run the timer thread under SCHED_FIFO with this priority, 1 to 99. Needs CAP_SYS_NICE or a
+    /// sufficient 'ulimit -r'
+    #[arg(long, value_name = "N", env = "BOOMERANG_DRIVER_PRIORITY", value_parser = range::<u8>(1, 99))]
     pub driver_priority: Option<u8>,
-    /// Tasks due within this span are kept in memory [default: 30m]
+    /// Tasks due within this time are kept in memory
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_WINDOW")]
-    pub window: Option<String>,
-    /// Timers in memory at most; the window is shorter when they are reached [default: 4000000]
+    #[arg(default_value_t = DurationMs(DispatchSettings::default().window_ms), value_parser = duration("1s", "30d"))]
+    pub window: DurationMs,
+    /// Maximum timers in memory; the window shrinks to fit
     #[arg(long, value_name = "N", env = "BOOMERANG_TIMERS_MAX")]
-    pub timers_max: Option<usize>,
-    /// Callbacks under way at most; fewer where 'ulimit -n' is low [default: 16384]
+    #[arg(default_value_t = DispatchSettings::default().timers_max, value_parser = range::<usize>(1_000, 1 << 31))]
+    pub timers_max: usize,
+    /// Maximum callbacks in flight; reduced if 'ulimit -n' is low
     #[arg(long, value_name = "N", env = "BOOMERANG_IN_FLIGHT_MAX")]
-    pub in_flight_max: Option<usize>,
-    /// Tasks a second at which thousands that one client has due at once go out while other clients have tasks coming due. More
-    /// ends the burst sooner, and makes the others later. Alone, a burst goes at full speed [default: 2000 for each core]
+    #[arg(default_value_t = DispatchSettings::default().in_flight_max, value_parser = range::<usize>(1, 1 << 20))]
+    pub in_flight_max: usize,
+    /// Tasks per second for one client's burst while other clients have tasks due. A higher rate
+    /// ends the burst sooner but delays the others. The default scales with the number of cores
     #[arg(long, value_name = "N", env = "BOOMERANG_BURST_RATE")]
-    pub burst_rate: Option<u64>,
-    /// How long it is kept what became of each occurrence, for `boomtool task get`; 0s keeps nothing [default: 24h]
+    #[arg(default_value_t = default_burst_rate(), value_parser = range::<u64>(1_000, 1_000_000_000))]
+    pub burst_rate: u64,
+    /// How long to keep the outcome of each occurrence for `boomtool task get`; 0s keeps none
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_HISTORY")]
-    pub history: Option<String>,
-    /// Of how many tasks of one client that end within an hour it is kept what became of them. The metric history_fullest
-    /// and the audit log say when a client comes near to it, and when it had more [default: what a tenth of the disk holds]
-    #[arg(long, value_name = "N", env = "BOOMERANG_HISTORY_EACH")]
+    #[arg(default_value_t = DurationMs(DispatchSettings::default().history_ms), value_parser = duration("0s", "31d"))]
+    pub history: DurationMs,
+    /// Maximum finished tasks per client and hour whose history is kept. The history_fullest metric
+    /// and the audit log warn near the limit [default: what a tenth of the disk holds]
+    #[arg(long, value_name = "N", env = "BOOMERANG_HISTORY_EACH", value_parser = range::<u64>(1, 1 << 40))]
     pub history_each: Option<u64>,
-    /// How long dead letters are kept; the same on all nodes. Then they are removed, and counted in the metric
-    /// dead_letters_expired; the metric dead_letters_oldest and the audit log say when that is near [default: for ever]
-    #[arg(long, value_name = "DURATION", env = "BOOMERANG_DEAD_LETTERS")]
-    pub dead_letters: Option<String>,
-    /// How many dead letters of one client a shard keeps. Of more, the oldest go, which the audit log tells; the metric
-    /// dead_letters_fullest says when a client comes near to it [default: 100000]
+    /// How long to keep dead letters; forever if unset. Must match on all nodes. The audit log and
+    /// the dead_letters_oldest metric warn before expiry, and dead_letters_expired counts it
+    #[arg(long, value_name = "DURATION", env = "BOOMERANG_DEAD_LETTERS", value_parser = duration("1s", "36500d"))]
+    pub dead_letters: Option<DurationMs>,
+    /// Maximum dead letters per client and shard. Beyond it the oldest are removed, with an audit
+    /// log entry. The dead_letters_fullest metric warns near the limit
     #[arg(long, value_name = "N", env = "BOOMERANG_DEAD_LETTERS_EACH")]
-    pub dead_letters_each: Option<u64>,
-    /// The part of the disk, in percent, that payloads of one client's dead letters may take when they are spread over all
-    /// shards. Of more, the oldest go [default: 10]
+    #[arg(default_value_t = DispatchSettings::default().letters.each, value_parser = range::<u64>(1, 1 << 40))]
+    pub dead_letters_each: u64,
+    /// Percentage of the disk for one client's dead letter payloads, when spread over all shards.
+    /// Beyond it the oldest are removed
     #[arg(long, value_name = "PERCENT", env = "BOOMERANG_DEAD_LETTERS_SHARE")]
-    pub dead_letters_share: Option<u64>,
+    #[arg(default_value_t = DispatchSettings::default().letters.share_percent, value_parser = range::<u64>(1, 100))]
+    pub dead_letters_share: u64,
 }
 
 impl DispatchFlags {
     pub fn check(self) -> Result<DispatchSettings, WrongFlag> {
         let mut settings = DispatchSettings::default();
-        settings.wheel.tick_ms = self.tick_ms.unwrap_or(settings.wheel.tick_ms);
-        settings.wheel.levels = self.wheel_levels.unwrap_or(settings.wheel.levels);
+        settings.wheel.tick_ms = self.tick_ms;
+        settings.wheel.levels = self.wheel_levels;
         settings.wheel.validate().map_err(|error| wrong("--tick-ms, --wheel-levels", error.to_string()))?;
         settings.driver_priority = self.driver_priority.map(allowed_priority).transpose()?;
-        if let Some(window_ms) = duration_ms("--window", self.window.as_deref())? {
-            settings.window_ms = within("--window", window_ms, 1_000, 30 * 24 * 3_600_000)?;
-        }
-        let timers_max = self.timers_max.unwrap_or(settings.timers_max);
-        settings.timers_max = within("--timers-max", timers_max, 1_000, 1 << 31)?;
-        let in_flight = self.in_flight_max.unwrap_or(settings.in_flight_max);
-        settings.in_flight_max = within("--in-flight-max", in_flight, 1, 1 << 20)?;
-        let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-        let burst_rate = self.burst_rate.unwrap_or(cores * BURST_RATE_PER_CORE);
-        settings.burst_rate = within("--burst-rate", burst_rate, 1_000, 1_000_000_000)?;
-        if let Some(history_ms) = duration_ms("--history", self.history.as_deref())? {
-            settings.history_ms = within("--history", history_ms, 0, HISTORY_MS_MAX)?;
-        }
-        if let Some(each) = self.history_each {
-            settings.history_each = within("--history-each", each, 1, HISTORY_EACH_MAX)?;
-        }
-        if let Some(kept_ms) = duration_ms("--dead-letters", self.dead_letters.as_deref())? {
-            settings.letters.age_ms = within("--dead-letters", kept_ms, 1_000, DEAD_LETTERS_MS_MAX)?;
-        }
-        let letters = &mut settings.letters;
-        letters.each =
-            within("--dead-letters-each", self.dead_letters_each.unwrap_or(letters.each), 1, DEAD_LETTERS_EACH_MAX)?;
-        letters.share_percent =
-            within("--dead-letters-share", self.dead_letters_share.unwrap_or(letters.share_percent), 1, 100)?;
+        settings.window_ms = self.window.0;
+        settings.timers_max = self.timers_max;
+        settings.in_flight_max = self.in_flight_max;
+        settings.burst_rate = self.burst_rate;
+        settings.history_ms = self.history.0;
+        settings.history_each = self.history_each.unwrap_or(settings.history_each);
+        settings.letters.age_ms = self.dead_letters.map_or(settings.letters.age_ms, |age| age.0);
+        settings.letters.each = self.dead_letters_each;
+        settings.letters.share_percent = self.dead_letters_share;
         Ok(settings)
     }
 }
 
+fn default_burst_rate() -> u64 {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64) * BURST_RATE_PER_CORE
+}
+
 /// Tries the priority on a thread that ends at once: limits, capabilities and control groups all have a say.
 fn allowed_priority(priority: u8) -> Result<u8, WrongFlag> {
-    within("--driver-priority", priority, 1, 99)?;
     let tried = std::thread::spawn(move || threads::run_in_real_time(priority)).join().expect("it does not panic");
     tried.map(|()| priority).map_err(|error| {
         let needs = format!("CAP_SYS_NICE or 'ulimit -r {priority}' (systemd: LimitRTPRIO={priority})");
@@ -109,6 +96,7 @@ fn allowed_priority(priority: u8) -> Result<u8, WrongFlag> {
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
+    use clap::Parser;
     use rustix::process::{Resource, Rlimit, setrlimit};
     use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
@@ -121,7 +109,7 @@ mod tests {
             let mut rights = capabilities(None).unwrap();
             rights.effective.remove(CapabilitySet::SYS_NICE);
             set_capabilities(None, rights).unwrap();
-            DispatchFlags { driver_priority: Some(7), ..DispatchFlags::default() }.check()
+            DispatchFlags::parse_from(["test", "--driver-priority=7"]).check()
         });
         let refusal = checking.join().unwrap().unwrap_err().to_string();
         assert!(refusal.contains("--driver-priority") && refusal.contains("ulimit -r 7"), "{refusal}");

@@ -12,7 +12,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use boomerang_base::flags::{ShownSetting, WrongFlag, within, wrong};
+use boomerang_base::flags::{ShownSetting, WrongFlag, range, wrong};
 use boomerang_callback::CallbackSettings;
 use boomerang_callback::flags::CallbackFlags;
 use boomerang_callback::guard::Allowed;
@@ -31,37 +31,35 @@ use boomerang_task::SHARDS_MAX;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _};
 
-const SHARDS_DEFAULT: u16 = 16;
-const CLUSTER_DEFAULT: &str = "boomerang";
-
 /// Settings as they are given; every one may be left out.
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub struct Given {
-    /// Number of this node, unique in its cluster and never used again [default: 1]
+    /// ID of this node; must be unique in the cluster and never reused
     #[arg(long, value_name = "N", env = "BOOMERANG_NODE_ID")]
-    pub node_id: Option<u64>,
+    #[arg(default_value_t = 1, value_parser = range(1, u64::MAX - 1))]
+    pub node_id: u64,
     /// Folder of everything stored; made if it is not there
     #[arg(long, value_name = "FOLDER", env = "BOOMERANG_DATA_DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Where clients connect; port 0 picks a free one [default: 127.0.0.1:9973]
-    #[arg(long, value_name = "ADDR", env = "BOOMERANG_TCP_ADDR")]
-    pub tcp_addr: Option<String>,
-    /// Health, readiness and metrics [default: 127.0.0.1:9974]
-    #[arg(long, value_name = "ADDR", env = "BOOMERANG_HTTP_ADDR")]
-    pub http_addr: Option<String>,
-    /// Where the other nodes connect; a node that is alone does not listen there [default: 127.0.0.1:9975]
-    #[arg(long, value_name = "ADDR", env = "BOOMERANG_PEER_ADDR")]
-    pub peer_addr: Option<String>,
+    /// Listen address for clients; port 0 picks a free port
+    #[arg(long, value_name = "ADDR", env = "BOOMERANG_TCP_ADDR", default_value = "127.0.0.1:9973")]
+    pub tcp_addr: String,
+    /// Listen address for HTTP, including health, readiness and metrics
+    #[arg(long, value_name = "ADDR", env = "BOOMERANG_HTTP_ADDR", default_value = "127.0.0.1:9974")]
+    pub http_addr: String,
+    /// Listen address for other nodes; unused on a standalone node
+    #[arg(long, value_name = "ADDR", env = "BOOMERANG_PEER_ADDR", default_value = "127.0.0.1:9975")]
+    pub peer_addr: String,
     /// Address that others reach this node by, without a port, when it listens on all addresses
     #[arg(long, value_name = "HOST", env = "BOOMERANG_ADVERTISE_HOST")]
     pub advertise_host: Option<String>,
-    /// Name of the cluster the data belongs to [default: boomerang]
-    #[arg(long, value_name = "NAME", env = "BOOMERANG_CLUSTER")]
-    pub cluster: Option<String>,
-    /// Number of shards that the cluster begins with, the same for all its nodes and for good; later, 'boomtool cluster rebalance' makes
-    /// more [default: 16]
-    #[arg(long, value_name = "N", env = "BOOMERANG_SHARDS")]
-    pub shards: Option<u16>,
+    /// Name of the cluster the data belongs to
+    #[arg(long, value_name = "NAME", env = "BOOMERANG_CLUSTER", default_value = "boomerang")]
+    pub cluster: String,
+    /// Initial number of shards. Must match on all nodes and never change; add shards with
+    /// 'boomtool cluster rebalance'
+    #[arg(long, value_name = "N", env = "BOOMERANG_SHARDS", default_value_t = 16, value_parser = range(1, SHARDS_MAX))]
+    pub shards: u16,
     #[command(flatten)]
     pub placement: PlacementFlags,
     #[command(flatten)]
@@ -123,7 +121,6 @@ pub fn flags_in_file(path: &Path, given: &ArgMatches) -> Result<Vec<OsString>, W
         let first = text.lines().next().unwrap_or_default();
         return Err(in_file(first.trim_start_matches("error: ").to_owned()));
     }
-    // A flag that is on or off is off by default.
     let is_given = |id: &str| given.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
     Ok(flags.into_iter().filter(|(id, _)| !is_given(id)).map(|(_, flag)| flag).collect())
 }
@@ -135,26 +132,19 @@ pub fn shown(given: &ArgMatches) -> Arc<[ShownSetting]> {
         let (name, id) = (flag.get_long()?, flag.get_id().as_str());
         let is_given = given.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
         let is_secret = ["password", "secret"].iter().any(|word| name.contains(word)) && !name.ends_with("-file");
-        let value = if !is_given {
-            default_of(flag)
-        } else if is_secret {
-            "***".to_owned()
-        } else if flag.get_action().takes_values() {
-            let values = given.get_raw(id).into_iter().flatten();
-            values.map(|value| value.to_string_lossy()).collect::<Vec<_>>().join(",")
-        } else {
-            "true".to_owned()
+        let value = match given.get_raw(id) {
+            None => computed_default(flag),
+            Some(_) if is_secret => "***".to_owned(),
+            Some(_) if !flag.get_action().takes_values() => given.get_flag(id).to_string(),
+            Some(values) => values.map(|value| value.to_string_lossy()).collect::<Vec<_>>().join(","),
         };
         Some(ShownSetting { name: name.to_owned(), value, is_given })
     });
     shown.collect()
 }
 
-/// As its help says it.
-fn default_of(flag: &clap::Arg) -> String {
-    if !flag.get_action().takes_values() {
-        return "false".to_owned();
-    }
+/// The help text's description of a default that depends on other settings or on the machine.
+fn computed_default(flag: &clap::Arg) -> String {
     let help = flag.get_help().map(ToString::to_string).unwrap_or_default();
     let default = help.rsplit_once("[default: ").and_then(|(_, rest)| rest.strip_suffix(']'));
     default.unwrap_or_default().to_owned()
@@ -201,11 +191,11 @@ impl Settings {
     /// Checks everything at once and names what is wrong. `open`: `boomerang dev`.
     pub fn build(given: Given, open: bool) -> Result<Self, WrongFlag> {
         let data_dir = given.data_dir.ok_or_else(|| wrong("--data-dir", "is needed: everything is stored there"))?;
-        let cluster = given.cluster.unwrap_or_else(|| CLUSTER_DEFAULT.to_owned());
+        let cluster = given.cluster;
         if cluster.is_empty() || !cluster.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
             return Err(wrong("--cluster", "must be letters, digits, '-', '_' and '.'"));
         }
-        let node_id = within("--node-id", given.node_id.unwrap_or(1), 1, u64::MAX - 1)?;
+        let node_id = given.node_id;
         let placement = given.placement.check(node_id)?;
         if open && placement != Placement::Alone {
             return Err(wrong("--etcd, --peers", "are for 'boomerang serve': 'boomerang dev' is one node"));
@@ -217,7 +207,7 @@ impl Settings {
             ));
         }
         let firing = given.firing.check()?;
-        let peer_addr = address("--peer-addr", given.peer_addr.as_deref().unwrap_or("127.0.0.1:9975"))?;
+        let peer_addr = address("--peer-addr", &given.peer_addr)?;
         let advertise_host = given.advertise_host.filter(|host| !host.is_empty());
         let hosts = placement.hosts().map(|hosts| {
             let own = [peer_addr.ip().to_string()].into_iter().chain(advertise_host.clone());
@@ -228,8 +218,8 @@ impl Settings {
         let settings = Self {
             node_id,
             data_dir,
-            tcp_addr: address("--tcp-addr", given.tcp_addr.as_deref().unwrap_or("127.0.0.1:9973"))?,
-            http_addr: address("--http-addr", given.http_addr.as_deref().unwrap_or("127.0.0.1:9974"))?,
+            tcp_addr: address("--tcp-addr", &given.tcp_addr)?,
+            http_addr: address("--http-addr", &given.http_addr)?,
             peer_addr,
             faktory_addr: given
                 .faktory
@@ -242,15 +232,15 @@ impl Settings {
             placement,
             zone: given.placement.zone.unwrap_or_default(),
             peers,
-            log_kept: given.catch_up.check()?,
+            log_kept: given.catch_up.retention(),
             advertise_host,
-            shards: within("--shards", given.shards.unwrap_or(SHARDS_DEFAULT), 1, SHARDS_MAX)?,
+            shards: given.shards,
             open,
             server: given.server.check(nodes_ca)?,
             firing,
             callback_allowed: given.callback.allowed(open)?,
-            callback: given.callback.check(firing.in_flight_max)?,
-            store: given.store.check()?,
+            callback: given.callback.settings(firing.in_flight_max),
+            store: given.store.settings(),
             accept_clock_jump: given.accept_clock_jump,
             accept_loss: given.accept_loss,
             test_clock: given.test_clock,
@@ -314,8 +304,22 @@ mod tests {
         Ok(Cli::try_parse_from(line)?.given)
     }
 
-    fn build(flags: &str) -> Result<Settings, WrongFlag> {
-        Settings::build(given(&format!("--data-dir d {flags}"), None).unwrap(), false)
+    fn build(flags: &str) -> Result<Settings, Box<dyn std::error::Error>> {
+        Ok(Settings::build(given(&format!("--data-dir d {flags}"), None)?, false)?)
+    }
+
+    #[test]
+    fn shown_settings_include_defaults_and_hide_secrets() {
+        let shown = shown(&Cli::command().get_matches_from(["boomerang", "--shards=2", "--admin-password=p"]));
+        for (name, value, is_given) in [
+            ("shards", "2", true),
+            ("admin-password", "***", true),
+            ("window", "30m", false),
+            ("accept-loss", "false", false),
+            ("bootstrap-expect", "--replicas", false),
+        ] {
+            assert!(shown.contains(&ShownSetting { name: name.into(), value: value.into(), is_given }), "{name}");
+        }
     }
 
     #[test]
@@ -324,9 +328,10 @@ mod tests {
         for (window, attempts) in [("0s", 1), ("15s", 5), ("16s", 6), ("24h", 36), ("30d", 732)] {
             assert_eq!(with(window).unwrap().server.callback_retry.attempts_max, attempts, "{window}");
         }
+        assert_eq!(build("").unwrap().server.callback_retry, boomerang_task::Retry::CALLBACK);
         for window in ["31d", "soon"] {
             let error = with(window).unwrap_err().to_string();
-            assert!(error.starts_with("--callback-retry-window: "), "{error}");
+            assert!(error.contains("for '--callback-retry-window "), "{error}");
         }
     }
 
@@ -357,7 +362,7 @@ mod tests {
     #[test]
     fn wrong_settings_are_refused_by_name() {
         for (flags, text) in [
-            ("--shards 0", "--shards: 0"),
+            ("--shards 0", "'0' for '--shards"),
             ("--shards 5000", "4096"),
             ("--tcp-addr nowhere", "--tcp-addr"),
             ("--window 10", "--window"),
@@ -370,7 +375,7 @@ mod tests {
             ("--tls-client-ca c", "--tls-client-ca: needs --tls-cert"),
             ("--callback-allow 10.0.0.0/8,localhost", "--callback-allow: 'localhost' is no network"),
             ("--destination-in-flight-max 0", "--destination-in-flight-max"),
-            ("--session-timeout 1ms", "--session-timeout: 1 is not within"),
+            ("--session-timeout 1ms", "--session-timeout <DURATION>': must be from 100ms to 365d"),
             ("--history 32d", "--history"),
             ("--cache-max 0", "--cache-max"),
             ("--peers 2=a:1", "this node, 1, is not among them"),
@@ -394,19 +399,19 @@ mod tests {
             ),
             ("--peers 1=127.0.0.1:1,2=b:2 --cluster-secret-file f", "'b' is not"),
             ("--cluster-secret-file f --cluster-secret t", "together"),
-            ("--catch-up 10", "--catch-up: "),
-            ("--catch-up 7h", "--catch-up: 25200000 is not within"),
-            ("--catch-up-max 1099511627777", "--catch-up-max: "),
+            ("--catch-up 10", "--catch-up <DURATION>': "),
+            ("--catch-up 7h", "--catch-up <DURATION>': must be from 0s to 6h"),
+            ("--catch-up-max 1099511627777", "--catch-up-max <MIB>': "),
             ("--jwt-keys k", "--jwt-keys, --jwt-issuer, --jwt-audience: are needed together"),
             ("--jwt-issuer i --jwt-audience a --jwt-keys http://a/", "--jwt-keys: 'http://a/' must begin"),
-            ("--jwt-issuer i --jwt-audience a --jwt-keys k --jwt-leeway 61s", "--jwt-leeway: 61000 is not within"),
+            ("--jwt-issuer i --jwt-audience a --jwt-keys k --jwt-leeway 61s", "--jwt-leeway <DURATION>': must be"),
             ("--jwt-issuer i --jwt-audience a --jwt-keys k --jwt-role sre", "--jwt-role: 'sre' is not WORD=ROLE"),
             ("--jwt-issuer i --jwt-audience a --jwt-keys k --jwt-role a=king", "--jwt-role: 'a=king': role:"),
         ] {
             let error = build(flags).unwrap_err().to_string();
             assert!(error.contains(text), "{flags}: {error}");
         }
-        assert!(Settings::build(Given::default(), false).unwrap_err().to_string().starts_with("--data-dir"));
+        assert!(Settings::build(given("", None).unwrap(), false).unwrap_err().to_string().starts_with("--data-dir"));
         let open = given("--data-dir d --tcp-addr 0.0.0.0:0", None).unwrap();
         assert!(Settings::build(open, true).unwrap_err().to_string().contains("loopback"));
     }

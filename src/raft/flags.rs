@@ -1,21 +1,15 @@
-//! The flags of this room: by what nodes know each other, and how long one may be away.
+//! Flags for peer authentication and log retention.
 
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use boomerang_base::certs::files::{PemFile, TlsFiles};
-use boomerang_base::flags::{WrongFlag, duration_ms, within, wrong};
+use boomerang_base::flags::{DurationMs, WrongFlag, duration, range, wrong};
 
 use crate::log_retention::LogRetention;
 
-/// The log is counted in pieces of seconds.
-const CATCH_UP_MS_MAX: u64 = 6 * 3_600_000;
-/// More than any disk has.
-const CATCH_UP_MIB_MAX: u64 = 1 << 40;
-
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Between nodes")]
 pub struct PeerFlags {
     /// Certificate of this node, PEM: nodes speak TLS and know each other by certificates of --peer-ca. 'boomerang certs'
@@ -39,29 +33,24 @@ pub struct PeerFlags {
 }
 
 /// How long a node may be away.
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Between nodes")]
 pub struct CatchUpFlags {
-    /// How long a node may be away and catch up by what has changed since; after a longer time it takes in copies of all
-    /// that is stored; 6h at most [default: 10m]
+    /// How long a node may be offline and still catch up from the log instead of a snapshot; at
+    /// most 6h
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_CATCH_UP")]
-    pub catch_up: Option<String>,
-    /// Disk, in MiB, that what has changed may take for that; where more changes, the time is shorter. Four times as much
-    /// while a node is catching up [default: 1024]
+    #[arg(default_value_t = LogRetention::default().time.into(), value_parser = duration("0s", "6h"))]
+    pub catch_up: DurationMs,
+    /// Disk space, in MiB, for the log retained for --catch-up, which is shortened to fit. Four
+    /// times as much is allowed while a node is catching up
     #[arg(long, value_name = "MIB", env = "BOOMERANG_CATCH_UP_MAX")]
-    pub catch_up_max: Option<u64>,
+    #[arg(default_value_t = LogRetention::default().bytes >> 20, value_parser = range::<u64>(0, 1 << 40))]
+    pub catch_up_max: u64,
 }
 
 impl CatchUpFlags {
-    pub fn check(self) -> Result<LogRetention, WrongFlag> {
-        let default = LogRetention::default();
-        let time_ms = duration_ms("--catch-up", self.catch_up.as_deref())?;
-        let time_ms = time_ms.map(|ms| within("--catch-up", ms, 0, CATCH_UP_MS_MAX)).transpose()?;
-        let mib = self.catch_up_max.map(|mib| within("--catch-up-max", mib, 0, CATCH_UP_MIB_MAX)).transpose()?;
-        Ok(LogRetention {
-            time: time_ms.map_or(default.time, Duration::from_millis),
-            bytes: mib.map_or(default.bytes, |mib| mib * 1024 * 1024),
-        })
+    pub fn retention(self) -> LogRetention {
+        LogRetention { time: self.catch_up.into(), bytes: self.catch_up_max << 20 }
     }
 }
 

@@ -1,12 +1,11 @@
-//! The flags of this room: who gets in, and how much anybody may ask for.
+//! Flags for client authentication and limits.
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::http::HeaderValue;
 use boomerang_base::certs::files::{PemFile, TlsFiles};
-use boomerang_base::flags::{WrongFlag, duration_ms, within, wrong};
+use boomerang_base::flags::{DurationMs, WrongFlag, duration, range, within, wrong};
 use boomerang_schema::sealing::Keyring;
 use boomerang_service::auth::audit_buffer::AuditLimits;
 use boomerang_service::auth::authenticator::PASSWORD_BYTES_MAX;
@@ -21,16 +20,14 @@ use crate::rest::panel::flags::PanelFlags;
 use crate::tcp::TcpSettings;
 use crate::tls::TlsSettings;
 
-const SESSION_DEFAULT: Duration = Duration::from_secs(30 * 60);
 /// Sessions of a node at a time.
 const SESSIONS_MAX: usize = 100_000;
 /// A frame must be able to carry what the protocol needs besides a payload.
 const FRAME_BYTES_MIN: usize = 4 * 1024;
-const FRAME_BYTES_MOST: usize = 64 * 1024 * 1024;
-/// Stays below the limit of 1,000 attempts at one attempt per hour.
-const RETRY_WINDOW_MS_MAX: u64 = 30 * 24 * 3_600_000;
+/// Leaves room to add a duration to a timestamp without overflow.
+const DURATION_MAX: DurationMs = DurationMs(u64::MAX / 4);
 
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Clients")]
 pub struct ServerFlags {
     /// Password of the client `admin`, set at the first start. Without one, it is made up and left in
@@ -61,57 +58,76 @@ pub struct ServerFlags {
     /// Not in --help: whoever is on the machine can read arguments.
     #[arg(long, value_name = "TEXT", env = "BOOMERANG_SECRETS_KEY", hide = true)]
     pub secrets_key: Option<String>,
-    /// How long what administrators did and refused logins are remembered: 'boomtool audit' [default: 365d]
+    /// How long to keep audit log entries; see 'boomtool audit'
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_AUDIT_KEEP")]
-    pub audit_keep: Option<String>,
-    /// How many entries of refused logins are remembered at most [default: 100000]
+    #[arg(default_value_t = DurationMs(AuditLimits::default().kept_ms))]
+    #[arg(value_parser = range(DurationMs(60_000), DURATION_MAX))]
+    pub audit_keep: DurationMs,
+    /// Maximum audit log entries for rejected logins
     #[arg(long, value_name = "N", env = "BOOMERANG_AUDIT_MAX")]
-    pub audit_max: Option<u64>,
-    /// Nodes that keep the log of a job; the same for all nodes [default: 2]
+    #[arg(default_value_t = AuditLimits::default().refused_max, value_parser = range::<u64>(1, 100_000_000))]
+    pub audit_max: u64,
+    /// Number of nodes that store each job's log; must match on all nodes
     #[arg(long, value_name = "N", env = "BOOMERANG_LOG_REPLICAS")]
-    pub log_replicas: Option<usize>,
+    #[arg(default_value_t = LogSettings::default().replicas, value_parser = range::<usize>(1, 16))]
+    pub log_replicas: usize,
     /// Disk space, in MiB, for the logs of all jobs on this node; the oldest make room [default: 10240, or a tenth of the disk if
     /// that is less]
-    #[arg(long, value_name = "MIB", env = "BOOMERANG_JOB_LOGS_MAX")]
+    #[arg(long, value_name = "MIB", env = "BOOMERANG_JOB_LOGS_MAX", value_parser = range::<u64>(1, 200_000))]
     pub job_logs_max: Option<u64>,
-    /// How long a session lasts without being refreshed [default: 30m]
+    /// How long a session lasts without being refreshed
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_SESSION_TIMEOUT")]
-    pub session_timeout: Option<String>,
-    /// Client connections at a time; of more, those go first that have not authenticated [default: 10000,
-    /// or as many as 'ulimit -n' leaves room for]
+    #[arg(default_value = "30m", value_parser = duration("100ms", "365d"))]
+    pub session_timeout: DurationMs,
     #[arg(long, value_name = "N", env = "BOOMERANG_CONNECTIONS_MAX")]
+    #[arg(value_parser = range::<usize>(1, 1_000_000))]
+    #[arg(help = format!(
+        "Maximum client connections; unauthenticated ones are evicted first [default: {}, or as many as 'ulimit -n' allows]",
+        TcpSettings::default().connections.all
+    ))]
     pub connections_max: Option<usize>,
     /// Client connections from one address, or one network of IPv6, at a time [default: half of --connections-max]
     #[arg(long, value_name = "N", env = "BOOMERANG_CONNECTIONS_PER_ADDRESS_MAX")]
     pub connections_per_address_max: Option<usize>,
-    /// A client that does not take its answers for this long is disconnected [default: 10s]
+    /// Disconnect a client that does not read its responses for this long
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_WRITE_TIMEOUT")]
-    pub write_timeout: Option<String>,
-    /// How far ahead a task may be due [default: 1825d]
+    #[arg(default_value_t = TcpSettings::default().write_timeout.into(), value_parser = duration("100ms", "1h"))]
+    pub write_timeout: DurationMs,
+    /// How far ahead a task may be due
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_DELAY_MAX")]
-    pub delay_max: Option<String>,
-    /// Shortest interval of a recurring task, unless an administrator has set another for its client [default: 100ms]
+    #[arg(default_value_t = DurationMs(Limits::default().delay_max_ms))]
+    #[arg(value_parser = range(DurationMs(1), DURATION_MAX))]
+    pub delay_max: DurationMs,
+    /// Shortest interval of a recurring task, unless overridden for its client
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_INTERVAL_MIN")]
-    pub interval_min: Option<String>,
+    #[arg(default_value_t = DurationMs(Limits::default().interval_min_ms))]
+    pub interval_min: DurationMs,
     /// How long to retry a callback that has no retry policy, from 0s (no retries) to 30d. Applies
-    /// to new tasks and workflow runs [default: 24h]
+    /// to new tasks and workflow runs
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_CALLBACK_RETRY_WINDOW")]
-    pub callback_retry_window: Option<String>,
-    /// Largest payload, in bytes [default: 524288]
+    #[arg(default_value = "24h", value_parser = duration("0s", "30d"))]
+    // 30 days of hourly retries stay below the limit of 1,000 attempts.
+    pub callback_retry_window: DurationMs,
     #[arg(long, value_name = "BYTES", env = "BOOMERANG_PAYLOAD_MAX")]
+    #[arg(help = format!(
+        "Largest payload, in bytes [default: {}, or half of --frame-max if that is less]",
+        Limits::default().payload_bytes_max
+    ))]
     pub payload_max: Option<usize>,
-    /// Largest frame, in bytes [default: 1048576]
+    /// Largest frame, in bytes
     #[arg(long, value_name = "BYTES", env = "BOOMERANG_FRAME_MAX")]
-    pub frame_max: Option<usize>,
+    #[arg(default_value_t = TcpSettings::default().frame_bytes_max, value_parser = range(FRAME_BYTES_MIN, 64 << 20))]
+    pub frame_max: usize,
     /// Answers the panel of the original Boomerang over HTTP, too, under /api
     #[arg(long, env = "BOOMERANG_COMPAT_ORIGINAL_WEB", value_parser = clap::builder::FalseyValueParser::new())]
     pub compat_original_web: bool,
     /// Answers the clients and workers of a simple job scheduler over HTTP, too, under /jobs and /workers
     #[arg(long, env = "BOOMERANG_COMPAT_JOBS", value_parser = clap::builder::FalseyValueParser::new())]
     pub compat_jobs: bool,
-    /// Longest run of a job of --compat-jobs; then its report is taken for lost, and it is tried again [default: 1h]
+    /// How long a --compat-jobs job may run before it is considered lost and retried
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_COMPAT_JOBS_TIMEOUT")]
-    pub compat_jobs_timeout: Option<String>,
+    #[arg(default_value = "1h", value_parser = duration("100ms", "30d"))]
+    pub compat_jobs_timeout: DurationMs,
     /// Pages that may ask over HTTP from a browser, by their origins: scheme and host, and port unless it is the usual one
     #[arg(long, value_name = "ORIGIN,ORIGIN", env = "BOOMERANG_CORS_ORIGINS", value_delimiter = ',')]
     pub cors_origins: Vec<String>,
@@ -146,27 +162,16 @@ pub struct ServerSettings {
 impl ServerFlags {
     /// `nodes_ca`: who signs the certificates of nodes.
     pub fn check(self, nodes_ca: Option<PemFile>) -> Result<ServerSettings, WrongFlag> {
-        let mut limits = Limits::default();
-        if let Some(delay_ms) = duration_ms("--delay-max", self.delay_max.as_deref())? {
-            limits.delay_max_ms = within("--delay-max", delay_ms, 1, u64::MAX / 4)?;
-        }
-        if let Some(interval_ms) = duration_ms("--interval-min", self.interval_min.as_deref())? {
-            limits.interval_min_ms = within("--interval-min", interval_ms, 1, limits.delay_max_ms)?;
-        }
-        let mut tcp = TcpSettings::default();
-        if let Some(frame) = self.frame_max {
-            tcp.frame_bytes_max = within("--frame-max", frame, FRAME_BYTES_MIN, FRAME_BYTES_MOST)?;
-            limits.payload_bytes_max = limits.payload_bytes_max.min(tcp.frame_bytes_max / 2);
-        }
-        if let Some(payload) = self.payload_max {
-            // In a callback and in `get`, a payload travels with everything else about its task.
-            limits.payload_bytes_max = within("--payload-max", payload, 0, tcp.frame_bytes_max - FRAME_BYTES_MIN / 2)?;
-        }
-        if let Some(timeout) = duration_ms("--write-timeout", self.write_timeout.as_deref())? {
-            tcp.write_timeout = Duration::from_millis(within("--write-timeout", timeout, 100, 3_600_000)?);
-        }
+        let payload = self.payload_max.unwrap_or(Limits::default().payload_bytes_max.min(self.frame_max / 2));
+        let limits = Limits {
+            delay_max_ms: self.delay_max.0,
+            interval_min_ms: within("--interval-min", self.interval_min, DurationMs(1), self.delay_max)?.0,
+            // A frame carries the rest of the task along with its payload.
+            payload_bytes_max: within("--payload-max", payload, 0, self.frame_max - FRAME_BYTES_MIN / 2)?,
+        };
+        let (frame_bytes_max, write_timeout) = (self.frame_max, self.write_timeout.into());
+        let mut tcp = TcpSettings { frame_bytes_max, write_timeout, ..TcpSettings::default() };
         let all = self.connections_max.unwrap_or(tcp.connections.all);
-        let all = within("--connections-max", all, 1, 1_000_000)?;
         let of_an_address = self.connections_per_address_max.unwrap_or(all.div_ceil(2));
         let of_an_address = within("--connections-per-address-max", of_an_address, 1, all)?;
         tcp.connections = ConnectionLimits { all, of_an_address };
@@ -188,34 +193,15 @@ impl ServerFlags {
         if admin_password.as_ref().is_some_and(|password| password.len() > PASSWORD_BYTES_MAX) {
             return Err(wrong("--admin-password", format!("is longer than {PASSWORD_BYTES_MAX} bytes")));
         }
-        let session = duration_ms("--session-timeout", self.session_timeout.as_deref())?;
-        let session = session.unwrap_or(u64::try_from(SESSION_DEFAULT.as_millis()).expect("half an hour"));
-        let session_lifetime_ms = within("--session-timeout", session, 100, 365 * 24 * 3_600_000)?;
-        let mut audit = AuditLimits::default();
-        if let Some(kept_ms) = duration_ms("--audit-keep", self.audit_keep.as_deref())? {
-            audit.kept_ms = within("--audit-keep", kept_ms, 60_000, u64::MAX / 4)?;
-        }
-        if let Some(entries_max) = self.audit_max {
-            audit.refused_max = within("--audit-max", entries_max, 1, 100_000_000)?;
-        }
-        let mut logs = LogSettings::default();
-        if let Some(replicas) = self.log_replicas {
-            logs.replicas = within("--log-replicas", replicas, 1, 16)?;
-        }
-        if let Some(mib) = self.job_logs_max {
-            logs.bytes_max = Some(within("--job-logs-max", mib, 1, 200_000)? * 1024 * 1024);
-        }
-        let run_ms = duration_ms("--compat-jobs-timeout", self.compat_jobs_timeout.as_deref())?.unwrap_or(3_600_000);
-        let run_ms = within("--compat-jobs-timeout", run_ms, 100, 30 * 24 * 3_600_000)?;
         let keyring = keyring(self.secrets_key_file, self.secrets_key.filter(|text| !text.is_empty()))?;
         let tokens = self.tokens.check()?;
         let panel = self.panel.check(tokens.as_ref())?;
         Ok(ServerSettings {
             admin_password,
-            session_lifetime_ms,
+            session_lifetime_ms: self.session_timeout.0,
             sessions_max: SESSIONS_MAX,
             limits,
-            callback_retry: callback_retry(self.callback_retry_window.as_deref())?,
+            callback_retry: Retry::CALLBACK.spanning(self.callback_retry_window.0),
             tcp,
             connections_are_given: self.connections_max.is_some(),
             tls,
@@ -224,23 +210,14 @@ impl ServerFlags {
                 open: false,
                 panel,
                 original_web: self.compat_original_web,
-                compat_jobs_timeout_ms: self.compat_jobs.then_some(run_ms),
+                compat_jobs_timeout_ms: self.compat_jobs.then_some(self.compat_jobs_timeout.0),
                 origins: self.cors_origins.iter().map(|text| origin(text)).collect::<Result<Vec<_>, _>>()?.into(),
             },
-            audit,
-            logs,
+            audit: AuditLimits { kept_ms: self.audit_keep.0, refused_max: self.audit_max },
+            logs: LogSettings { replicas: self.log_replicas, bytes_max: self.job_logs_max.map(|mib| mib << 20) },
             keyring,
         })
     }
-}
-
-fn callback_retry(window: Option<&str>) -> Result<Retry, WrongFlag> {
-    const FLAG: &str = "--callback-retry-window";
-    let Some(window_ms) = duration_ms(FLAG, window)? else { return Ok(Retry::CALLBACK) };
-    if window_ms > RETRY_WINDOW_MS_MAX {
-        return Err(wrong(FLAG, "is too long; use a duration from 0s (no retries) to 30d"));
-    }
-    Ok(Retry::CALLBACK.spanning(window_ms))
 }
 
 fn origin(text: &str) -> Result<HeaderValue, WrongFlag> {

@@ -62,6 +62,36 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_millis(total_ms))
 }
 
+/// Milliseconds that parse and print with units, such as `1h30m`. Used for command-line flags.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DurationMs(pub u64);
+
+impl std::str::FromStr for DurationMs {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        parse_duration(text).map(Self::from)
+    }
+}
+
+impl std::fmt::Display for DurationMs {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&format_duration(self.0))
+    }
+}
+
+impl From<Duration> for DurationMs {
+    fn from(duration: Duration) -> Self {
+        Self(duration.as_millis().try_into().unwrap_or(u64::MAX))
+    }
+}
+
+impl From<DurationMs> for Duration {
+    fn from(duration: DurationMs) -> Self {
+        Self::from_millis(duration.0)
+    }
+}
+
 /// Reads an instant: RFC 3339 with a zone, or milliseconds since 1970.
 pub fn parse_instant(text: &str) -> Result<InstantMs, String> {
     const HOW: &str = "write it like 2030-01-31T08:00:00Z, 2030-01-31T08:00:00+02:00, or in milliseconds since 1970";

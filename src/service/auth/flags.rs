@@ -1,16 +1,14 @@
-//! The flags for clients that come with JSON Web Tokens.
+//! Flags for JWT authentication.
 
 use std::collections::HashMap;
 
-use boomerang_base::flags::{WrongFlag, duration_ms, within, wrong};
+use boomerang_base::flags::{DurationMs, OrDefault, WrongFlag, duration, wrong};
 use boomerang_task::RoleIn;
+use clap::builder::StringValueParser;
 
 use super::jwt::TokenSettings;
 
-const LEEWAY_DEFAULT_MS: u64 = 30_000;
-const LEEWAY_MAX_MS: u64 = 60_000;
-
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, clap::Parser)]
 #[command(next_help_heading = "Clients with tokens")]
 pub struct TokenFlags {
     /// Keys by which JSON Web Tokens are checked: the https:// address of the issuer's key set, or a file with such a
@@ -24,16 +22,20 @@ pub struct TokenFlags {
     /// For whom the tokens are (`aud`): those that the issuer has made for others are refused
     #[arg(long, value_name = "TEXT", env = "BOOMERANG_JWT_AUDIENCE")]
     pub jwt_audience: Option<String>,
-    /// How far the issuer's clock may be from this node's, 60s at most [default: 30s]
+    /// Allowed clock skew between the issuer and this node, at most 60s
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_JWT_LEEWAY")]
-    pub jwt_leeway: Option<String>,
-    /// Claim that names the client. Whoever can choose what it says can be any client [default: sub]
+    #[arg(default_value = "30s", value_parser = OrDefault(duration("0s", "60s")))]
+    pub jwt_leeway: DurationMs,
+    /// Claim that names the client. A user who controls it can impersonate any client
     #[arg(long, value_name = "CLAIM", env = "BOOMERANG_JWT_CLIENT_CLAIM")]
-    pub jwt_client_claim: Option<String>,
-    /// Claim with the client's roles, for example realm_access.roles: viewer, operator, producer, worker or admin, in
-    /// the namespace 'default', or with @NAMESPACE behind it, or @* for all [default: roles]
+    #[arg(default_value = "sub", value_parser = OrDefault(StringValueParser::new()))]
+    pub jwt_client_claim: String,
+    /// Claim with the client's roles, such as realm_access.roles: viewer, operator, producer,
+    /// worker or admin. A role applies to the namespace 'default' unless followed by @NAMESPACE or
+    /// @*
     #[arg(long, value_name = "CLAIM", env = "BOOMERANG_JWT_ROLES_CLAIM")]
-    pub jwt_roles_claim: Option<String>,
+    #[arg(default_value = "roles", value_parser = OrDefault(StringValueParser::new()))]
+    pub jwt_roles_claim: String,
     /// What other words of that claim mean, for example sre=operator@*,sales=viewer@shop. A word that is named here
     /// means nothing else
     #[arg(long, value_name = "WORD=ROLE[@NAMESPACE],...", env = "BOOMERANG_JWT_ROLE")]
@@ -53,15 +55,14 @@ impl TokenFlags {
                 return Err(wrong("--jwt-keys, --jwt-issuer, --jwt-audience", why));
             }
         };
-        let leeway_ms = duration_ms("--jwt-leeway", given(self.jwt_leeway).as_deref())?.unwrap_or(LEEWAY_DEFAULT_MS);
         let roles = roles(&given(self.jwt_role).unwrap_or_default()).map_err(|why| wrong("--jwt-role", why))?;
         Ok(Some(TokenSettings {
             keys: keys.parse().map_err(|why: String| wrong("--jwt-keys", why))?,
             issuer,
             audience,
-            leeway_ms: within("--jwt-leeway", leeway_ms, 0, LEEWAY_MAX_MS)?,
-            client_claim: given(self.jwt_client_claim).unwrap_or_else(|| "sub".to_owned()),
-            roles_claim: given(self.jwt_roles_claim).unwrap_or_else(|| "roles".to_owned()),
+            leeway_ms: self.jwt_leeway.0,
+            client_claim: self.jwt_client_claim,
+            roles_claim: self.jwt_roles_claim,
             roles,
         }))
     }
@@ -80,6 +81,8 @@ fn roles(text: &str) -> Result<HashMap<String, Vec<RoleIn>>, String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
 
     fn shown(text: &str, word: &str) -> Vec<String> {
@@ -101,13 +104,12 @@ mod tests {
             jwt_keys: Some(keys.into()),
             jwt_issuer: Some("https://issuer.test".into()),
             jwt_audience: Some("boomerang".into()),
-            jwt_roles_claim: Some(String::new()),
-            ..TokenFlags::default()
+            ..TokenFlags::parse_from(["test", "--jwt-roles-claim=", "--jwt-leeway="])
         };
         let settings = given("keys.json").check().unwrap().unwrap();
         assert_eq!((settings.client_claim.as_str(), settings.roles_claim.as_str()), ("sub", "roles"));
         assert_eq!(settings.leeway_ms, 30_000);
-        assert!(TokenFlags::default().check().unwrap().is_none());
+        assert!(TokenFlags::parse_from(["test"]).check().unwrap().is_none());
         assert!(given("").check().is_err(), "tokens that nobody can check");
     }
 }

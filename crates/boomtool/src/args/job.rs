@@ -150,9 +150,9 @@ pub struct Submit {
     /// Run it in a container of this image
     #[arg(long, value_name = "IMAGE", help_heading = WHAT)]
     image: Option<String>,
-    /// When the image is fetched [default: if-missing]
-    #[arg(long, value_name = "WHEN", requires = "image", help_heading = WHAT)]
-    pull: Option<PullArg>,
+    /// When to pull the image
+    #[arg(long, value_name = "WHEN", requires = "image", help_heading = WHAT, default_value = "if-missing")]
+    pull: PullArg,
     /// A function that the worker has, instead of a command
     #[arg(long, value_name = "NAME", conflicts_with_all = NOT_FOR_HANDLERS, help_heading = WHAT)]
     handler: Option<String>,
@@ -230,9 +230,9 @@ impl Submit {
             user: self.user.unwrap_or_default(),
         };
         let pull = match self.pull {
-            None | Some(PullArg::IfMissing) => Pull::IfMissing,
-            Some(PullArg::Always) => Pull::Always,
-            Some(PullArg::Never) => Pull::Never,
+            PullArg::IfMissing => Pull::IfMissing,
+            PullArg::Always => Pull::Always,
+            PullArg::Never => Pull::Never,
         };
         Ok(proto::NewJob {
             work: Some(proto::Work {

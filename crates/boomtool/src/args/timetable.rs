@@ -35,12 +35,12 @@ pub struct When {
     /// Time zone, such as Europe/Berlin [default: CRON_TZ= in the line, or else UTC]
     #[arg(long, value_name = "ZONE")]
     zone: Option<String>,
-    /// For a fixed time that the clocks jump over in spring [default: shift]
-    #[arg(long, alias = "dst-gap", value_name = "RULE")]
-    gap: Option<GapArg>,
-    /// For a fixed time that the clocks show twice in autumn [default: first]
-    #[arg(long, alias = "dst-overlap", value_name = "RULE")]
-    overlap: Option<OverlapArg>,
+    /// Rule for a fixed time that is skipped when daylight saving time starts
+    #[arg(long, alias = "dst-gap", value_name = "RULE", default_value = "shift")]
+    gap: GapArg,
+    /// Rule for a fixed time that occurs twice when daylight saving time ends
+    #[arg(long, alias = "dst-overlap", value_name = "RULE", default_value = "first")]
+    overlap: OverlapArg,
     /// Start each occurrence up to so much later, so that many schedules do not all start at once
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     spread: Option<Duration>,
@@ -84,8 +84,8 @@ impl When {
             except_schedules: self.except_schedule,
             except_dates: self.except_dates,
             zone: self.zone,
-            dst_gap: if self.gap == Some(GapArg::Skip) { DstGap::Skip } else { DstGap::Shift },
-            dst_overlap: if self.overlap == Some(OverlapArg::Both) { DstOverlap::Both } else { DstOverlap::First },
+            dst_gap: if self.gap == GapArg::Skip { DstGap::Skip } else { DstGap::Shift },
+            dst_overlap: if self.overlap == OverlapArg::Both { DstOverlap::Both } else { DstOverlap::First },
             spread_ms: self.spread.map_or(0, millis),
             start_ms: self.start,
             end_ms: self.end,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use boomerang_client::{Credentials, Options, Tls};
-use boomerang_task::when::parse_duration;
+use boomerang_task::when::DurationMs;
 use boomerang_task::{ClientId, NamespaceName, Resources, WorkerId};
 use clap::parser::ValueSource;
 use clap::{CommandFactory, Parser};
@@ -72,18 +72,22 @@ pub(super) struct Flags {
     #[arg(long, env = "BOOMERANG_WORKER_LABEL", value_name = "KEY=VALUE")]
     #[arg(value_delimiter = ',', value_parser = parse_label)]
     pub label: Vec<(String, String)>,
-    /// Longest wait of one poll; a job ends it at once (default: 20s)
-    #[arg(long, env = "BOOMERANG_WORKER_POLL_INTERVAL", value_name = "TIME", value_parser = parse_duration)]
-    pub poll_interval: Option<Duration>,
-    /// Time between heartbeats; short leases get more (default: 10s)
-    #[arg(long, env = "BOOMERANG_WORKER_HEARTBEAT_INTERVAL", value_name = "TIME", value_parser = parse_duration)]
-    pub heartbeat_interval: Option<Duration>,
-    /// Time between SIGTERM and SIGKILL, as far as the lease allows (default: 5s)
-    #[arg(long, env = "BOOMERANG_WORKER_GRACE", value_name = "TIME", value_parser = parse_duration)]
-    pub grace: Option<Duration>,
-    /// Time for running jobs to end when the agent stops; then they are handed back (default: 20s)
-    #[arg(long, env = "BOOMERANG_WORKER_SHUTDOWN_TIMEOUT", value_name = "TIME", value_parser = parse_duration)]
-    pub shutdown_timeout: Option<Duration>,
+    /// Longest wait of one poll, which returns as soon as a job is ready
+    #[arg(long, env = "BOOMERANG_WORKER_POLL_INTERVAL", value_name = "TIME")]
+    #[arg(default_value_t = Settings::default().poll_interval.into())]
+    pub poll_interval: DurationMs,
+    /// Time between heartbeats; short leases are renewed more often
+    #[arg(long, env = "BOOMERANG_WORKER_HEARTBEAT_INTERVAL", value_name = "TIME")]
+    #[arg(default_value_t = Settings::default().heartbeat_interval.into())]
+    pub heartbeat_interval: DurationMs,
+    /// Time between SIGTERM and SIGKILL, limited by the lease
+    #[arg(long, env = "BOOMERANG_WORKER_GRACE", value_name = "TIME")]
+    #[arg(default_value_t = Settings::default().grace.into())]
+    pub grace: DurationMs,
+    /// Time for running jobs to finish at shutdown before they are requeued
+    #[arg(long, env = "BOOMERANG_WORKER_SHUTDOWN_TIMEOUT", value_name = "TIME")]
+    #[arg(default_value_t = Settings::default().shutdown_timeout.into())]
+    pub shutdown_timeout: DurationMs,
     /// Cgroup (v2) below which each job gets one (default: the agent's own, if it is alone there and may write to it)
     #[arg(long, env = "BOOMERANG_WORKER_CGROUP", value_name = "FOLDER")]
     pub cgroup: Option<PathBuf>,
@@ -173,10 +177,10 @@ impl Flags {
                 labels: self.label.iter().cloned().collect(),
             },
             concurrency: self.concurrency.unwrap_or(default.concurrency),
-            poll_interval: self.poll_interval.unwrap_or(default.poll_interval),
-            heartbeat_interval: self.heartbeat_interval.unwrap_or(default.heartbeat_interval),
-            grace: self.grace.unwrap_or(default.grace),
-            shutdown_timeout: self.shutdown_timeout.unwrap_or(default.shutdown_timeout),
+            poll_interval: self.poll_interval.into(),
+            heartbeat_interval: self.heartbeat_interval.into(),
+            grace: self.grace.into(),
+            shutdown_timeout: self.shutdown_timeout.into(),
         }
     }
 }

@@ -8,7 +8,7 @@ use boomerang_task::{ClientId, NamespaceName};
 /// The protocol hashes the secret with a fast hash, so a short one could be guessed from one overheard greeting.
 const SECRET_BYTES_MIN: usize = 16;
 
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Clients of Faktory")]
 pub struct FaktoryFlags {
     /// Where clients and workers of Faktory connect, usually at port 7419. Without it, their protocol is not spoken
@@ -21,10 +21,10 @@ pub struct FaktoryFlags {
     /// Not in --help: whoever is on the machine can read arguments.
     #[arg(long, value_name = "TEXT", env = "BOOMERANG_FAKTORY_SECRET", hide = true)]
     pub faktory_secret: Option<String>,
-    /// The registered client that they all act as, with its roles: producer to push, worker to fetch, operator for FLUSH and QUEUE
-    /// [default: faktory]
-    #[arg(long, value_name = "CLIENT", env = "BOOMERANG_FAKTORY_CLIENT")]
-    pub faktory_client: Option<String>,
+    /// Registered client that Faktory connections act as. It needs the role producer to push,
+    /// worker to fetch, and operator for FLUSH and QUEUE
+    #[arg(long, value_name = "CLIENT", env = "BOOMERANG_FAKTORY_CLIENT", default_value = "faktory")]
+    pub faktory_client: ClientId,
     /// The namespace that they work in; without it, the first one in which that client has a role
     #[arg(long, value_name = "NAME", env = "BOOMERANG_FAKTORY_NAMESPACE")]
     pub faktory_namespace: Option<String>,
@@ -53,11 +53,10 @@ impl FaktoryFlags {
         if secret.as_ref().is_some_and(|secret| secret.len() < SECRET_BYTES_MIN) {
             return Err(wrong(FLAG, format!("the secret is shorter than {SECRET_BYTES_MIN} bytes")));
         }
-        let client = self.faktory_client.as_deref().unwrap_or("faktory").parse::<ClientId>();
         let namespace = self.faktory_namespace.as_deref().map(str::parse::<NamespaceName>).transpose();
         Ok(FaktorySettings {
             secret,
-            client: client.map_err(|error| wrong("--faktory-client", error.to_string()))?,
+            client: self.faktory_client,
             namespace: namespace.map_err(|error| wrong("--faktory-namespace", error.to_string()))?,
         })
     }

@@ -2,17 +2,19 @@
 
 use std::path::PathBuf;
 
-use boomerang_base::flags::{WrongFlag, wrong};
+use boomerang_base::flags::{OrDefault, WrongFlag, wrong};
 use boomerang_service::auth::jwt::TokenSettings;
 use boomerang_service::auth::oidc::{OidcSettings, safe_url};
+use clap::builder::{PossibleValuesParser, StringValueParser};
 use url::Url;
 
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, clap::Parser)]
 #[command(next_help_heading = "Panel")]
 pub struct PanelFlags {
-    /// Whether the node shows the panel at /, and takes logins by cookie [default: on]
+    /// Serve the panel at / and accept cookie logins
     #[arg(long, value_name = "on|off", env = "BOOMERANG_PANEL")]
-    pub panel: Option<String>,
+    #[arg(default_value = "on", value_parser = OrDefault(PossibleValuesParser::new(["on", "off"])))]
+    pub panel: String,
     /// Folder to read the panel from at each request, in place of the built-in one; for its development
     #[arg(long, value_name = "FOLDER", env = "BOOMERANG_PANEL_DIR")]
     pub panel_dir: Option<PathBuf>,
@@ -26,9 +28,10 @@ pub struct PanelFlags {
     /// Secret of --oidc-client-id, unless that is a public client
     #[arg(long, value_name = "TEXT", env = "BOOMERANG_OIDC_CLIENT_SECRET", hide_env_values = true)]
     pub oidc_client_secret: Option<String>,
-    /// Scopes to ask for besides openid, with spaces between them [default: profile]
+    /// Space-separated scopes to request in addition to openid
     #[arg(long, value_name = "TEXT", env = "BOOMERANG_OIDC_SCOPES")]
-    pub oidc_scopes: Option<String>,
+    #[arg(default_value = "profile", value_parser = OrDefault(StringValueParser::new()))]
+    pub oidc_scopes: String,
 }
 
 /// What the panel runs with.
@@ -47,11 +50,7 @@ impl PanelFlags {
     pub fn check(self, tokens: Option<&TokenSettings>) -> Result<PanelSettings, WrongFlag> {
         // A variable that is set to nothing is not set.
         let given = |text: Option<String>| text.filter(|text| !text.is_empty());
-        let is_off = match given(self.panel).as_deref() {
-            None | Some("on") => false,
-            Some("off") => true,
-            Some(other) => return Err(wrong("--panel", format!("'{other}' is neither on nor off"))),
-        };
+        let is_off = self.panel == "off";
         if let Some(folder) = self.panel_dir.as_ref().filter(|folder| !folder.is_dir()) {
             return Err(wrong("--panel-dir", format!("{} is no folder", folder.display())));
         }
@@ -62,7 +61,7 @@ impl PanelFlags {
                 issuer: tokens.issuer.clone(),
                 client_id,
                 client_secret: given(self.oidc_client_secret),
-                scopes: format!("openid {}", given(self.oidc_scopes).as_deref().unwrap_or("profile")),
+                scopes: format!("openid {}", self.oidc_scopes),
                 redirect_uri: format!("{url}v1/login/oidc/callback"),
             }),
             _ => {

@@ -11,6 +11,7 @@ use boomerang_service::auth::jwt::Tokens;
 use boomerang_service::auth::test_issuer::{Issuer, Signer, encoded};
 use boomerang_shard::{Act, Administer, PutClient};
 use boomerang_task::{Grants, GroupId};
+use clap::Parser;
 use sha2::{Digest, Sha256};
 use url::{Url, form_urlencoded};
 
@@ -187,14 +188,14 @@ async fn oidc_lets_in_only_the_browser_that_set_out_with_the_token_made_for_it()
         jwt_keys: Some(format!("{issuer}/keys")),
         jwt_issuer: Some(issuer.clone()),
         jwt_audience: Some("api".into()),
-        ..Default::default()
+        ..TokenFlags::parse_from(["test"])
     };
     let tokens = flags.check().unwrap().unwrap();
     let flags = PanelFlags {
         panel_url: Some("https://ops.example/b".into()),
         oidc_client_id: Some("panel".into()),
         oidc_client_secret: Some("s:cret".into()),
-        ..Default::default()
+        ..PanelFlags::parse_from(["test"])
     };
     let panel = flags.check(Some(&tokens)).unwrap();
     let world = Box::pin(World::trusting(Tokens::new(tokens).unwrap(), panel)).await;
@@ -243,7 +244,7 @@ async fn a_login_by_token_ends_when_its_roles_are_mapped_differently() {
             jwt_issuer: Some(issuer.clone()),
             jwt_audience: Some("api".into()),
             jwt_role: Some(format!("sre={role}")),
-            ..Default::default()
+            ..TokenFlags::parse_from(["test"])
         };
         let tokens = Tokens::new(flags.check().unwrap().unwrap()).unwrap();
         Box::pin(World::trusting(tokens, PanelSettings::default())).await
