@@ -6,6 +6,8 @@ use axum::http::request::Parts;
 use boomerang_service::Service;
 use boomerang_service::auth::logins::Signed;
 use boomerang_service::problem::Problem;
+use cookie::time::Duration;
+use cookie::{Cookie, SameSite};
 
 use crate::rest::Rest;
 
@@ -32,12 +34,13 @@ impl<'a> Jar<'a> {
 
     /// `None` if there is none, or it is forged or has expired.
     pub fn get<T: Signed>(&self) -> Result<Option<T>, Problem> {
-        let start = format!("{}=", self.name::<T>());
-        // As bytes: other cookies of the same host need not be ASCII.
+        let name = self.name::<T>();
+        // Escape non-ASCII bytes, which other cookies may contain. The parser trims Unicode spaces,
+        // so a sibling domain could otherwise plant a `__Host-` cookie by prefixing one.
         let headers = self.parts.headers.get_all(COOKIE).into_iter();
-        let mut cookies = headers.flat_map(|header| header.as_bytes().split(|byte| *byte == b';'));
-        let found = cookies.find_map(|cookie| cookie.trim_ascii().strip_prefix(start.as_bytes()));
-        found.map_or(Ok(None), |value| T::verified(self.service, &String::from_utf8_lossy(value)))
+        let cookies = headers.flat_map(|header| Cookie::split_parse(header.as_bytes().escape_ascii().to_string()));
+        let found = cookies.flatten().find(|cookie| cookie.name() == name);
+        found.map_or(Ok(None), |cookie| T::verified(self.service, cookie.value()))
     }
 
     pub fn set<T: Signed>(&self, value: &T) -> Result<(HeaderName, String), Problem> {
@@ -51,8 +54,9 @@ impl<'a> Jar<'a> {
 
     fn header<T: Signed>(&self, value: &str, seconds: u64) -> (HeaderName, String) {
         let is_secure = self.is_secure || text(self.parts, "origin").is_some_and(|page| page.starts_with("https://"));
-        let (name, secure) = (self.name::<T>(), if is_secure { "; Secure" } else { "" });
-        (SET_COOKIE, format!("{name}={value}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}"))
+        let max_age = Duration::seconds(seconds.try_into().unwrap_or(i64::MAX));
+        let cookie = Cookie::build((self.name::<T>(), value)).path("/").max_age(max_age);
+        (SET_COOKIE, cookie.http_only(true).same_site(SameSite::Lax).secure(is_secure).to_string())
     }
 }
 

@@ -82,8 +82,9 @@ fn shop() -> Value {
 async fn a_cookie_serves_its_own_page_and_cannot_be_forged() {
     let world = World::start().await.founded().await;
     let login = world.log_in(shop()).await;
-    assert!(login.header("set-cookie").ends_with("HttpOnly; SameSite=Lax"), "{:?}", login.headers);
+    assert!(login.header("set-cookie").contains("; HttpOnly; SameSite=Lax; Path=/;"), "{:?}", login.headers);
     let cookie = login.cookie();
+    assert_eq!(world.who(&format!("\u{2000}{cookie}")).await.status, 401, "a Unicode space changes the name");
     let me = world.who(&format!("other=ä; {cookie}")).await.body;
     assert_eq!(
         json!([me["client"], me["namespaces"], me["rights"]["see"], me["rights"]["steer"]]),
@@ -226,7 +227,7 @@ async fn oidc_lets_in_only_the_browser_that_set_out_with_the_token_made_for_it()
     let back = come_back(&flow, state, challenge, json!({})).await;
     assert_eq!(back.header("location"), "https://ops.example/b/#//evil.example");
     assert!(
-        back.cookie().starts_with("__Host-") && back.header("set-cookie").ends_with("Secure"),
+        back.cookie().starts_with("__Host-") && back.header("set-cookie").contains("; Secure; Path=/;"),
         "{:?}",
         back.headers
     );
