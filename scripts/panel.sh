@@ -42,7 +42,6 @@ check)
     vite build --logLevel warn --outDir "$work/built" --emptyOutDir
     # Unpacked, because the bytes of gzip differ from one zlib to another.
     cp -R dist "$work/committed"
-    rm "$work/committed/files.rs"
     gunzip -r "$work/committed"
     diff -rq "$work/built" "$work/committed" || fail "web/dist is not what the sources give: run 'scripts/panel.sh build' and commit it."
     # The namespaces of XML are names, which nobody fetches.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use boomerang_base::certs::generate as certs;
 use boomerang_base::flags::{ShownSetting, WrongFlag};
 use boomerang_raft::inspect::{Asked, inspect};
+use boomerang_server::rest::panel::flags::EmbeddedFiles;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
@@ -97,7 +98,7 @@ const DEV_DATA_DIR: &str = ".boomerang-dev";
 const THREADS_MIN: usize = 4;
 
 /// Runs the command given by the process arguments. `panel` holds the web panel's files by path.
-pub fn main(panel: &'static [(&'static str, &'static [u8])]) -> ExitCode {
+pub fn main(panel: EmbeddedFiles) -> ExitCode {
     let (cli, shown) = match with_file() {
         Ok(read) => read,
         Err(error) => return usage(&error.to_string()),

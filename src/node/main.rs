@@ -5,8 +5,11 @@
 static MEMORY: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Embedded here so that a change to the panel does not recompile the library.
-const PANEL: &[(&str, &[u8])] = include!("../../web/dist/files.rs");
+#[derive(rust_embed::Embed)]
+#[folder = "web/dist"]
+struct Panel;
 
 fn main() -> std::process::ExitCode {
-    boomerang::cli::main(PANEL)
+    let panel = Panel::iter().filter_map(|path| Some((path.to_string(), Panel::get(&path)?.data)));
+    boomerang::cli::main(panel.collect())
 }

@@ -7,5 +7,5 @@ fn main() -> ExitCode {
         eprintln!("error: {error}");
         return ExitCode::from(2);
     }
-    boomerang::cli::main(&[])
+    boomerang::cli::main(Vec::new())
 }

@@ -30,7 +30,7 @@ pub(crate) mod jobs;
 pub(crate) mod json;
 pub(crate) mod long_poll;
 pub(crate) mod middleware;
-pub(crate) mod panel;
+pub mod panel;
 mod quotas;
 mod schedules;
 mod stream_limiter;

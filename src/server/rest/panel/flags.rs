@@ -1,5 +1,6 @@
 //! The flags of the panel.
 
+use std::borrow::Cow;
 use std::path::PathBuf;
 
 use boomerang_base::flags::{OrDefault, WrongFlag, wrong};
@@ -34,12 +35,13 @@ pub struct PanelFlags {
     pub oidc_scopes: String,
 }
 
-/// What the panel runs with.
+/// Paths within `web/dist` and their contents. Files ending in `.gz` are served without the suffix.
+pub type EmbeddedFiles = Vec<(String, Cow<'static, [u8]>)>;
+
 #[derive(Debug, Clone, Default)]
 pub struct PanelSettings {
     pub is_off: bool,
-    /// The built-in files: path, and gzipped contents.
-    pub files: &'static [(&'static str, &'static [u8])],
+    pub files: EmbeddedFiles,
     pub folder: Option<PathBuf>,
     /// Its public address, which ends with a slash.
     pub url: Option<Url>,
@@ -71,7 +73,7 @@ impl PanelFlags {
                 ));
             }
         };
-        Ok(PanelSettings { is_off, files: &[], folder: self.panel_dir, url, oidc })
+        Ok(PanelSettings { is_off, files: Vec::new(), folder: self.panel_dir, url, oidc })
     }
 }
 

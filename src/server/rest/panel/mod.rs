@@ -70,7 +70,7 @@ impl File {
 }
 
 struct Files {
-    built_in: HashMap<&'static str, Arc<File>>,
+    built_in: HashMap<String, Arc<File>>,
     folder: Option<PathBuf>,
 }
 
@@ -124,7 +124,9 @@ async fn serve(State(files): State<Arc<Files>>, uri: Uri, headers: HeaderMap) ->
 }
 
 pub(super) fn routes<S: Clone + Send + Sync + 'static>(settings: &PanelSettings) -> Router<S> {
-    let built_in = settings.files.iter().map(|&(name, packed)| (name, File::new(Bytes::from_static(packed), true)));
+    let built_in = settings.files.iter().map(|(path, data)| {
+        (path.trim_end_matches(".gz").to_owned(), File::new(Bytes::from_owner(data.clone()), path.ends_with(".gz")))
+    });
     let files = Files { built_in: built_in.collect(), folder: settings.folder.clone() };
     Router::new().route("/", get(serve)).route("/assets/{name}", get(serve)).with_state(Arc::new(files))
 }

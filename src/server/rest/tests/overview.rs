@@ -122,8 +122,8 @@ async fn files_come_packed_or_plain_and_only_from_their_folder() {
     let mut packed = Vec::new();
     flate2::read::GzEncoder::new(&b"text"[..], flate2::Compression::fast()).read_to_end(&mut packed).unwrap();
     let packed: &'static [u8] = packed.leak();
-    let built_in =
-        PanelSettings { files: vec![("index.html", packed), ("assets/a.js", packed)].leak(), ..Default::default() };
+    let files = ["index.html.gz", "assets/a.js.gz"].map(|path| (path.to_owned(), packed.into()));
+    let built_in = PanelSettings { files: files.into(), ..Default::default() };
     let rig = TestNode::start().await;
     let get = async |panel: &PanelSettings, path: &str, name: &str, value: &str| {
         let served = routes(rig.service.clone(), RestSettings { panel: panel.clone(), ..Default::default() });
