@@ -37,6 +37,8 @@ step() {
     fuzz)
         BOOMERANG_DAMAGED=1000000 cargo test --profile nightly --test it damaged_frames -- --include-ignored
         (cd fuzz && cargo +nightly fuzz run frames -- -max_len=40000 -max_total_time=600)
+        mkdir -p fuzz/corpus/jwt
+        (cd fuzz && cargo +nightly fuzz run jwt corpus/jwt seeds/jwt -- -max_len=10000 -max_total_time=600)
         ;;
     faktory)
         make build

@@ -6,7 +6,7 @@ use boomerang_base::flags::{DurationMs, OrDefault, WrongFlag, duration, wrong};
 use boomerang_task::RoleIn;
 use clap::builder::StringValueParser;
 
-use super::jwt::TokenSettings;
+use super::jwt::{ClaimRules, TokenSettings};
 
 #[derive(Debug, Clone, clap::Parser)]
 #[command(next_help_heading = "Clients with tokens")]
@@ -58,12 +58,14 @@ impl TokenFlags {
         let roles = roles(&given(self.jwt_role).unwrap_or_default()).map_err(|why| wrong("--jwt-role", why))?;
         Ok(Some(TokenSettings {
             keys: keys.parse().map_err(|why: String| wrong("--jwt-keys", why))?,
-            issuer,
-            audience,
-            leeway_ms: self.jwt_leeway.0,
-            client_claim: self.jwt_client_claim,
-            roles_claim: self.jwt_roles_claim,
-            roles,
+            claims: ClaimRules {
+                issuer,
+                audience,
+                leeway_ms: self.jwt_leeway.0,
+                client_claim: self.jwt_client_claim,
+                roles_claim: self.jwt_roles_claim,
+                roles,
+            },
         }))
     }
 }
@@ -106,7 +108,7 @@ mod tests {
             jwt_audience: Some("boomerang".into()),
             ..TokenFlags::parse_from(["test", "--jwt-roles-claim=", "--jwt-leeway="])
         };
-        let settings = given("keys.json").check().unwrap().unwrap();
+        let settings = given("keys.json").check().unwrap().unwrap().claims;
         assert_eq!((settings.client_claim.as_str(), settings.roles_claim.as_str()), ("sub", "roles"));
         assert_eq!(settings.leeway_ms, 30_000);
         assert!(TokenFlags::parse_from(["test"]).check().unwrap().is_none());

@@ -14,71 +14,22 @@
 //! RSA key of 8192 bits. So it is checked in place and waits for nobody. What a made-up name of a key can cause is told
 //! in [`super::key_source`].
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
 use boomerang_base::flags::{WrongFlag, wrong};
 use boomerang_callback::trust::Trust;
-use boomerang_task::{ClientId, InstantMs, RoleIn};
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use boomerang_task::InstantMs;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::key_set::{Algorithm, Wanted};
+pub use super::jwt_verify::{ClaimRules, TokenError, TokenIdentity};
+use super::jwt_verify::{Unverified, claim, refused};
 use super::key_source::{KeySource, Keys};
 
-const TOKEN_BYTES_MAX: usize = 8 * 1024;
-/// The year 10000. Times beyond are in milliseconds by mistake: such a token would never expire.
-const SECONDS_MAX: f64 = 253_402_300_800.0;
-/// What a token may call itself (`typ`), in any case: others, as those that say that somebody has logged out, let
-/// nobody in.
-const KINDS: [&str; 3] = ["JWT", "at+jwt", "application/at+jwt"];
-
-/// Whose tokens are taken, and what they mean here.
 #[derive(Debug, Clone)]
 pub struct TokenSettings {
     pub keys: KeySource,
-    pub issuer: String,
-    pub audience: String,
-    /// How far the issuer's clock may be from this node's.
-    pub leeway_ms: u64,
-    /// Path of the claim that names the client.
-    pub client_claim: String,
-    /// Path of the claim that holds its roles.
-    pub roles_claim: String,
-    /// What words of that claim mean that are no roles themselves, or others here.
-    pub roles: HashMap<String, Vec<RoleIn>>,
-}
-
-/// Who a token says somebody is.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TokenIdentity {
-    /// By the word of the issuer: no client of this name need be registered, and one that is may be somebody else.
-    pub subject: ClientId,
-    pub issuer: String,
-    /// May be none.
-    pub grants: Vec<RoleIn>,
-    /// From when on the token is good for nothing here.
-    pub expires_ms: InstantMs,
-}
-
-/// What is told about claims is told to whoever has a token of the issuer only.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TokenError {
-    #[error("token: {0} bytes, the limit is {TOKEN_BYTES_MAX}")]
-    TooLong(usize),
-    #[error("token: is no JSON Web Token that is signed by HS256, RS256, ES256 or EdDSA")]
-    NotSigned,
-    #[error("token: no key is known here that its `alg` and `kid` fit")]
-    UnknownKey,
-    #[error("token: its signature is wrong")]
-    WrongSignature,
-    #[error("token: has expired")]
-    Expired,
-    #[error("token: {claim}: {why}")]
-    Claim { claim: String, why: String },
+    pub claims: ClaimRules,
 }
 
 /// Takes the tokens of one issuer.
@@ -97,7 +48,7 @@ impl Tokens {
 
     /// A digest of the settings that say whose word gives which roles; the same on all nodes that agree on them.
     pub fn rules(&self) -> [u8; 8] {
-        let TokenSettings { issuer, client_claim, roles_claim, roles, .. } = &self.settings;
+        let ClaimRules { issuer, client_claim, roles_claim, roles, .. } = &self.settings.claims;
         let roles: BTreeMap<_, Vec<_>> =
             roles.iter().map(|(word, roles)| (word, roles.iter().map(ToString::to_string).collect())).collect();
         let text = serde_json::to_vec(&(issuer, client_claim, roles_claim, roles)).expect("it is made of texts");
@@ -106,7 +57,7 @@ impl Tokens {
 
     /// Who has come with this token. Waits only when it is signed with a key that is not known yet: up to six seconds.
     pub async fn identify(&self, token: &str, now_ms: InstantMs) -> Result<TokenIdentity, TokenError> {
-        self.settings.judge(&self.claims(token, now_ms).await?, now_ms)
+        self.settings.claims.judge(&self.claims(token, now_ms).await?, now_ms)
     }
 
     /// The same for an ID token of OpenID Connect, which must be made for `client_id` and for the login with this `nonce`.
@@ -124,154 +75,40 @@ impl Tokens {
         if claim::<String>(&claims, "azp")?.is_some_and(|party| party != client_id) {
             return Err(refused("azp", "the token was given to somebody else"));
         }
-        TokenSettings { audience: client_id.to_owned(), ..self.settings.clone() }.judge(&claims, now_ms)
+        ClaimRules { audience: client_id.to_owned(), ..self.settings.claims.clone() }.judge(&claims, now_ms)
     }
 
     /// The claims of a token whose signature is right.
     async fn claims(&self, token: &str, now_ms: InstantMs) -> Result<Value, TokenError> {
-        if token.len() > TOKEN_BYTES_MAX {
-            return Err(TokenError::TooLong(token.len()));
-        }
-        let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::NotSigned)?;
-        let (header, claims) = signed.split_once('.').ok_or(TokenError::NotSigned)?;
-        let wanted = wanted(header).ok_or(TokenError::NotSigned)?;
-        let signature = BASE64URL.decode(signature).map_err(|_| TokenError::NotSigned)?;
-        let keys = self.keys.fitting(&wanted, now_ms).await;
-        if keys.is_empty() {
-            return Err(TokenError::UnknownKey);
-        }
-        if !keys.iter().any(|key| key.has_signed(signed.as_bytes(), &signature)) {
-            return Err(TokenError::WrongSignature);
-        }
-        let claims = BASE64URL.decode(claims).ok().and_then(|claims| serde_json::from_slice(&claims).ok());
-        claims.ok_or(TokenError::NotSigned)
+        let token = Unverified::parse(token)?;
+        token.verify(&self.keys.fitting(&token.wanted, now_ms).await)
     }
-}
-
-/// What a header asks for; `None` when it is no header, or asks for what is not done here.
-fn wanted(header: &str) -> Option<Wanted> {
-    #[derive(Deserialize)]
-    struct Header {
-        alg: Algorithm,
-        kid: Option<String>,
-        typ: Option<String>,
-        /// Names what whoever does not know it must refuse the token for: here, all of it.
-        crit: Option<Value>,
-    }
-    let header: Header = serde_json::from_slice(&BASE64URL.decode(header).ok()?).ok()?;
-    let is_for_us = header.typ.is_none_or(|typ| KINDS.iter().any(|kind| typ.eq_ignore_ascii_case(kind)));
-    (is_for_us && header.crit.is_none()).then_some(Wanted { algorithm: header.alg, key_id: header.kid })
-}
-
-impl TokenSettings {
-    /// `claims`: of a token whose signature is right.
-    fn judge(&self, claims: &Value, now_ms: InstantMs) -> Result<TokenIdentity, TokenError> {
-        let issuer: String = needed("iss", claim(claims, "iss")?)?;
-        if issuer != self.issuer {
-            return Err(refused("iss", "it is not the issuer that this node trusts (--jwt-issuer)"));
-        }
-        let audience: Texts = needed("aud", claim(claims, "aud")?)?;
-        if !audience.into_vec().contains(&self.audience) {
-            return Err(refused("aud", "the token is for somebody else (--jwt-audience)"));
-        }
-        let expires_ms = needed("exp", time(claims, "exp")?)? + self.leeway_ms;
-        if now_ms >= expires_ms {
-            return Err(TokenError::Expired);
-        }
-        for name in ["nbf", "iat"] {
-            if time(claims, name)?.is_some_and(|from_ms| from_ms > now_ms + self.leeway_ms) {
-                return Err(refused(name, "is still to come, by the clock of this node"));
-            }
-        }
-        let subject: String = needed(&self.client_claim, claim(claims, &self.client_claim)?)?;
-        let subject = subject.parse().map_err(|error| refused(&self.client_claim, error))?;
-        let words = claim(claims, &self.roles_claim)?.map_or_else(Vec::new, Texts::into_vec);
-        let grants = words.iter().flat_map(|word| self.meaning(word)).collect();
-        Ok(TokenIdentity { subject, issuer, grants, expires_ms })
-    }
-
-    /// Of a word among the roles. Those that mean nothing here are for others.
-    fn meaning(&self, word: &str) -> Vec<RoleIn> {
-        match self.roles.get(word) {
-            Some(roles) => roles.clone(),
-            None => word.parse().into_iter().collect(),
-        }
-    }
-}
-
-/// One text is as good as a list of it, and is never taken apart: a group `payroll admin` is no `admin`.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Texts {
-    One(String),
-    Many(Vec<String>),
-}
-
-impl Texts {
-    fn into_vec(self) -> Vec<String> {
-        match self {
-            Self::One(text) => vec![text],
-            Self::Many(texts) => texts,
-        }
-    }
-}
-
-fn refused(claim: &str, why: impl ToString) -> TokenError {
-    TokenError::Claim { claim: claim.to_owned(), why: why.to_string() }
-}
-
-fn needed<T>(name: &str, claim: Option<T>) -> Result<T, TokenError> {
-    claim.ok_or_else(|| refused(name, "is missing"))
-}
-
-/// `None` when it is not there. One that is there and of another type, `null` included, is an error.
-fn claim<T: DeserializeOwned>(claims: &Value, path: &str) -> Result<Option<T>, TokenError> {
-    let Some(value) = find(claims, path) else { return Ok(None) };
-    T::deserialize(value).map(Some).map_err(|_| refused(path, "has the wrong type"))
-}
-
-/// A dot leads into a claim, unless it belongs to a name: `https://example.com/roles` is one claim.
-fn find<'a>(claims: &'a Value, path: &str) -> Option<&'a Value> {
-    let inside = |(dot, _)| find(claims.get(&path[..dot])?, &path[dot + 1..]);
-    claims.get(path).or_else(|| path.match_indices('.').find_map(inside))
-}
-
-/// In seconds since 1970 it comes, with a fraction perhaps.
-fn time(claims: &Value, name: &str) -> Result<Option<InstantMs>, TokenError> {
-    let Some(seconds) = claim::<f64>(claims, name)? else { return Ok(None) };
-    if !(0.0..SECONDS_MAX).contains(&seconds) {
-        return Err(refused(name, "is no time in seconds since 1970"));
-    }
-    Ok(Some((seconds * 1000.0) as InstantMs))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
     use std::net::SocketAddr;
 
+    use base64::Engine as _;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
+    use boomerang_task::RoleIn;
     use futures::future::join_all;
     use hyper::StatusCode;
     use serde_json::json;
 
     use super::*;
+    use crate::auth::jwt_fuzz::{NOW_S, rules};
+    use crate::auth::jwt_verify::{TOKEN_BYTES_MAX, find};
     use crate::auth::test_issuer::{Issuer, PEM, Signer, encoded, key_set, mac};
 
-    const NOW_S: u64 = 1_800_000_000;
     const NOW: InstantMs = NOW_S * 1000;
     const HOUR_S: u64 = 3_600;
     /// As often as tokens can have the keys read again.
     const ROUND: InstantMs = 10_000;
 
     fn settings(keys: KeySource) -> TokenSettings {
-        TokenSettings {
-            keys,
-            issuer: "https://issuer.test".into(),
-            audience: "boomerang".into(),
-            leeway_ms: 30_000,
-            client_claim: "sub".into(),
-            roles_claim: "roles".into(),
-            roles: HashMap::new(),
-        }
+        TokenSettings { keys, claims: rules() }
     }
 
     fn claims() -> Value {
@@ -387,6 +224,9 @@ mod tests {
             good.replacen('.', "", 1),
             with("typ", json!("logout+jwt")),
             with("crit", json!(["b64"])),
+            with("crit", Value::Null),
+            with("alg", json!({ "EdDSA": null })),
+            signer.token_with(&json!(["EdDSA", "a", null]), &claims()),
             with("kid", json!(7)),
             with("alg", json!(["EdDSA"])),
             signer.token_with(&json!({ "kid": "a" }), &claims()),
@@ -402,7 +242,7 @@ mod tests {
 
     #[test]
     fn every_claim_counts_and_has_its_type() {
-        let settings = settings(KeySource::File("".into()));
+        let settings = rules();
         let gone = || Value::Null;
         let mut wrong = Vec::new();
         for (claim, value, expected) in [
@@ -461,7 +301,7 @@ mod tests {
     #[test]
     fn words_of_the_issuer_are_roles_here() {
         let role = |text: &str| text.parse::<RoleIn>().unwrap();
-        let mut settings = settings(KeySource::File("".into()));
+        let mut settings = rules();
         settings.roles = HashMap::from([
             ("sre".into(), vec![role("operator@*"), role("viewer@shop")]),
             ("admin".into(), vec![role("viewer")]),
@@ -509,7 +349,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_client_is_named_by_the_claim_that_is_asked_for() {
-        let mut settings = settings(KeySource::File("".into()));
+        let mut settings = rules();
         settings.client_claim = "act.sub".into();
         let mut claims = claims();
         claims["act"] = json!({ "sub": "billing" });

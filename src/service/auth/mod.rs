@@ -17,6 +17,9 @@ mod fingerprint;
 pub mod flags;
 pub mod handshake;
 pub mod jwt;
+#[cfg(test)]
+mod jwt_fuzz;
+mod jwt_verify;
 mod key_set;
 pub mod key_source;
 pub mod logins;

@@ -57,7 +57,7 @@ impl PanelFlags {
             return Err(wrong("--panel-dir", format!("{} is no folder", folder.display())));
         }
         let url = given(self.panel_url).as_deref().map(panel_url).transpose()?;
-        let oidc = match (given(self.oidc_client_id), tokens, &url) {
+        let oidc = match (given(self.oidc_client_id), tokens.map(|tokens| &tokens.claims), &url) {
             (None, ..) => None,
             (Some(client_id), Some(tokens), Some(url)) if safe_url(&tokens.issuer).is_some() => Some(OidcSettings {
                 issuer: tokens.issuer.clone(),
