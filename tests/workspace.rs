@@ -18,6 +18,7 @@ const RULES: &[(&str, &str, &str)] = &[
     (RELEASE, TRANSITIVE, "boomerang-testkit boomerang-seed"),
     ("-p boomerang", TRANSITIVE, "boomerang-client boomerang-receiver boomtool"),
     ("-p boomerang-client", TRANSITIVE, "tonic hyper rustls"),
+    ("-p boomerang-model", TRANSITIVE, "axum tonic boomerang-base boomerang-schema"),
     ("-p boomerang-task", TRANSITIVE, "tokio prost rand"),
     // Every other product crate depends on boomerang-task.
     ("-p boomerang-testkit", TRANSITIVE, "boomerang-task boomerang-wheel boomerang-faults boomerang-rocksdb-build"),

@@ -73,4 +73,9 @@ impl Invalid {
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
+
+    /// Prefixes the field name with the path of its parent.
+    pub fn within(self, path: &str) -> Self {
+        Self(format!("{path}.{}", self.0))
+    }
 }

@@ -1,60 +1,21 @@
 //! What is answered when something is wrong: `application/problem+json`, as RFC 9457 has it.
 
+use std::collections::BTreeMap;
+
 use axum::http::header::{CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use boomerang_model::error::ProblemShown;
 use boomerang_service::problem::Problem;
-use boomerang_task::Limited;
+use boomerang_task::{Invalid, Limited};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Detail;
 use boomerang_wire::proto::detail::UsedUp;
-use serde::Serialize;
-use utoipa::{IntoResponses, ToSchema};
+use utoipa::openapi::{Content, OpenApi, Ref, RefOr, ResponseBuilder};
+use utoipa::{IntoResponses, Modify};
 
 pub(super) const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 pub(super) const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
-
-/// What is wrong, and what to do about it
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Problem)]
-pub(super) struct ProblemShown {
-    /// A page about it, which the node shows
-    #[schema(example = "/docs/errors/too_late")]
-    r#type: String,
-    /// The same as `code`, in words
-    title: String,
-    /// That of the answer
-    status: u16,
-    /// What is wrong here, with the path of the field it is about
-    detail: String,
-    /// For programs; never changes
-    #[schema(example = "too_late")]
-    code: &'static str,
-    /// With `invalid_request`: the path of the field that is wrong, as far as one is; of several that do not go together, the first
-    #[serde(skip_serializing_if = "Option::is_none")]
-    field: Option<String>,
-    /// When to ask again, milliseconds from now; nothing was done
-    #[serde(skip_serializing_if = "Option::is_none")]
-    retry_after_ms: Option<u64>,
-    /// What to do
-    advice: &'static str,
-    /// With `conflict`: the version that the task has
-    #[serde(skip_serializing_if = "Option::is_none")]
-    version: Option<u64>,
-    /// With `too_late`: the occurrence that may be out, counted from 0
-    #[serde(skip_serializing_if = "Option::is_none")]
-    occurrence: Option<u64>,
-    /// With `too_late`: the attempt that may be out, counted from 1
-    #[serde(skip_serializing_if = "Option::is_none")]
-    attempt: Option<u32>,
-    /// With `limit_reached`: which part of a quota is used up
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(example = "tasks")]
-    quota: Option<String>,
-    /// How much it is
-    #[serde(skip_serializing_if = "Option::is_none")]
-    quota_max: Option<u64>,
-}
 
 /// A problem as it is told over HTTP.
 #[derive(Debug)]
@@ -124,6 +85,12 @@ impl From<Problem> for Failure {
             Code::Failed => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Self { problem, status }
+    }
+}
+
+impl From<Invalid> for Failure {
+    fn from(invalid: Invalid) -> Self {
+        Problem::from(invalid).into()
     }
 }
 
@@ -240,43 +207,38 @@ pub(super) fn page(code: Code) -> &'static str {
     }
 }
 
-/// What any request may be answered with instead.
-#[derive(IntoResponses)]
-#[expect(dead_code, reason = "it is there to be described")]
-pub(super) enum Refusals {
-    /// With `Prefer: redirect`: another node leads what this is about, and answers at `Location`
-    #[response(status = 307, content_type = "application/problem+json")]
-    Elsewhere(ProblemShown),
-    /// The request is against the rules: `detail` begins with the path of the field
-    #[response(status = 400, content_type = "application/problem+json")]
-    Invalid(ProblemShown),
-    /// Nobody is known by what the header `Authorization` says
-    #[response(status = 401, content_type = "application/problem+json")]
-    Unknown(ProblemShown),
-    /// Whoever asks may not do this
-    #[response(status = 403, content_type = "application/problem+json")]
-    Forbidden(ProblemShown),
-    /// There is no such thing, or none within reach of whoever asks
-    #[response(status = 404, content_type = "application/problem+json")]
-    NotFound(ProblemShown),
-    /// An attempt may be out, it was changed since, or a lease is stale
-    #[response(status = 409, content_type = "application/problem+json")]
-    Conflict(ProblemShown),
-    /// The body is too large
-    #[response(status = 413, content_type = "application/problem+json")]
-    TooLarge(ProblemShown),
-    /// The body is no JSON, by its header
-    #[response(status = 415, content_type = "application/problem+json")]
-    NoJson(ProblemShown),
-    /// A limit is reached; nothing was done. With a quota of registrations a second, the headers `RateLimit-Policy` and `RateLimit` say what it is, and when there is more
-    #[response(status = 429, content_type = "application/problem+json")]
-    LimitReached(ProblemShown),
-    /// There is no room now, or nobody leads what this is about; nothing was done. Ask again after `Retry-After`
-    #[response(status = 503, content_type = "application/problem+json")]
-    Busy(ProblemShown),
-    /// Nobody knows whether it was done
-    #[response(status = 504, content_type = "application/problem+json")]
-    MaybeDone(ProblemShown),
+/// Status, name under `components/responses`, and description.
+const ERROR_RESPONSES: [(u16, &str, &str); 11] = [
+    (307, "TemporaryRedirect", "With `Prefer: redirect`: another node is the leader. Repeat the request at `Location`"),
+    (400, "BadRequest", "Invalid request. `detail` begins with the path of the field"),
+    (401, "Unauthorized", "Missing or invalid credentials"),
+    (403, "Forbidden", "The caller lacks the required permission"),
+    (404, "NotFound", "The resource does not exist, or the caller cannot access it"),
+    (409, "Conflict", "An attempt may be in flight, the resource has changed, or the lease is stale"),
+    (413, "ContentTooLarge", "The request body is too large"),
+    (415, "UnsupportedMediaType", "`Content-Type` is not `application/json`"),
+    (429, "TooManyRequests", "Limit reached; nothing changed. Rate quotas set `RateLimit` and `RateLimit-Policy`"),
+    (503, "ServiceUnavailable", "Overloaded or no leader; nothing changed. Retry after `Retry-After`"),
+    (504, "GatewayTimeout", "The request may or may not have been applied"),
+];
+
+/// The error responses of every operation. OpenAPI defines them once and refers to them by `$ref`.
+pub(super) struct Refusals;
+
+impl IntoResponses for Refusals {
+    fn responses() -> BTreeMap<String, RefOr<utoipa::openapi::Response>> {
+        ERROR_RESPONSES.map(|(status, name, _)| (status.to_string(), RefOr::Ref(Ref::from_response_name(name)))).into()
+    }
+}
+
+impl Modify for Refusals {
+    fn modify(&self, openapi: &mut OpenApi) {
+        for (_, name, description) in ERROR_RESPONSES {
+            let content = Content::new(Some(Ref::from_schema_name("Problem")));
+            let response = ResponseBuilder::new().description(description).content("application/problem+json", content);
+            openapi.components.get_or_insert_default().responses.insert(name.to_owned(), response.into());
+        }
+    }
 }
 
 /// Seconds, at least one.

@@ -1,6 +1,5 @@
 //! What has happened lately: a page of it, or a stream that goes on.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::Write;
 use std::time::Duration;
@@ -9,22 +8,23 @@ use axum::body::{Body, Bytes};
 use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
+use boomerang_model::error::ProblemShown;
+use boomerang_model::events::{Event, Filter, Page};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{ListEventsRequest, event};
+use boomerang_wire::proto::ListEventsRequest;
 use futures::{StreamExt, stream};
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant as Moment, sleep_until, timeout, timeout_at};
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
 
+use super::ApiRouter;
 use super::auth::caller::Asker;
-use super::error::{Failure, ProblemShown, Refusals};
+use super::error::{Failure, Refusals};
 use super::json::{Query, ok};
 use super::stream_limiter::StreamPermit;
-use super::tasks::{header, page_limit};
-use super::times::Instant;
+use super::tasks::header;
 
 pub(super) const LAST_EVENT_ID: &str = "last-event-id";
 pub(super) const STREAM: &str = "text/event-stream";
@@ -39,172 +39,8 @@ const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
 /// Milliseconds after which a client connects anew when a stream has ended.
 const RETRY_MS: u64 = 500;
 
-/// What has happened
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-#[schema(as = EventKind)]
-enum What {
-    Unknown,
-    Registered,
-    Changed,
-    Paused,
-    Resumed,
-    Cancelled,
-    /// An attempt has left
-    Dispatched,
-    Acknowledged,
-    /// An attempt has failed, and another one follows
-    Retried,
-    /// The last attempt has failed
-    Dead,
-    /// Due instants at which it could not start were left out, or merged into another
-    Missed,
-    /// The node leads a group from now on
-    Leads,
-    /// It does not any more
-    LeadsNoMore,
-    /// A node answers, again or for the first time
-    NodeUp,
-    /// A node has not answered for three seconds
-    NodeDown,
-    /// A worker has registered, or beats again after it was taken for dead
-    WorkerUp,
-    /// A worker has missed three beats
-    WorkerDead,
-    /// A run of a workflow has started
-    RunStarted,
-    /// A run, or some of its steps, have changed their state
-    RunChanged,
-    /// A run has ended
-    RunEnded,
-}
-
-const NAMES: [(What, event::What); 20] = [
-    (What::Unknown, event::What::Unknown),
-    (What::Registered, event::What::Registered),
-    (What::Changed, event::What::Changed),
-    (What::Paused, event::What::Paused),
-    (What::Resumed, event::What::Resumed),
-    (What::Cancelled, event::What::Cancelled),
-    (What::Dispatched, event::What::Dispatched),
-    (What::Acknowledged, event::What::Acknowledged),
-    (What::Retried, event::What::Retried),
-    (What::Dead, event::What::Dead),
-    (What::Missed, event::What::Missed),
-    (What::Leads, event::What::Leads),
-    (What::LeadsNoMore, event::What::LeadsNoMore),
-    (What::NodeUp, event::What::NodeUp),
-    (What::NodeDown, event::What::NodeDown),
-    (What::WorkerUp, event::What::WorkerUp),
-    (What::WorkerDead, event::What::WorkerDead),
-    (What::RunStarted, event::What::RunStarted),
-    (What::RunChanged, event::What::RunChanged),
-    (What::RunEnded, event::What::RunEnded),
-];
-
-/// Something that has happened
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Event {
-    /// By which a page or a stream goes on behind it
-    id: String,
-    event: What,
-    at: Instant,
-    /// The node that tells it
-    node: u64,
-    /// Without a `task`, `group`, `worker` or `about_node`: there were so many more of this kind within a second, of one client, which are not told one by one
-    count: u64,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    task: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    client: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    name: String,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    labels: BTreeMap<String, String>,
-    /// Counted from 0
-    #[serde(skip_serializing_if = "Option::is_none")]
-    occurrence: Option<u64>,
-    /// Counted from 1
-    #[serde(skip_serializing_if = "Option::is_none")]
-    attempt: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    due: Option<Instant>,
-    /// Why an attempt failed
-    #[serde(skip_serializing_if = "String::is_empty")]
-    failure: String,
-    /// Of the job that it is about
-    #[serde(skip_serializing_if = "String::is_empty")]
-    correlation_id: String,
-    /// Which one the node leads, or led
-    #[serde(skip_serializing_if = "Option::is_none")]
-    group: Option<u32>,
-    /// The node that is up or down
-    #[serde(skip_serializing_if = "Option::is_none")]
-    about_node: Option<u64>,
-    /// The worker that is up or dead
-    #[serde(skip_serializing_if = "String::is_empty")]
-    worker: String,
-}
-
-impl From<proto::Event> for Event {
-    fn from(event: proto::Event) -> Self {
-        let what = NAMES.iter().find(|(_, known)| *known == event.what()).map_or(What::Unknown, |(what, _)| *what);
-        let is_of_attempt = event.attempt > 0;
-        Self {
-            event: what,
-            at: Instant(event.at_ms),
-            node: event.node_id,
-            count: event.count,
-            occurrence: is_of_attempt.then_some(event.occurrence),
-            attempt: is_of_attempt.then_some(event.attempt),
-            due: (event.due_ms > 0 && event.due_ms < u64::MAX).then_some(Instant(event.due_ms)),
-            group: event.group,
-            about_node: event.about_node,
-            worker: event.worker_id,
-            labels: event.labels.into_iter().collect(),
-            id: event.token,
-            task: event.task_id,
-            client: event.client_id,
-            name: event.name,
-            failure: event.failure,
-            correlation_id: event.correlation_id,
-        }
-    }
-}
-
-/// Which events
-#[derive(Debug, Default, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct Filter {
-    /// Where to look; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// Of this kind; can be given several times
-    #[serde(default)]
-    event: Vec<What>,
-    /// Of one client's tasks, by its name, or by its number, like `#17`
-    client: Option<String>,
-    /// Of one task, by its id, or `@` and the name of a schedule
-    task: Option<String>,
-    /// As in a list of tasks
-    #[serde(default)]
-    label: Vec<String>,
-    /// Events on a page; 100 unless it is said
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<u32>,
-    /// `next` of the page before, or the `id` of an event
-    cursor: Option<String>,
-}
-
-/// A page of events
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Page {
-    /// In the order of their time
-    events: Vec<Event>,
-    /// The `cursor` of what comes behind them
-    next: String,
+pub(super) fn routes(router: ApiRouter) -> ApiRouter {
+    router.routes(routes!(list))
 }
 
 /// Show what has happened lately
@@ -221,17 +57,7 @@ pub(super) struct Page {
     )
 )]
 pub(super) async fn list(asker: Asker, headers: HeaderMap, Query(filter): Query<Filter>) -> Result<Response, Failure> {
-    let what = |what: What| NAMES.iter().find(|(known, _)| *known == what).expect("each has one").1.into();
-    let request = ListEventsRequest {
-        next_token: filter.cursor.unwrap_or_default(),
-        from_now: false,
-        limit: page_limit(filter.limit)?,
-        what: filter.event.into_iter().map(what).collect(),
-        client_id: filter.client.unwrap_or_default(),
-        task_id: filter.task.unwrap_or_default(),
-        labels: filter.label,
-        until_ms: 0,
-    };
+    let request = filter.into_message()?;
     if header(&headers, ACCEPT.as_str())?.contains(STREAM) {
         let last = header(&headers, LAST_EVENT_ID)?;
         let next_token = if last.is_empty() { request.next_token.clone() } else { last.to_owned() };

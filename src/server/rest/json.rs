@@ -1,21 +1,18 @@
 //! Bodies and queries of requests. What is wrong with one is told with the path of its field.
 
-use std::fmt;
-use std::marker::PhantomData;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, to_bytes};
+use axum::body::{Body, to_bytes};
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_model::json::Object;
+use bytes::Bytes;
 use futures::future::BoxFuture;
-use serde::de::value::MapAccessDeserializer;
-use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::Rest;
 use super::error::Failure;
@@ -47,55 +44,6 @@ impl<T: DeserializeOwned> FromRequest<Rest> for Json<T> {
             read.map_err(|error| Failure::invalid(at_path(&error.path().to_string(), error.inner())))?;
         body.end().map_err(|error| Failure::invalid(format!("the body: {error}")))?;
         Ok(Self(value))
-    }
-}
-
-/// What is written as an object. Of serde alone, a list of the members would do as well.
-pub(crate) struct Object<T>(pub T);
-
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Members<T>(PhantomData<T>);
-
-        impl<'de, T: Deserialize<'de>> Visitor<'de> for Members<T> {
-            type Value = Object<T>;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, members: A) -> Result<Object<T>, A::Error> {
-                T::deserialize(MapAccessDeserializer::new(members)).map(Object)
-            }
-        }
-
-        deserializer.deserialize_map(Members(PhantomData))
-    }
-}
-
-/// For a field that is an [`Object`].
-pub(super) fn object<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<T, D::Error> {
-    Object::deserialize(deserializer).map(|Object(value)| value)
-}
-
-/// The same of one that may be absent.
-pub(super) fn object_if_any<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    deserializer: D,
-) -> Result<Option<T>, D::Error> {
-    Option::<Object<T>>::deserialize(deserializer).map(|given| given.map(|Object(value)| value))
-}
-
-/// The bytes that are given as `field`, or as the field of that name with `_base64`.
-pub(super) fn text_or_base64(
-    field: &str,
-    text: Option<String>,
-    base64: Option<String>,
-) -> Result<Option<Bytes>, Failure> {
-    match (text, base64.map(|encoded| BASE64.decode(encoded))) {
-        (text, None) => Ok(text.map(Bytes::from)),
-        (None, Some(Ok(bytes))) => Ok(Some(bytes.into())),
-        (None, Some(Err(error))) => Err(Failure::invalid(format!("{field}_base64: {error}"))),
-        (Some(_), Some(_)) => Err(Failure::invalid(format!("{field}, {field}_base64: only one of them can be given"))),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use boomerang_model::times::Span;
 use boomerang_service::operation::Operation;
 use boomerang_wire::operations::WAIT_MS_MAX;
 use boomerang_wire::proto::{
@@ -12,7 +13,6 @@ use tokio::time::sleep;
 
 use super::auth::caller::Asker;
 use super::error::Failure;
-use super::times::Span;
 
 /// Time for a claim that is being replicated: dropping it would cost its job an attempt. A stopping listener waits longer than this.
 const GRACE: Duration = Duration::from_millis(500);

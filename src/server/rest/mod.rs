@@ -1,23 +1,10 @@
-//! What can be asked for over HTTP, as JSON: `/v1`.
+//! The REST API under `/v1`.
 //!
-//! A translation onto [`api`](boomerang_service::api) and back: a request becomes the message of `proto/client.proto` that says the same,
-//! and its answer, or the problem, becomes JSON. No rule of scheduling is here.
+//! A handler decodes a [`boomerang_model`] type, converts it to a protobuf request, calls the
+//! service and converts the response. Scheduling rules belong in the service, not here.
 //!
-//! [`grpc`] is the same for those who would rather speak that, [`original_web`] for the panel of the original, and [`compat_jobs`]
-//! for the clients and workers of a simple job scheduler.
-//!
-//! - [`asker`]: who asks, by the header `Authorization`; [`failure`]: what is answered when something is wrong
-//! - [`layers`]: what all of it has around it; [`reader`]: the description as a page
-//! - [`panel`]: its files; [`panel_flags`]: its settings; [`session`] with [`cookies`]: how a browser logs in
-//! - [`overview`], [`alarms`]: how things stand; [`steering`]: changes to the cluster
-//! - [`json`]: bodies and queries; [`times`]: spans and instants as people write them; [`cursors`]: from page to page
-//! - [`tasks`], [`new_task`], [`task`], [`labels`], [`bulk`], [`occurrences`], [`schedules`], [`publish`], [`policy`], [`dead_letters`],
-//!   [`events`] with [`watchers`], [`administration`], [`roles`], [`quotas`], [`cluster`]: what there is
-//! - [`timetable`], [`preview`], [`zones`], [`date_lists`]: cron lines and what they refer to
-//! - [`jobs`], [`new_job`], [`job`], [`logs`], [`queues`], [`leases`], [`workers`]: the same for work; [`waiting`]: long polls
-//! - [`workflows`], [`workflow_runs`], [`workflow_run`], [`workflow_verbs`]: workflows and their runs
-//!
-//! Each handler carries its description, from which `docs/openapi.json` is made; a node shows it at `/v1/openapi.json`.
+//! Each feature module registers its endpoints in a `routes` function. `docs/openapi.json` is
+//! generated from the `#[utoipa::path]` attributes and served at `/v1/openapi.json`.
 
 mod admin;
 pub(crate) mod auth;
@@ -37,7 +24,6 @@ mod stream_limiter;
 pub(crate) mod tasks;
 #[cfg(test)]
 mod tests;
-pub(crate) mod times;
 mod workflows;
 
 use std::ops::Deref;
@@ -48,17 +34,16 @@ use axum::Router;
 use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::get;
 use boomerang_service::Service;
 use boomerang_service::auth::oidc::Provider;
 use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
-use error::Failure;
+use error::{Failure, Refusals};
 use panel::flags::PanelSettings;
 use stream_limiter::StreamLimiter;
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 /// Who may ask, and in what words.
 #[derive(Debug, Clone, Default)]
@@ -121,121 +106,29 @@ pub(crate) struct RestParts {
         (name = "access", description = "Who may do what; for administrators"),
         (name = "cluster", description = "Nodes, and what they hold; for administrators of all namespaces"),
     ),
-    // Its path is another one for whoever routes it.
+    modifiers(&Refusals),
+    // Listed here because axum routes it by a wildcard path, which OpenAPI cannot express.
     paths(tasks::publish::publish)
 )]
 struct Description;
 
-fn described() -> OpenApiRouter<Rest> {
-    OpenApiRouter::with_openapi(Description::openapi())
-        .routes(routes!(tasks::create, tasks::list))
-        .routes(routes!(tasks::create_batch))
-        .routes(routes!(tasks::show, tasks::change, tasks::cancel))
-        .routes(routes!(tasks::labels::list))
-        .routes(routes!(tasks::bulk::cancel))
-        .routes(routes!(tasks::bulk::pause))
-        .routes(routes!(tasks::bulk::resume))
-        .routes(routes!(tasks::bulk::trigger))
-        .routes(routes!(tasks::bulk::list))
-        .routes(routes!(tasks::bulk::show))
-        .routes(routes!(tasks::bulk::stop))
-        .routes(routes!(tasks::occurrences::history))
-        .routes(routes!(tasks::occurrences::next_times))
-        .routes(routes!(tasks::occurrences::trigger))
-        .routes(routes!(tasks::occurrences::backfill))
-        .route("/v1/publish/{*url}", post(tasks::publish::publish))
-        .routes(routes!(tasks::pause))
-        .routes(routes!(tasks::resume))
-        .routes(routes!(schedules::list))
-        .routes(routes!(schedules::put, schedules::show, schedules::remove))
-        .routes(routes!(schedules::pause))
-        .routes(routes!(schedules::resume))
-        .routes(routes!(schedules::trigger))
-        .routes(routes!(schedules::history))
-        .routes(routes!(schedules::next_times))
-        .routes(routes!(schedules::backfill))
-        .routes(routes!(schedules::preview::preview))
-        .routes(routes!(schedules::zones::status))
-        .routes(routes!(schedules::zones::update))
-        .routes(routes!(schedules::zones::list_changes))
-        .routes(routes!(schedules::date_lists::list))
-        .routes(routes!(schedules::date_lists::put, schedules::date_lists::show, schedules::date_lists::remove))
-        .routes(routes!(dead_letters::list))
-        .routes(routes!(dead_letters::show, dead_letters::remove))
-        .routes(routes!(dead_letters::replay))
-        .routes(routes!(dead_letters::purge))
-        .routes(routes!(jobs::submit, jobs::list))
-        .routes(routes!(jobs::submit_batch))
-        .routes(routes!(jobs::show))
-        .routes(routes!(jobs::show_result))
-        .routes(routes!(jobs::runs))
-        .routes(routes!(jobs::cancel))
-        .routes(routes!(jobs::retry))
-        .routes(routes!(jobs::logs::read, jobs::logs::append))
-        .routes(routes!(jobs::queues::list))
-        .routes(routes!(jobs::queues::put, jobs::queues::show))
-        .routes(routes!(jobs::queues::pause))
-        .routes(routes!(jobs::queues::resume))
-        .routes(routes!(jobs::queues::purge))
-        .routes(routes!(jobs::leases::poll_queue))
-        .routes(routes!(jobs::leases::poll_queues))
-        .routes(routes!(jobs::leases::heartbeat))
-        .routes(routes!(jobs::leases::complete))
-        .routes(routes!(jobs::leases::fail))
-        .routes(routes!(jobs::leases::release))
-        .routes(routes!(jobs::workers::list))
-        .routes(routes!(jobs::workers::register, jobs::workers::show))
-        .routes(routes!(jobs::workers::heartbeat))
-        .routes(routes!(jobs::workers::drain))
-        .routes(routes!(jobs::workers::resume))
-        .routes(routes!(jobs::workers::leave))
-        .routes(routes!(workflows::list))
-        .routes(routes!(workflows::put, workflows::show, workflows::remove))
-        .routes(routes!(workflows::start))
-        .routes(routes!(workflows::publish))
-        .routes(routes!(workflows::runs::list))
-        .routes(routes!(workflows::runs::show))
-        .routes(routes!(workflows::runs::steps))
-        .routes(routes!(workflows::runs::history))
-        .routes(routes!(workflows::control::cancel))
-        .routes(routes!(workflows::control::pause))
-        .routes(routes!(workflows::control::resume))
-        .routes(routes!(workflows::control::retry))
-        .routes(routes!(workflows::control::signal))
-        .routes(routes!(workflows::control::approve))
-        .routes(routes!(workflows::control::reject))
-        .routes(routes!(workflows::control::complete))
-        .routes(routes!(events::list))
-        .routes(routes!(auth::clients::clients))
-        .routes(routes!(auth::clients::put_client, auth::clients::remove_client))
-        .routes(routes!(auth::clients::keys, auth::clients::create_key))
-        .routes(routes!(auth::clients::revoke_key))
-        .routes(routes!(auth::clients::namespaces))
-        .routes(routes!(auth::clients::put_namespace))
-        .routes(routes!(auth::clients::audit))
-        .routes(routes!(auth::roles::list))
-        .routes(routes!(quotas::stats))
-        .routes(routes!(quotas::put_of_client))
-        .routes(routes!(quotas::put_of_namespace))
-        .routes(routes!(admin::cluster::summary))
-        .routes(routes!(admin::cluster::nodes))
-        .routes(routes!(admin::cluster::groups))
-        .routes(routes!(admin::cluster::settings))
-        .routes(routes!(admin::control::drain))
-        .routes(routes!(admin::control::undrain))
-        .routes(routes!(admin::control::forget))
-        .routes(routes!(admin::control::move_replica))
-        .routes(routes!(admin::control::verify))
-        .routes(routes!(admin::control::rebalance))
-        .routes(routes!(admin::overview::activity))
-        .routes(routes!(admin::overview::count))
-        .routes(routes!(admin::alarms::list))
-        .routes(routes!(dead_letters::groups))
-        .routes(routes!(auth::session::ways))
-        .routes(routes!(auth::session::show, auth::session::log_in, auth::session::log_out))
-        .routes(routes!(auth::session::refresh))
-        .routes(routes!(auth::session::to_provider))
-        .routes(routes!(auth::session::from_provider))
+type ApiRouter = OpenApiRouter<Rest>;
+
+/// Registers every endpoint. The order here is the order of paths in the OpenAPI document.
+fn described() -> ApiRouter {
+    let features = [
+        tasks::routes,
+        schedules::routes,
+        dead_letters::routes,
+        jobs::routes,
+        workflows::routes,
+        events::routes,
+        auth::routes,
+        quotas::routes,
+        admin::routes,
+        auth::session_routes,
+    ];
+    features.into_iter().fold(OpenApiRouter::with_openapi(Description::openapi()), |router, add| add(router))
 }
 
 /// The description as it is shown. A test keeps it equal to what follows from the code, which takes megabytes to make.

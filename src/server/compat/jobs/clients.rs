@@ -16,8 +16,7 @@ use super::recurring;
 use super::requests::{Body, Caller, Id, PAGE_MAX, QUEUE, Wrong, not_found, required};
 use crate::rest::Rest;
 use crate::rest::error::Failure;
-use crate::rest::jobs::request::CORRELATION_ID;
-use crate::rest::jobs::submit_one;
+use crate::rest::jobs::{CORRELATION_ID, submit_one};
 use crate::rest::json::{Query, answer, ok};
 use crate::rest::tasks::{header, traceparent};
 

@@ -1,11 +1,10 @@
 //! Jobs and runs as this API shows them, and how its fields are stored in ours.
 
+use boomerang_model::times::Instant;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{job, run};
 use bytes::Bytes;
 use serde::Serialize;
-
-use crate::rest::times::Instant;
 
 /// The label that holds a job's `schedule`.
 pub(super) const SCHEDULE: &str = "schedule";

@@ -7,6 +7,7 @@ use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
+use boomerang_model::json::Object;
 use boomerang_service::operation::Operation;
 use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
@@ -19,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use crate::rest::Rest;
 use crate::rest::auth::caller::Asker;
 use crate::rest::error::Failure;
-use crate::rest::json::{Object, Path, Raw};
+use crate::rest::json::{Path, Raw};
 
 /// The queue of all jobs of this API.
 pub(super) const QUEUE: &str = "compat-jobs";

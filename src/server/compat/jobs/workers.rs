@@ -8,6 +8,7 @@ use axum::extract::State;
 use axum::http::header::CACHE_CONTROL;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use boomerang_model::times::Instant;
 use boomerang_service::problem::Problem;
 use boomerang_task::WorkerId;
 use boomerang_wire::problems::Code;
@@ -30,7 +31,6 @@ use super::requests::{Body, Caller, Id, QUEUE, Wrong, parse_body, required};
 use crate::rest::Rest;
 use crate::rest::error::Failure;
 use crate::rest::json::{Path, ok};
-use crate::rest::times::Instant;
 
 /// Most open runs of one worker that are looked up; the leases of others run out.
 const OPEN_RUNS_MAX: usize = 256;

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::Response;
+use boomerang_model::admin::overview::{Alarm, AlarmKind, Alarms, Severity};
 use boomerang_task::{GroupId, Right};
 use boomerang_wire::proto;
 use boomerang_wire::proto::cluster_group;
 use boomerang_wire::proto::cluster_request::Ask;
 use boomerang_wire::proto::cluster_response::Answer;
-use serde::Serialize;
 use tokio::time::timeout;
-use utoipa::ToSchema;
 
 use super::cluster::asked;
 use crate::rest::Rest;
@@ -25,54 +24,16 @@ const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
 const OVERDUE_MS: u64 = 60_000;
 const CLOCK_SKEW_MS: u64 = 500;
 
-/// What is wrong
-#[derive(Debug, Default, Serialize, ToSchema)]
-pub(crate) struct Alarms {
-    /// The critical ones first; empty when all is well
-    alarms: Vec<Alarm>,
-}
-
-/// One thing that is wrong
-#[derive(Debug, Serialize, ToSchema)]
-struct Alarm {
-    kind: AlarmKind,
-    severity: Severity,
-    text: String,
-    /// What to do
-    advice: &'static str,
-    /// The id of the node, or the name of the quota
-    #[serde(skip_serializing_if = "Option::is_none")]
-    subject: Option<String>,
-}
-
-/// For programs; more may be added
-#[derive(Debug, Clone, Copy, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum AlarmKind {
-    NoLeader,
-    NodeDown,
-    DiskLow,
-    ClockSkew,
-    UnderReplicated,
-    Overdue,
-    DeadLetters,
-    Quota,
-    Incomplete,
-}
-
-/// How urgent it is
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum Severity {
-    Critical,
-    Warning,
-}
-
 fn counted(count: u64, one: &str, many: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { many })
 }
 
-impl Alarms {
+#[derive(Default)]
+struct AlarmCollector {
+    alarms: Vec<Alarm>,
+}
+
+impl AlarmCollector {
     fn raise(&mut self, kind: AlarmKind, subject: Option<String>, text: String) {
         use Severity::{Critical, Warning};
         let (severity, advice) = match kind {
@@ -175,7 +136,7 @@ impl Alarms {
     responses((status = 200, description = "As the answering node sees it", body = Alarms), Refusals)
 )]
 pub(crate) async fn list(State(rest): State<Rest>, asker: Asker) -> Result<Response, Failure> {
-    let (asker, router, mut found) = (asker.of_many(), &rest.service.router, Alarms::default());
+    let (asker, router, mut found) = (asker.of_many(), &rest.service.router, AlarmCollector::default());
     let groups = router.all_shards().chain([GroupId::CLUSTER]);
     let leaderless = groups.filter(|group| router.shown_leader(*group).node.is_none()).count();
     if leaderless > 0 {
@@ -192,5 +153,5 @@ pub(crate) async fn list(State(rest): State<Rest>, asker: Asker) -> Result<Respo
         }
     }
     found.alarms.sort_by_key(|alarm| alarm.severity);
-    Ok(ok(&found))
+    Ok(ok(&Alarms { alarms: found.alarms }))
 }

@@ -4,6 +4,8 @@ use axum::extract::{Extension, FromRequest, Request, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
+use boomerang_model::auth::{Arrival, Credentials, Departure, LoginWays, Rights, Session};
+use boomerang_model::times::Instant;
 use boomerang_service::auth::logins::{Login, Signed};
 use boomerang_service::auth::oidc::{Flow, Provider};
 use boomerang_service::auth::sessions;
@@ -11,31 +13,18 @@ use boomerang_service::problem::Problem;
 use boomerang_task::Right;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{AuthHandshake, LogOutRequest};
-use serde::{Deserialize, Serialize};
 use url::Url;
-use utoipa::{IntoParams, ToSchema};
 
 use super::caller::{Asker, Connected, Where};
 use super::cookies::{Jar, check_own_page};
-use super::roles::Extent;
 use crate::rest::Rest;
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Query, ok, whole};
-use crate::rest::times::Instant;
 
 /// The body of a login, which any stranger may send.
 const CREDENTIALS_BYTES_MAX: usize = 16 * 1024;
 /// A longer route might not fit into a cookie.
 const ROUTE_BYTES_MAX: usize = 1024;
-
-/// How to get in
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct LoginWays {
-    /// The node lets everybody in, as `boomerang dev` does
-    open: bool,
-    /// People can log in at an identity provider
-    oidc: bool,
-}
 
 /// Show how to log in
 #[utoipa::path(
@@ -44,34 +33,6 @@ pub(crate) struct LoginWays {
 )]
 pub(crate) async fn ways(State(rest): State<Rest>) -> Response {
     ok(&LoginWays { open: rest.service.auth.is_open(), oidc: provider(&rest).is_ok() })
-}
-
-/// Who asks
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Session {
-    client: String,
-    /// The one that `roles` and `rights` are about
-    namespace: String,
-    /// All in which it has a role
-    namespaces: Vec<String>,
-    roles: Vec<String>,
-    rights: Rights,
-    /// With a cookie: when the login ends unless it is refreshed
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires: Option<Instant>,
-}
-
-/// What all its roles allow together; see `GET /v1/roles`
-#[derive(Debug, Serialize, ToSchema)]
-struct Rights {
-    register: bool,
-    see: Extent,
-    change: Extent,
-    work: bool,
-    operate: bool,
-    administer: bool,
-    /// It may look at the cluster and change it
-    steer: bool,
 }
 
 fn shown(rest: &Rest, session: &sessions::Session, login: Option<&Login>) -> Result<Response, Problem> {
@@ -106,17 +67,6 @@ fn shown(rest: &Rest, session: &sessions::Session, login: Option<&Login>) -> Res
 pub(crate) async fn show(State(rest): State<Rest>, asker: Asker) -> Result<Response, Failure> {
     let asker = asker.of_many();
     Ok(shown(&rest, asker.session(), asker.login())?)
-}
-
-/// A client with its password, or a key
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"client": "orders", "password": "a password"}))]
-pub(crate) struct Credentials {
-    client: Option<String>,
-    password: Option<String>,
-    /// An API key or a JSON Web Token
-    key: Option<String>,
 }
 
 fn check_takes_logins(rest: &Rest) -> Result<(), Problem> {
@@ -205,14 +155,6 @@ fn back_with_error(panel: &Url, error: &str) -> Response {
     Redirect::to(&format!("{panel}?login_error={error}")).into_response()
 }
 
-/// Where a login ends
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct Departure {
-    /// The fragment of the panel's address to come back to; ignored beyond 1,024 bytes
-    to: Option<String>,
-}
-
 /// Send a browser to the identity provider
 #[utoipa::path(
     get, path = "/v1/login/oidc", tag = "session", operation_id = "begin_oidc_login", security(()), params(Departure),
@@ -236,15 +178,6 @@ pub(crate) async fn to_provider(
             Ok(back_with_error(&panel, "provider"))
         }
     }
-}
-
-/// What the provider sends back
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct Arrival {
-    /// Absent if the provider has refused
-    code: Option<String>,
-    state: Option<String>,
 }
 
 /// Take a browser back from the identity provider

@@ -7,66 +7,30 @@ use axum::body::Body;
 use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_model::error::ProblemShown;
+use boomerang_model::jobs::JobPath;
+use boomerang_model::jobs::logs::{Log, LogAppend, LogRange};
+use boomerang_model::json::text_or_base64;
 use boomerang_service::problem::Problem;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{AppendLogRequest, ReadLogRequest, ReadLogResponse};
-use futures::stream::{self, BoxStream, StreamExt};
-use serde::{Deserialize, Serialize};
+use futures::stream;
+use futures::stream::{BoxStream, StreamExt};
 use serde_json::json;
 use tokio::time::sleep;
-use utoipa::{IntoParams, ToSchema};
 
-use super::response::JobPath;
 use crate::rest::auth::caller::{Asker, Where};
-use crate::rest::error::{Failure, ProblemShown, Refusals};
+use crate::rest::error::{Failure, Refusals};
 use crate::rest::events::{LAST_EVENT_ID, STREAM};
-use crate::rest::json::{Json, Path, Query, ok, text_or_base64};
+use crate::rest::json::{Json, Path, Query, ok};
 use crate::rest::long_poll::{read_log, wait_ms};
 use crate::rest::stream_limiter::StreamPermit;
 use crate::rest::tasks::header;
-use crate::rest::times::Span;
 
 /// Longest silence of a stream, in milliseconds, so that nobody takes its connection for dead.
 const SILENT_MS_MAX: u64 = 15_000;
 /// Pause after a read that brought nothing, so that a stream never spins.
 const READ_AGAIN_AFTER: Duration = Duration::from_millis(100);
-
-/// A stretch of a log
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct LogChunk {
-    /// Always there in an answer, with U+FFFD for bytes that are not UTF-8
-    text: Option<String>,
-    /// The exact bytes: in a request instead of `text`, in an answer only if they are not UTF-8
-    #[schema(content_encoding = "base64")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    text_base64: Option<String>,
-    /// It is from standard error
-    #[serde(default)]
-    stderr: bool,
-}
-
-impl From<proto::LogChunk> for LogChunk {
-    fn from(proto::LogChunk { data, stderr }: proto::LogChunk) -> Self {
-        let text_base64 = std::str::from_utf8(&data).is_err().then(|| BASE64.encode(&data));
-        Self { text: Some(String::from_utf8_lossy(&data).into_owned()), text_base64, stderr }
-    }
-}
-
-/// More of the log of a run
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"token": "1.17", "offset": 0, "chunks": [{"text": "hello\n"}]}))]
-pub(crate) struct LogAppend {
-    token: String,
-    /// Bytes of this run's log before the first chunk
-    #[schema(format = "uint64")]
-    offset: u64,
-    /// Together at most 256 KiB
-    chunks: Vec<LogChunk>,
-}
 
 /// Append to the log of a run
 ///
@@ -88,53 +52,6 @@ pub(crate) async fn append(
     }
     asker.of_many().ask(AppendLogRequest { job_id: job.id, token: more.token, offset: more.offset, chunks }).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-/// Which part of which log
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct LogRange {
-    /// Where to work; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// Counted from 1; the last one unless given
-    #[param(format = "uint32")]
-    run: Option<u32>,
-    /// Bytes to pass over
-    #[param(format = "uint64")]
-    offset: Option<u64>,
-    /// Most bytes to read; 256 KiB unless given, and at most
-    #[param(format = "uint32")]
-    limit_bytes: Option<u32>,
-    /// Time to wait if there is nothing at the offset yet; 0 unless given, 50s at most
-    wait: Option<Span>,
-}
-
-/// A part of the log of a run
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Log {
-    /// 0 if the run has not begun
-    run: u32,
-    /// Of the first chunk; larger than what was asked for if the bytes in between are no longer kept
-    #[schema(format = "uint64")]
-    offset: u64,
-    chunks: Vec<LogChunk>,
-    /// The `offset` to go on from
-    #[schema(format = "uint64")]
-    next_offset: u64,
-    /// Nothing follows
-    ended: bool,
-    correlation_id: String,
-}
-
-impl From<ReadLogResponse> for Log {
-    fn from(part: ReadLogResponse) -> Self {
-        let ReadLogResponse { run, offset, chunks, next_offset, ended, correlation_id, .. } = part;
-        let chunks = chunks.into_iter().map(LogChunk::from).collect();
-        Self { run, offset, chunks, next_offset, ended, correlation_id }
-    }
 }
 
 /// Read the log of a run

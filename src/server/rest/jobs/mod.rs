@@ -1,56 +1,70 @@
-//! Jobs: submitted, shown, listed, cancelled, retried. What a worker does with one is in [`leases`](leases).
+//! Job endpoints: submit, get, list, cancel and retry. Workers use [`leases`] and [`workers`].
 
 pub(crate) mod leases;
 pub(crate) mod logs;
 pub(crate) mod queues;
-pub(crate) mod request;
-mod response;
 pub(crate) mod workers;
-
-use std::collections::HashMap;
 
 use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use boomerang_model::jobs::{
+    Filter, Job, JobChanged, JobPath, JobResult, JobState, Jobs, NewJob, NewJobs, Run, RunFilter, RunReport, Runs,
+    Submitted, SubmittedJobs, SubmittedOrRefused, Wait,
+};
+use boomerang_model::next_of;
+use boomerang_model::times::Span;
 use boomerang_service::problem::Problem;
 use boomerang_task::QueueName;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{CancelJobRequest, GetJobRequest, ListJobsRequest, RetryJobRequest, SubmitJobsRequest};
-use request::NewJob;
-use response::{Job, JobPath, JobState, Run, RunReport, RunStatus};
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use boomerang_wire::proto::{CancelJobRequest, GetJobRequest, RetryJobRequest, SubmitJobsRequest};
+use utoipa_axum::routes;
 
+use super::ApiRouter;
 use super::auth::caller::{Asker, Where};
-use super::error::{Failure, ProblemShown, Refusals};
+use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, answer, ok};
 use super::long_poll::{get_job, wait_ms};
-use super::tasks::{IDEMPOTENCY_KEY, next_of, page_limit, take_idempotency_key};
-use super::times::{Instant, Span};
+use super::tasks::{IDEMPOTENCY_KEY, header, take_idempotency_key, traceparent};
 
-/// A job, or the task of a job with a schedule, that is stored by a majority
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Submitted {
-    /// The job; absent with a schedule
-    #[serde(skip_serializing_if = "Option::is_none")]
-    id: Option<String>,
-    /// With a schedule: the recurring task, under `/v1/tasks`. `/v1/jobs?task=` lists its jobs
-    #[serde(skip_serializing_if = "Option::is_none")]
-    task: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    due: Option<Instant>,
-    /// It was there already, under the same idempotency key or unique key
-    duplicate: bool,
+pub(crate) const CORRELATION_ID: &str = "x-correlation-id";
+
+pub(super) fn routes(router: ApiRouter) -> ApiRouter {
+    router
+        .routes(routes!(submit, list))
+        .routes(routes!(submit_batch))
+        .routes(routes!(show))
+        .routes(routes!(show_result))
+        .routes(routes!(runs))
+        .routes(routes!(cancel))
+        .routes(routes!(retry))
+        .routes(routes!(logs::read, logs::append))
+        .routes(routes!(queues::list))
+        .routes(routes!(queues::put, queues::show))
+        .routes(routes!(queues::pause))
+        .routes(routes!(queues::resume))
+        .routes(routes!(queues::purge))
+        .routes(routes!(leases::poll_queue))
+        .routes(routes!(leases::poll_queues))
+        .routes(routes!(leases::heartbeat))
+        .routes(routes!(leases::complete))
+        .routes(routes!(leases::fail))
+        .routes(routes!(leases::release))
+        .routes(routes!(workers::list))
+        .routes(routes!(workers::register, workers::show))
+        .routes(routes!(workers::heartbeat))
+        .routes(routes!(workers::drain))
+        .routes(routes!(workers::resume))
+        .routes(routes!(workers::leave))
 }
 
-impl From<proto::SubmittedJob> for Submitted {
-    fn from(job: proto::SubmittedJob) -> Self {
-        Self { id: Some(job.job_id), task: None, due: Instant::unless_zero(job.due_ms), duplicate: job.duplicate }
-    }
+fn trace_headers(headers: &HeaderMap) -> Result<proto::Headers, Failure> {
+    let correlation_id = header(headers, CORRELATION_ID)?.to_owned();
+    Ok(proto::Headers { correlation_id, traceparent: traceparent(headers), ..Default::default() })
 }
 
 fn queue_name(given: Option<&str>) -> Result<QueueName, Failure> {
-    Ok(given.unwrap_or("default").parse::<QueueName>().map_err(Problem::from)?)
+    Ok(given.unwrap_or("default").parse::<QueueName>()?)
 }
 
 /// Submits a batch of one job; a refusal of that job is the failure.
@@ -79,12 +93,12 @@ pub(crate) async fn submit_one(asker: &Asker, queue: &str, job: proto::NewJob) -
 pub(super) async fn submit(asker: Asker, headers: HeaderMap, Json(mut job): Json<NewJob>) -> Result<Response, Failure> {
     take_idempotency_key(&headers, &mut job.idempotency_key)?;
     let (asker, queue) = (asker.of_many(), queue_name(job.queue.as_deref())?);
+    let headers = trace_headers(&headers)?;
     let (place, submitted) = match job.schedule.take() {
         Some(schedule) => {
             let task = job.into_task(&queue, schedule, &headers)?;
             let task = asker.ask(task).await.inspect_err(|_| asker.count_refused(1))?;
-            let (due, duplicate) = (Instant::unless_zero(task.scheduled_time_ms), task.duplicate);
-            (format!("/v1/tasks/{}", task.task_id), Submitted { id: None, task: Some(task.task_id), due, duplicate })
+            (format!("/v1/tasks/{}", task.task_id), Submitted::from(task))
         }
         None => {
             let job = submit_one(&asker, queue.as_str(), job.into_message(&headers)?).await?;
@@ -93,33 +107,6 @@ pub(super) async fn submit(asker: Asker, headers: HeaderMap, Json(mut job): Json
     };
     let status = if submitted.duplicate { StatusCode::OK } else { StatusCode::CREATED };
     Ok(([(LOCATION, place)], answer(status, &submitted)).into_response())
-}
-
-/// Jobs for one queue
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"queue": "mail", "jobs": [{"handler": "send", "payload": {"order": 7}}]}))]
-pub(super) struct NewJobs {
-    /// Made on first use; `default` unless given
-    queue: Option<String>,
-    /// Without schedules. If one is invalid, none is stored; a full queue may refuse some of them
-    #[schema(min_items = 1, max_items = 1_000)]
-    jobs: Vec<NewJob>,
-}
-
-/// What became of each job, in their order
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct SubmittedJobs {
-    results: Vec<SubmittedOrRefused>,
-    /// How many of them were refused
-    refused: usize,
-}
-
-#[derive(Debug, Serialize, ToSchema)]
-#[serde(untagged)]
-enum SubmittedOrRefused {
-    Submitted(Submitted),
-    Refused { problem: ProblemShown },
 }
 
 /// Submit many jobs
@@ -145,7 +132,7 @@ pub(super) async fn submit_batch(
         } else if job.queue.as_ref().is_some_and(|own| *own != queue) {
             Err(Failure::invalid("queue: differs from that of the batch"))
         } else {
-            job.into_message(&headers)
+            trace_headers(&headers).and_then(|headers| Ok(job.into_message(&headers)?))
         };
         jobs.push(message.map_err(|failure| failure.within(&format!("jobs[{position}]")))?);
     }
@@ -159,46 +146,6 @@ pub(super) async fn submit_batch(
     Ok(ok(&SubmittedJobs { results, refused }))
 }
 
-/// Which jobs are listed
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct Filter {
-    /// Where to work; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    queue: Option<String>,
-    state: Option<JobState>,
-    /// Those of one client
-    client: Option<String>,
-    name: Option<String>,
-    /// Like `key=value`. Given several times: jobs that have all of them
-    #[serde(default)]
-    label: Vec<String>,
-    /// The worker of the last run
-    worker_id: Option<String>,
-    idempotency_key: Option<String>,
-    correlation_id: Option<String>,
-    /// The id of the task that submitted them
-    #[serde(alias = "task_id")]
-    task: Option<String>,
-    /// Jobs on a page; 100 unless given
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<u32>,
-    /// `next` of the page before, with the same filter
-    cursor: Option<String>,
-}
-
-/// A page of jobs
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Jobs {
-    jobs: Vec<Job>,
-    /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<String>,
-}
-
 /// List jobs
 ///
 /// Newest first. A client that is only a worker may ask for `state=running`, and gets the jobs that it has claimed.
@@ -207,43 +154,8 @@ pub(super) struct Jobs {
     responses((status = 200, description = "A page of them", body = Jobs), Refusals)
 )]
 pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
-    let mut labels = HashMap::new();
-    for label in &filter.label {
-        let (key, value) =
-            label.split_once('=').ok_or_else(|| Failure::invalid(format!("label: '{label}' is not like key=value")))?;
-        if labels.insert(key.to_owned(), value.to_owned()).is_some() {
-            return Err(Failure::invalid(format!("label: the key '{key}' is given twice")));
-        }
-    }
-    let request = ListJobsRequest {
-        queue: filter.queue.unwrap_or_default(),
-        state: filter.state.map_or(0, |state| proto::job::State::from(state).into()),
-        client_id: filter.client.unwrap_or_default(),
-        name: filter.name.unwrap_or_default(),
-        labels,
-        worker_id: filter.worker_id.unwrap_or_default(),
-        dedup_key: filter.idempotency_key.unwrap_or_default(),
-        correlation_id: filter.correlation_id.unwrap_or_default(),
-        task_id: filter.task.unwrap_or_default(),
-        with_work: true,
-        limit: page_limit(filter.limit)?,
-        next_token: filter.cursor.unwrap_or_default(),
-    };
-    let page = asker.of_many().ask_for_page(request).await?;
+    let page = asker.of_many().ask_for_page(filter.into_message()?).await?;
     Ok(ok(&Jobs { jobs: page.jobs.into_iter().map(Job::from).collect(), next: next_of(page.next_token) }))
-}
-
-/// How long to wait for a job's end
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct Wait {
-    /// Where to work; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// The answer comes when the job has ended, or after so long; 0 unless given, 50s at most
-    wait: Option<Span>,
 }
 
 async fn fetch(asker: &Asker, job_id: String, all_runs: bool, wait: Option<Span>) -> Result<proto::Job, Failure> {
@@ -264,15 +176,6 @@ pub(super) async fn show(
     Query(query): Query<Wait>,
 ) -> Result<Response, Failure> {
     Ok(ok(&Job::from(fetch(&asker, job.id, false, query.wait).await?)))
-}
-
-/// How a job has ended
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct JobResult {
-    state: JobState,
-    correlation_id: String,
-    #[serde(flatten)]
-    report: RunReport,
 }
 
 /// Show the result of a job
@@ -298,24 +201,6 @@ pub(super) async fn show_result(
     Ok(answer(status, &JobResult { state, correlation_id: job.headers.unwrap_or_default().correlation_id, report }))
 }
 
-/// Which runs are listed
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct RunFilter {
-    /// Where to work; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    status: Option<RunStatus>,
-}
-
-/// Runs of one job, newest first
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Runs {
-    runs: Vec<Run>,
-}
-
 /// List the runs of a job
 ///
 /// The last 100 are kept. Older ones come without `result` and `log_tail` when the answer would grow too large.
@@ -330,12 +215,6 @@ pub(super) async fn runs(
 ) -> Result<Response, Failure> {
     let all = fetch(&asker, job.id, true, None).await?.runs.into_iter().map(Run::from);
     Ok(ok(&Runs { runs: all.filter(|run| filter.status.is_none_or(|status| status == run.status)).collect() }))
-}
-
-/// Where a job stands after it was cancelled or retried
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct JobChanged {
-    state: JobState,
 }
 
 /// Cancel a job

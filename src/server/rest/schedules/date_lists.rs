@@ -2,44 +2,13 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use boomerang_wire::proto;
+use boomerang_model::next_of;
+use boomerang_model::schedules::date_lists::{DateList, DateLists, Filter, NewDateList};
 use boomerang_wire::proto::{DeleteDateListRequest, ListDateListsRequest, PutDateListRequest};
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
 use crate::rest::auth::caller::{Asker, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Path, Query, ok};
-use crate::rest::tasks::next_of;
-use crate::rest::times::Instant;
-
-/// Dates of a namespace, such as its holidays
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct DateList {
-    name: String,
-    /// Like `2030-12-25`, sorted
-    dates: Vec<String>,
-    note: String,
-    updated: Instant,
-}
-
-impl From<proto::DateList> for DateList {
-    fn from(list: proto::DateList) -> Self {
-        Self { name: list.name, dates: list.dates, note: list.note, updated: Instant(list.updated_ms) }
-    }
-}
-
-/// The whole content of a date list
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"dates": ["2030-12-25", "2031-01-01"], "note": "The office is closed"}))]
-pub(crate) struct NewDateList {
-    /// Like `2030-12-25`; each timetable reads them in its own zone
-    #[schema(max_items = 4_000)]
-    dates: Vec<String>,
-    #[schema(max_length = 1_024)]
-    note: Option<String>,
-}
 
 /// Make or replace a date list
 ///
@@ -80,28 +49,6 @@ pub(crate) async fn show(asker: Asker, Path(name): Path<String>) -> Result<Respo
 pub(crate) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<StatusCode, Failure> {
     asker.ask(DeleteDateListRequest { name }).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-/// Which date lists are shown
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct Filter {
-    /// Where to look; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// `next` of the page before
-    cursor: Option<String>,
-}
-
-/// A page of date lists
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct DateLists {
-    lists: Vec<DateList>,
-    /// The `cursor` of the next page; absent on the last one
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<String>,
 }
 
 /// List date lists

@@ -1,55 +1,48 @@
-//! Schedules: tasks that their client knows by a name, of which there is one.
+//! Schedule endpoints. A schedule is a task with a name that is unique per client.
 
 pub(crate) mod date_lists;
 pub(crate) mod preview;
-pub(crate) mod spec;
 pub(crate) mod zones;
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use boomerang_model::schedules::preview::NextTimes;
+use boomerang_model::schedules::{Change, Put};
+use boomerang_model::tasks::occurrences::{Backfilled, History, HowMany, Past, Triggered, WhichPage};
+use boomerang_model::tasks::{Filter, NewTask, Paused, Task, Tasks, Why};
+use boomerang_model::times::Span;
 use boomerang_wire::proto;
 use boomerang_wire::proto::CancellationRequest;
-use preview::NextTimes;
-use serde::Serialize;
-use utoipa::ToSchema;
+use utoipa_axum::routes;
 
+use super::ApiRouter;
 use super::auth::caller::{Asker, Where};
 use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, answer};
-use super::tasks::occurrences::{
-    Backfilled, History, HowMany, Past, Triggered, WhichPage, backfill_of, history_of, next_times_of, trigger_now,
-};
-use super::tasks::request::NewTask;
-use super::tasks::response::Task;
-use super::tasks::{Filter, Paused, Tasks, Why, page, set_paused, shown, traceparent};
-use super::times::{Instant, Span};
+use super::tasks::occurrences::{backfill_of, history_of, next_times_of, trigger_now};
+use super::tasks::{page, set_paused, shown, traceparent};
+
+pub(super) fn routes(router: ApiRouter) -> ApiRouter {
+    router
+        .routes(routes!(list))
+        .routes(routes!(put, show, remove))
+        .routes(routes!(pause))
+        .routes(routes!(resume))
+        .routes(routes!(trigger))
+        .routes(routes!(history))
+        .routes(routes!(next_times))
+        .routes(routes!(backfill))
+        .routes(routes!(preview::preview))
+        .routes(routes!(zones::status))
+        .routes(routes!(zones::update))
+        .routes(routes!(zones::list_changes))
+        .routes(routes!(date_lists::list))
+        .routes(routes!(date_lists::put, date_lists::show, date_lists::remove))
+}
 
 /// As tasks are named whose id is not known.
 fn by_name(name: &str) -> String {
     format!("@{name}")
-}
-
-/// A schedule that is stored by a majority
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Put {
-    /// Of the task that has the name now
-    id: String,
-    /// When it is due next; absent while it is paused
-    #[serde(skip_serializing_if = "Option::is_none")]
-    due: Option<Instant>,
-    change: Change,
-}
-
-/// What became of the schedule
-#[derive(Debug, Clone, Copy, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum Change {
-    /// There was none of that name
-    Made,
-    /// It took the place of another one, which was different
-    Replaced,
-    /// It was there as it is
-    None,
 }
 
 /// Make or change a schedule
@@ -94,14 +87,9 @@ pub(super) async fn put(
     let delay_ms = if says_when { message.delay_ms } else { 0 };
     let done = asker.ask(proto::Task { name, schedule: true, delay_ms, ..message }).await;
     let done = done.inspect_err(|_| asker.count_refused(1))?;
-    let change = match (done.duplicate, done.replaced) {
-        (true, _) => Change::None,
-        (false, true) => Change::Replaced,
-        (false, false) => Change::Made,
-    };
-    let status = if matches!(change, Change::Made) { StatusCode::CREATED } else { StatusCode::OK };
-    let due = (done.scheduled_time_ms > 0).then_some(Instant(done.scheduled_time_ms));
-    Ok(answer(status, &Put { id: done.task_id, due, change }))
+    let put = Put::new(done.task_id, done.scheduled_time_ms, done.duplicate, done.replaced);
+    let status = if matches!(put.change, Change::Made) { StatusCode::CREATED } else { StatusCode::OK };
+    Ok(answer(status, &put))
 }
 
 /// List schedules

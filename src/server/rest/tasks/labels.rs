@@ -1,62 +1,13 @@
 //! Which labels tasks have.
 
 use axum::response::Response;
-use boomerang_wire::proto::{LabelCount, ListLabelsRequest};
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use boomerang_model::tasks::labels::{Filter, Label, Labels};
+use boomerang_model::{next_of, page_limit};
+use boomerang_wire::proto::ListLabelsRequest;
 
-use super::{next_of, page_limit};
 use crate::rest::auth::caller::Asker;
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Query, ok};
-
-/// Which labels are listed
-#[derive(Debug, Default, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct Filter {
-    /// Where to look; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// Those of one client's tasks, by its name, or by its number, like `#17`
-    client: Option<String>,
-    /// Those that begin so, like `team=`
-    prefix: Option<String>,
-    /// Labels on a page; 100 unless it is said
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<u32>,
-    /// `next` of the page before, with the same filter
-    cursor: Option<String>,
-}
-
-/// How many tasks have a label
-#[derive(Debug, Serialize, ToSchema)]
-struct Label {
-    /// Like `key=value`
-    label: String,
-    /// At the first attempt of an occurrence, which may be out
-    scheduled: u64,
-    /// At a later one
-    retrying: u64,
-    paused: u64,
-}
-
-impl From<LabelCount> for Label {
-    fn from(found: LabelCount) -> Self {
-        let LabelCount { label, scheduled, retrying, paused } = found;
-        Self { label, scheduled, retrying, paused }
-    }
-}
-
-/// A page of labels
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Labels {
-    labels: Vec<Label>,
-    /// The `cursor` of the next page; absent on the last one
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<String>,
-}
 
 /// List labels, and how many tasks have each
 ///

@@ -1,52 +1,54 @@
-//! Tasks: registered, shown, listed, changed, paused, cancelled.
+//! Task endpoints: register, get, list, update, pause, resume and cancel.
 
 pub(crate) mod bulk;
 pub(crate) mod labels;
 pub(crate) mod occurrences;
-pub(crate) mod policy;
 pub(crate) mod publish;
-pub(crate) mod request;
-pub(crate) mod response;
 
 use axum::http::header::{ETAG, IF_MATCH, LOCATION};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use boomerang_model::error::ProblemShown;
+use boomerang_model::next_of;
+use boomerang_model::tasks::{
+    BatchResult, Changed, Filter, NewTask, NewTasks, OneOfBatch, Paused, Registered, Task, TaskChange, Tasks, Why,
+};
+use boomerang_model::times::Instant;
 use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
-use boomerang_wire::proto::{
-    CancellationRequest, GetTaskRequest, Headers, ListTasksRequest, PauseTaskRequest, RegistrationBatch,
-    RegistrationResponse, UpdateTaskRequest,
-};
-use policy::{Callback, Retry, dead_letters_to};
-use request::{NewTask, given};
-use response::{State, Task};
-use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
-use utoipa::{IntoParams, ToSchema};
+use boomerang_wire::proto::{CancellationRequest, GetTaskRequest, PauseTaskRequest, RegistrationBatch};
+use utoipa_axum::routes;
 
+use super::ApiRouter;
 use super::auth::caller::{Asker, Where};
-use super::error::{Failure, ProblemShown, Refusals};
+use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, answer, ok};
-use super::times::{Instant, Span};
 
 pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const TRACEPARENT: &str = "traceparent";
 
-/// A task that is stored by a majority
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Registered {
-    id: String,
-    /// When it is due
-    due: Instant,
-    /// It was there already, under the same idempotency key
-    duplicate: bool,
-}
-
-impl From<RegistrationResponse> for Registered {
-    fn from(answer: RegistrationResponse) -> Self {
-        Self { id: answer.task_id, due: Instant(answer.scheduled_time_ms), duplicate: answer.duplicate }
-    }
+pub(super) fn routes(router: ApiRouter) -> ApiRouter {
+    router
+        .routes(routes!(create, list))
+        .routes(routes!(create_batch))
+        .routes(routes!(show, change, cancel))
+        .routes(routes!(labels::list))
+        .routes(routes!(bulk::cancel))
+        .routes(routes!(bulk::pause))
+        .routes(routes!(bulk::resume))
+        .routes(routes!(bulk::trigger))
+        .routes(routes!(bulk::list))
+        .routes(routes!(bulk::show))
+        .routes(routes!(bulk::stop))
+        .routes(routes!(occurrences::history))
+        .routes(routes!(occurrences::next_times))
+        .routes(routes!(occurrences::trigger))
+        .routes(routes!(occurrences::backfill))
+        .route("/v1/publish/{*url}", post(publish::publish))
+        .routes(routes!(pause))
+        .routes(routes!(resume))
 }
 
 /// Text of a header; empty when there is none.
@@ -100,30 +102,6 @@ pub(super) async fn create(
     register(&asker, task.into_message(traceparent(&headers))?).await
 }
 
-/// Tasks that are registered together
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct NewTasks {
-    /// They are stored one by one: some may be refused
-    #[schema(min_items = 1, max_items = 1_000)]
-    tasks: Vec<NewTask>,
-}
-
-/// What became of each task, in their order
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct BatchResult {
-    results: Vec<OneOfBatch>,
-    /// How many of them were refused
-    refused: usize,
-}
-
-#[derive(Debug, Serialize, ToSchema)]
-#[serde(untagged)]
-enum OneOfBatch {
-    Registered(Registered),
-    Refused { problem: ProblemShown },
-}
-
 /// Register many tasks
 #[utoipa::path(
     post, path = "/v1/tasks/batch", tag = "tasks", operation_id = "create_tasks",
@@ -144,7 +122,7 @@ pub(super) async fn create_batch(
     let message = |(position, task): (usize, NewTask)| {
         task.into_message(String::new()).map_err(|failure| failure.within(&format!("tasks[{position}]")))
     };
-    let tasks = tasks.into_iter().enumerate().map(message).collect::<Result<Vec<proto::Task>, Failure>>()?;
+    let tasks = tasks.into_iter().enumerate().map(message).collect::<Result<Vec<_>, _>>()?;
     let count = tasks.len();
     let asker = asker.of_many();
     let answer_of_node = asker.ask(RegistrationBatch { tasks, origin: None }).await;
@@ -157,52 +135,6 @@ pub(super) async fn create_batch(
     let refused = results.iter().filter(|result| matches!(result, OneOfBatch::Refused { .. })).count();
     asker.count_refused(refused);
     Ok(ok(&BatchResult { results, refused }))
-}
-
-/// Which tasks are listed
-#[derive(Debug, Default, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct Filter {
-    /// Where to look; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// Those of one client, by its name, or by its number, like `#17`
-    client: Option<String>,
-    state: Option<State>,
-    /// Those that come back again and again, or those that do not
-    recurring: Option<bool>,
-    due_after: Option<Instant>,
-    due_before: Option<Instant>,
-    /// Whose names begin so; then they come in the order of their names
-    name: Option<String>,
-    /// Whose names have this in them; then they come in the order of their names
-    name_part: Option<String>,
-    /// Like `key=value`, or `key=begin*` for how the value begins. Given several times: tasks that have all of them
-    #[serde(default)]
-    label: Vec<String>,
-    /// Whose callback goes to a URL that begins so; passwords in it do not count
-    callback: Option<String>,
-    /// Tasks on a page; 100 unless it is said
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<u32>,
-    /// `next` or `previous` of another page, with the same filter
-    cursor: Option<String>,
-    /// Without a cursor, the page begins with what is due then; not for lists in the order of names
-    at: Option<Instant>,
-}
-
-/// A page of tasks
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Tasks {
-    tasks: Vec<Task>,
-    /// The `cursor` of the page before; absent on the first one. That page may turn out to be empty
-    #[serde(skip_serializing_if = "Option::is_none")]
-    previous: Option<String>,
-    /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<String>,
 }
 
 /// List tasks
@@ -218,46 +150,15 @@ pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<R
 
 /// `schedules`: only those, or only others.
 pub(super) async fn page(asker: &Asker, filter: Filter, schedules: Option<bool>) -> Result<Response, Failure> {
-    let mut request = ListTasksRequest {
-        client_id: filter.client.unwrap_or_default(),
-        scheduled_after: filter.due_after.map_or(0, |due| due.0),
-        scheduled_before: due_before(filter.due_before),
-        is_recurring: filter.recurring,
-        limit: page_limit(filter.limit)?,
-        next_token: filter.cursor.unwrap_or_default(),
-        state: filter.state.map_or(0, |state| proto::TaskState::from(state).into()),
-        name_prefix: filter.name.unwrap_or_default(),
-        label_prefix: String::new(),
-        labels: filter.label,
-        name_part: filter.name_part.unwrap_or_default(),
-        is_schedule: schedules,
-        callback_prefix: filter.callback.unwrap_or_default(),
-    };
+    let at = filter.at;
+    let mut request = filter.into_message(schedules)?;
     let prefix = asker.cursor_prefix(&request);
-    if let Some(Instant(at_ms)) = filter.at.filter(|_| request.next_token.is_empty()) {
+    if let Some(Instant(at_ms)) = at.filter(|_| request.next_token.is_empty()) {
         request.next_token = format!("{prefix}@{at_ms}");
     }
     let page = asker.ask_for_page(request).await?;
     let previous = next_of(page.previous_token).map(|token| format!("{prefix}{token}"));
     Ok(ok(&Tasks { previous, tasks: page.tasks.into_iter().map(Task::from).collect(), next: next_of(page.next_token) }))
-}
-
-/// 0 would be no limit.
-pub(super) fn due_before(given: Option<Instant>) -> u64 {
-    given.map_or(0, |due| due.0.max(1))
-}
-
-/// 0 leaves it to the node.
-pub(super) fn page_limit(limit: Option<u32>) -> Result<u32, Failure> {
-    match limit {
-        None => Ok(0),
-        Some(limit @ 1..=1_000) => Ok(limit),
-        Some(_) => Err(Failure::invalid("limit: must be from 1 to 1000")),
-    }
-}
-
-pub(super) fn next_of(token: String) -> Option<String> {
-    Some(token).filter(|token| !token.is_empty())
 }
 
 /// Show a task
@@ -281,38 +182,6 @@ pub(super) async fn shown(asker: &Asker, id: String) -> Result<Response, Failure
 
 fn tag(version: u64) -> axum::http::HeaderValue {
     format!("\"v{version}\"").try_into().expect("visible ASCII")
-}
-
-/// What is to be different; the rest stays as it is
-#[derive(Debug, Default, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"delay": "10m"}))]
-pub(super) struct TaskChange {
-    /// The next occurrence is due so long from now; those after it follow at the task's interval
-    delay: Option<Span>,
-    /// It is due then, instead of `delay`
-    due: Option<Instant>,
-    /// As it is given when a task is registered
-    #[serde(default, deserialize_with = "given")]
-    #[schema(value_type = Option<Value>)]
-    payload: Option<Box<RawValue>>,
-    #[schema(content_encoding = "base64")]
-    payload_base64: Option<String>,
-    /// Of the new payload
-    content_type: Option<String>,
-    callback: Option<Callback>,
-    retry: Option<Retry>,
-    /// Empty is nowhere
-    dead_letters: Option<String>,
-}
-
-/// A task that was changed
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Changed {
-    version: u64,
-    /// When it is due; absent while it is paused
-    #[serde(skip_serializing_if = "Option::is_none")]
-    due: Option<Instant>,
 }
 
 /// Change a task
@@ -345,30 +214,7 @@ pub(super) async fn change(
                 .ok_or_else(|| Failure::invalid("If-Match: is no ETag of a task, such as \"v3\""))?
         }
     };
-    let has_payload = change.payload.is_some() || change.payload_base64.is_some();
-    let (payload, content_type) =
-        request::payload(change.payload, change.payload_base64, change.content_type.as_deref())?;
-    if change.content_type.is_some() && !has_payload {
-        return Err(Failure::invalid("content_type: says more about a new payload, which is missing"));
-    }
-    if change.delay.is_some() && change.due.is_some() {
-        return Err(Failure::invalid("delay, due: only one of them can be given"));
-    }
-    let said = has_payload.then(|| Headers {
-        content_type: change.content_type.unwrap_or_else(|| content_type.to_owned()),
-        ..Headers::default()
-    });
-    let request = UpdateTaskRequest {
-        task_id: id,
-        expected_version,
-        due_ms: change.due.map(|due| due.0),
-        delay_ms: change.delay.map(|delay| delay.0),
-        payload: has_payload.then_some(payload),
-        retry: change.retry.map(|retry| retry.into_message_for(change.callback.as_ref())).transpose()?,
-        callback: change.callback.map(Callback::into_message).transpose()?,
-        dlq: dead_letters_to(change.dead_letters),
-        headers: said,
-    };
+    let request = change.into_message(id, expected_version)?;
     let changed = asker.ask(request).await.map_err(|failure| match failure.code() {
         Code::Conflict if expected_version > 0 => failure.with_status(StatusCode::PRECONDITION_FAILED),
         _ => failure,
@@ -389,32 +235,6 @@ pub(super) async fn change(
 pub(super) async fn cancel(asker: Asker, Path(id): Path<String>) -> Result<StatusCode, Failure> {
     asker.ask(CancellationRequest { task_id: id }).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-/// A task that was paused or resumed
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Paused {
-    paused: bool,
-    /// When it is due next; absent while it is paused
-    #[serde(skip_serializing_if = "Option::is_none")]
-    due: Option<Instant>,
-    /// An attempt that may be out, counted from 1, though the task is paused
-    #[serde(skip_serializing_if = "Option::is_none")]
-    attempt_out: Option<u32>,
-}
-
-/// Why a task is paused
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct Why {
-    /// Where to look; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// Shown as `pause_note` until it is resumed
-    #[param(max_length = 1024)]
-    pub note: Option<String>,
 }
 
 pub(super) async fn set_paused(

@@ -2,6 +2,11 @@
 
 use axum::http::HeaderMap;
 use axum::response::Response;
+use boomerang_model::schedules::preview::NextTimes;
+use boomerang_model::tasks::Occurrence;
+use boomerang_model::tasks::occurrences::{Backfilled, History, HowMany, Past, Triggered, WhichPage};
+use boomerang_model::times::Instant;
+use boomerang_model::{next_of, page_limit};
 use boomerang_service::problem::Problem;
 use boomerang_task::Recurrence;
 use boomerang_wire::convert::recurrence_from;
@@ -9,42 +14,11 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
     BackfillTaskRequest, GetTaskRequest, PreviewScheduleRequest, TaskState, TriggerTaskRequest,
 };
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
-use super::response::Occurrence;
-use super::{IDEMPOTENCY_KEY, header, next_of, page_limit};
+use super::{IDEMPOTENCY_KEY, header};
 use crate::rest::auth::caller::{Asker, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Path, Query, ok};
-use crate::rest::schedules::preview::NextTimes;
-use crate::rest::times::Instant;
-
-/// What became of a task
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct History {
-    /// The latest first
-    occurrences: Vec<Occurrence>,
-    /// The `cursor` of the next, older page; absent on the last one
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<String>,
-}
-
-/// Which page is shown
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct WhichPage {
-    /// Where to look; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// Entries on a page; 100 by default
-    #[param(minimum = 1, maximum = 1000)]
-    pub limit: Option<u32>,
-    /// `next` of the page before
-    pub cursor: Option<String>,
-}
 
 /// Show what became of a task
 ///
@@ -67,25 +41,6 @@ pub(crate) async fn history_of(asker: &Asker, task_id: String, page: WhichPage) 
     let found = asker.ask(GetTaskRequest { task_id, history: true, history_limit, history_token }).await?;
     let occurrences = found.history.into_iter().map(Occurrence::from).collect();
     Ok(ok(&History { occurrences, next: next_of(found.next_history_token) }))
-}
-
-/// How many due instants are shown
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct HowMany {
-    /// Where to look; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// Of them, the next so many; 10 unless it is said
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<u32>,
-    /// With a timetable: instants strictly after this one; by default after now
-    from: Option<Instant>,
-    /// With a timetable: a second zone to show them in
-    #[param(example = "Europe/Berlin")]
-    viewer_zone: Option<String>,
 }
 
 /// Show when a task is due next
@@ -135,14 +90,6 @@ pub(crate) async fn next_times_of(asker: &Asker, id: String, wanted: HowMany) ->
     Ok(ok(&NextTimes::from(next.take(limit).map(Instant).collect::<Vec<_>>())))
 }
 
-/// What is due now
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Triggered {
-    /// The task itself, or another one that carries the same
-    id: String,
-    due: Instant,
-}
-
 pub(crate) async fn trigger_now(asker: &Asker, headers: &HeaderMap, id: String) -> Result<Response, Failure> {
     let dedup_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
     let now = asker.ask(TriggerTaskRequest { task_id: id, dedup_key }).await?;
@@ -160,24 +107,6 @@ pub(crate) async fn trigger_now(asker: &Asker, headers: &HeaderMap, id: String) 
 )]
 pub(crate) async fn trigger(asker: Asker, headers: HeaderMap, Path(id): Path<String>) -> Result<Response, Failure> {
     trigger_now(&asker, &headers, id).await
-}
-
-/// Which of those that are over
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"from": "2026-01-01T00:00:00Z", "until": "2026-01-02T00:00:00Z"}))]
-pub(crate) struct Past {
-    /// Those that were due from here on
-    from: Instant,
-    /// And not later than this
-    until: Instant,
-}
-
-/// What goes out again
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Backfilled {
-    /// How many occurrences
-    occurrences: u32,
 }
 
 /// Have past occurrences delivered again

@@ -4,13 +4,13 @@
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
+use boomerang_model::tasks::policy::{Callback, Retry};
+use boomerang_model::tasks::{NewTask, Registered};
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
 use serde::de::value::Error;
 
-use super::policy::{Callback, Retry};
-use super::request::NewTask;
-use super::{IDEMPOTENCY_KEY, Registered, header, register, traceparent};
+use super::{IDEMPOTENCY_KEY, header, register, traceparent};
 use crate::rest::auth::caller::{Asker, BEFORE_URL, NAMESPACE};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::Raw;

@@ -2,17 +2,16 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use boomerang_model::workflows::control::{
+    StepCompletion, StepDecision, WorkflowCancellation, WorkflowCancelled, WorkflowRetry, WorkflowSignal,
+};
+use boomerang_model::workflows::runs::{RunPath, WorkflowRun, text_of};
 use boomerang_wire::proto;
-use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
-use utoipa::ToSchema;
 
-use super::response::{WorkflowRun, text_of};
-use super::runs::{RunPath, shown};
+use super::runs::shown;
 use crate::rest::auth::caller::{Asker, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Path, ok};
-use crate::rest::tasks::request::given;
 
 /// The text of a field whose absence means something else, as an empty text does in a message.
 fn not_empty(field: &str, text: Option<String>) -> Result<String, Failure> {
@@ -20,28 +19,6 @@ fn not_empty(field: &str, text: Option<String>) -> Result<String, Failure> {
         Some("") => Err(Failure::invalid(format!("{field}: is empty"))),
         _ => Ok(text.unwrap_or_default()),
     }
-}
-
-/// What is cancelled, and why
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"reason": "the order was withdrawn"}))]
-pub(crate) struct WorkflowCancellation {
-    /// Only this step with its children; the whole run unless given
-    step: Option<String>,
-    /// At most 1,024 bytes
-    reason: Option<String>,
-}
-
-/// The steps that were cancelled. The lists may be cut short; the counts are of all
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct WorkflowCancelled {
-    /// They have not left, and never will
-    not_begun: Vec<String>,
-    /// An attempt may have reached its receiver or worker
-    may_be_out: Vec<String>,
-    not_begun_count: u32,
-    may_be_out_count: u32,
 }
 
 /// Cancel a run or a step
@@ -58,9 +35,8 @@ pub(crate) async fn cancel(
     Json(body): Json<WorkflowCancellation>,
 ) -> Result<Response, Failure> {
     let (step, reason) = (not_empty("step", body.step)?, body.reason.unwrap_or_default());
-    let proto::CancelWorkflowRunResponse { not_begun, may_be_out, not_begun_count, may_be_out_count, .. } =
-        asker.ask(proto::CancelWorkflowRunRequest { run_id: run.id, step, reason }).await?;
-    Ok(ok(&WorkflowCancelled { not_begun, may_be_out, not_begun_count, may_be_out_count }))
+    let cancelled = asker.ask(proto::CancelWorkflowRunRequest { run_id: run.id, step, reason }).await?;
+    Ok(ok(&WorkflowCancelled::from(cancelled)))
 }
 
 /// Pause a run
@@ -83,15 +59,6 @@ pub(crate) async fn resume(asker: Asker, Path(run): Path<RunPath>) -> Result<Res
     shown(asker.ask(proto::PauseWorkflowRunRequest { run_id: run.id, paused: false }).await?.run)
 }
 
-/// From where a run is taken up
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"step": "doze"}))]
-pub(crate) struct WorkflowRetry {
-    /// This step and all that follows it run again as well, even if they have succeeded
-    step: Option<String>,
-}
-
 /// Retry a run
 ///
 /// Failed and cancelled steps run again, with all that follows them and `finally`. `conflict`: the run has not ended.
@@ -107,17 +74,6 @@ pub(crate) async fn retry(
 ) -> Result<Response, Failure> {
     let request = proto::RetryWorkflowRunRequest { run_id: run.id, step: not_empty("step", body.step)? };
     shown(asker.ask(request).await?.run)
-}
-
-/// What a signal carries
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"payload": {"parcel": 7}}))]
-pub(crate) struct WorkflowSignal {
-    /// The output of the step that waits for it; at most 64 KiB
-    #[serde(default, deserialize_with = "given")]
-    #[schema(value_type = Option<Value>)]
-    payload: Option<Box<RawValue>>,
 }
 
 /// Send a signal to a run
@@ -136,15 +92,6 @@ pub(crate) async fn signal(
 ) -> Result<StatusCode, Failure> {
     asker.ask(proto::SignalWorkflowRunRequest { run_id, signal, payload: text_of(body.payload) }).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-/// What is recorded with a decision, besides who has made it
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"comment": "checked by phone"}))]
-pub(crate) struct StepDecision {
-    /// At most 1,024 bytes
-    comment: Option<String>,
 }
 
 /// Approve a step
@@ -183,21 +130,6 @@ pub(crate) async fn reject(
     let comment = body.comment.unwrap_or_default();
     asker.ask(proto::ApproveStepRequest { run_id, step, approved: false, comment }).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-/// The end of a step that waits for its token
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(example = json!({"token": "01a1fcdf-d301-7000-838b-2ee828ed8c5d.0.0", "output": {"paid": true}}))]
-pub(crate) struct StepCompletion {
-    /// As another step has handed it out. It is not part of the path, which proxies log
-    token: String,
-    /// At most 64 KiB
-    #[serde(default, deserialize_with = "given")]
-    #[schema(value_type = Option<Value>)]
-    output: Option<Box<RawValue>>,
-    /// If given, the step fails for this reason; at most 1,024 bytes
-    error: Option<String>,
 }
 
 /// Complete a step by its token

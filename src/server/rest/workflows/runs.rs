@@ -1,45 +1,20 @@
-//! Questions about the runs of workflows. What changes one is in [`workflow_verbs`](super::control).
+//! Endpoints that read workflow runs. Those that change a run are in [`super::control`].
 
 use axum::response::Response;
+use boomerang_model::workflows::runs::{
+    Page, RunFilter, RunPath, StepFilter, Wait, WorkflowHistory, WorkflowRun, WorkflowRunState, WorkflowRuns,
+    WorkflowStepState, WorkflowSteps,
+};
+use boomerang_model::{next_of, page_limit};
 use boomerang_wire::proto;
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
 
-use super::response::{WorkflowHistoryEntry, WorkflowRun, WorkflowRunState, WorkflowStep, WorkflowStepState};
 use crate::rest::auth::caller::Asker;
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Path, Query, ok};
 use crate::rest::long_poll::{get_workflow_run, wait_ms};
-use crate::rest::tasks::{next_of, page_limit};
-use crate::rest::times::Span;
-
-/// The run that a path names.
-#[derive(Debug, Deserialize, IntoParams)]
-#[into_params(parameter_in = Path)]
-pub(crate) struct RunPath {
-    /// As it was answered
-    #[param(
-        pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$",
-        example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"
-    )]
-    pub id: String,
-}
 
 pub(crate) fn shown(run: Option<proto::WorkflowRun>) -> Result<Response, Failure> {
     Ok(ok(&WorkflowRun::from(run.ok_or_else(Failure::incomplete)?)))
-}
-
-/// How long to wait for a run's end
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct Wait {
-    /// Where to work; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// The answer comes when the run has ended, or after so long; 0 unless given, 50s at most
-    wait: Option<Span>,
 }
 
 /// Show a run
@@ -54,33 +29,6 @@ pub(crate) async fn show(
 ) -> Result<Response, Failure> {
     let request = proto::GetWorkflowRunRequest { run_id: run.id, wait_ms: wait_ms(query.wait)? };
     shown(get_workflow_run(&asker, request).await?.run)
-}
-
-/// Which runs are listed
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct RunFilter {
-    /// Where to work; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    workflow: Option<String>,
-    state: Option<WorkflowRunState>,
-    /// Entries on a page; 100 unless given
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<u32>,
-    /// `next` of the page before, with the same filter
-    cursor: Option<String>,
-}
-
-/// A page of runs
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct WorkflowRuns {
-    runs: Vec<WorkflowRun>,
-    /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<String>,
 }
 
 /// List runs
@@ -99,36 +47,6 @@ pub(crate) async fn list(asker: Asker, Query(filter): Query<RunFilter>) -> Resul
     };
     let page = asker.of_many().ask_for_page(request).await?;
     Ok(ok(&WorkflowRuns { runs: page.runs.into_iter().map(Into::into).collect(), next: next_of(page.next_token) }))
-}
-
-/// Which steps are listed
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct StepFilter {
-    /// Where to work; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// Only the one with this id
-    step: Option<String>,
-    state: Option<WorkflowStepState>,
-    /// With their outputs
-    outputs: Option<bool>,
-    /// Entries on a page; 100 unless given
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<u32>,
-    /// `next` of the page before, with the same filter
-    cursor: Option<String>,
-}
-
-/// A page of a run's steps
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct WorkflowSteps {
-    steps: Vec<WorkflowStep>,
-    /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<String>,
 }
 
 /// List the steps of a run
@@ -153,31 +71,6 @@ pub(crate) async fn steps(
     };
     let page = asker.ask_for_page(request).await?;
     Ok(ok(&WorkflowSteps { steps: page.steps.into_iter().map(Into::into).collect(), next: next_of(page.next_token) }))
-}
-
-/// Which page of a list without a filter
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct Page {
-    /// Where to work; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// Entries on a page; 100 unless given
-    #[param(minimum = 1, maximum = 1000)]
-    pub limit: Option<u32>,
-    /// `next` of the page before
-    pub cursor: Option<String>,
-}
-
-/// A page of a run's history
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct WorkflowHistory {
-    entries: Vec<WorkflowHistoryEntry>,
-    /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<String>,
 }
 
 /// Show the history of a run

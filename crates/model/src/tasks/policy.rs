@@ -1,5 +1,6 @@
-//! Where a task goes, and how often it is tried, in JSON and in messages.
+//! Callbacks, retry policies and failed attempts.
 
+use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::callback_config::Protocol;
 use boomerang_wire::proto::retry_policy::Strategy;
@@ -7,13 +8,13 @@ use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::rest::error::Failure;
-use crate::rest::times::Span;
+use crate::json::is_false;
+use crate::times::{Instant, Span};
 
 /// Where a task goes when it is due
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Callback {
+pub struct Callback {
     /// `http://`, `https://`, `grpc://`, `tcp://`, `udp://` or `queue://`
     #[schema(example = "http://127.0.0.1:9000/due")]
     pub url: String,
@@ -34,15 +35,10 @@ pub(crate) struct Callback {
     pub follow_redirects: bool,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
-pub(crate) fn is_false(value: &bool) -> bool {
-    !value
-}
-
 /// How often a delivery is tried, and when again
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Retry {
+pub struct Retry {
     /// In all; the last one that fails makes a dead letter
     #[schema(minimum = 1, maximum = 1000)]
     pub attempts: u32,
@@ -67,7 +63,7 @@ fn a_second() -> Span {
 /// How pauses grow
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Backoff {
+pub enum Backoff {
     Fixed,
     #[default]
     Exponential,
@@ -78,12 +74,12 @@ impl Callback {
         Self { url, secret, timeout: None, acknowledge: false, http2: false, follow_redirects: false }
     }
 
-    pub fn into_message(self) -> Result<CallbackConfig, Failure> {
+    pub fn into_message(self) -> Result<CallbackConfig, Invalid> {
         let parsed = boomerang_task::Callback::from_url(&self.url);
         let parsed = parsed.ok_or_else(|| {
-            Failure::invalid("callback.url: must begin with http://, https://, grpc://, tcp://, udp:// or queue://")
+            Invalid::new("callback.url: must begin with http://, https://, grpc://, tcp://, udp:// or queue://")
         })?;
-        let parsed = parsed.map_err(|error| Failure::invalid(format!("callback.url: {error}")))?;
+        let parsed = parsed.map_err(|error| Invalid::new(format!("callback.url: {error}")))?;
         Ok(CallbackConfig {
             secret: self.secret.unwrap_or_default(),
             timeout_ms: self.timeout.map_or(0, |timeout| timeout.0.max(1)),
@@ -124,7 +120,7 @@ impl Retry {
 
     /// Like [`Retry::into_message`], with the default jitter of callbacks unless `target` is a
     /// queue or a workflow.
-    pub fn into_message_for(mut self, target: Option<&Callback>) -> Result<RetryPolicy, Failure> {
+    pub fn into_message_for(mut self, target: Option<&Callback>) -> Result<RetryPolicy, Invalid> {
         let target = target.and_then(|target| boomerang_task::Callback::from_url(&target.url)?.ok());
         if matches!(self.backoff, Backoff::Exponential) && target.is_none_or(|target| !target.is_long()) {
             self.jitter_percent.get_or_insert(boomerang_task::Retry::CALLBACK.jitter_percent.into());
@@ -132,13 +128,13 @@ impl Retry {
         self.into_message()
     }
 
-    pub fn into_message(self) -> Result<RetryPolicy, Failure> {
+    pub fn into_message(self) -> Result<RetryPolicy, Invalid> {
         if self.attempts == 0 {
-            return Err(Failure::invalid("retry.attempts: must be at least 1"));
+            return Err(Invalid::new("retry.attempts: must be at least 1"));
         }
         let jitter_percent = self.jitter_percent.unwrap_or(0);
         if jitter_percent > 100 {
-            return Err(Failure::invalid("retry.jitter_percent: must be 100 at most"));
+            return Err(Invalid::new("retry.jitter_percent: must be 100 at most"));
         }
         Ok(RetryPolicy {
             max_attempts: self.attempts,
@@ -168,21 +164,21 @@ impl Retry {
 }
 
 /// Where copies of dead letters go.
-pub(crate) fn dead_letters_to(destination: Option<String>) -> Option<DlqPolicy> {
+pub fn dead_letters_to(destination: Option<String>) -> Option<DlqPolicy> {
     destination.map(|destination| DlqPolicy { destination })
 }
 
 /// Why an attempt failed
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = AttemptFailure)]
-pub(crate) struct FailureShown {
+pub struct FailureShown {
     /// Such as `refused`, `timeout` or `bad_status`
     pub class: String,
     /// What a person reads to mend it
     pub text: String,
     /// When the attempt ended
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub at: Option<crate::rest::times::Instant>,
+    pub at: Option<Instant>,
 }
 
 impl From<proto::Failure> for FailureShown {
@@ -190,7 +186,7 @@ impl From<proto::Failure> for FailureShown {
         Self {
             class: failure.class().as_str_name().to_ascii_lowercase(),
             text: failure.text,
-            at: (failure.at_ms > 0).then_some(crate::rest::times::Instant(failure.at_ms)),
+            at: (failure.at_ms > 0).then_some(Instant(failure.at_ms)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Spans and instants in JSON: as people write them, or as milliseconds.
+//! Durations and timestamps: read from strings or milliseconds, written as strings.
 
 use std::borrow::Cow;
 
@@ -16,7 +16,7 @@ pub struct Span(pub u64);
 
 /// Since 1970.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Instant(pub InstantMs);
+pub struct Instant(pub InstantMs);
 
 impl Instant {
     /// The instant of a message's field, in which 0 is none.
@@ -26,9 +26,9 @@ impl Instant {
 }
 
 /// Reads a text, or a whole number as it is; in a query, both are texts.
-struct TextOrNumber<F> {
-    expected: &'static str,
-    read: F,
+pub struct TextOrNumber<F> {
+    pub expected: &'static str,
+    pub read: F,
 }
 
 impl<F: Fn(&str) -> Result<u64, String>> Visitor<'_> for TextOrNumber<F> {
@@ -94,7 +94,7 @@ fn text_or_number(text: ObjectBuilder, ms_min: u64) -> RefOr<Schema> {
 /// Less looks like seconds.
 const MS_MIN: u64 = 100_000_000_000;
 /// The last instant that RFC 3339 can name.
-pub(super) const MS_MAX: u64 = 253_402_300_799_999;
+pub const MS_MAX: u64 = 253_402_300_799_999;
 
 impl PartialSchema for Span {
     fn schema() -> RefOr<Schema> {

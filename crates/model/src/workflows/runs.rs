@@ -1,27 +1,27 @@
-//! A run of a workflow, its steps and its history as they are shown.
+//! Workflow runs, steps and history.
 
 use boomerang_wire::proto;
 use boomerang_wire::proto::{workflow_history_response, workflow_run, workflow_step};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
-use crate::rest::times::Instant;
+use crate::times::{Instant, Span};
 
 /// The value in a message's field, which is empty if there is none.
-pub(crate) fn value_of(text: String) -> Option<Box<RawValue>> {
+pub fn value_of(text: String) -> Option<Box<RawValue>> {
     RawValue::from_string(text).ok()
 }
 
 /// The field of a message for a value.
-pub(crate) fn text_of(value: Option<Box<RawValue>>) -> String {
+pub fn text_of(value: Option<Box<RawValue>>) -> String {
     value.map(|value| value.get().to_owned()).unwrap_or_default()
 }
 
 /// Where a run stands; `queued` is behind other runs with its concurrency key
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum WorkflowRunState {
+pub enum WorkflowRunState {
     Queued,
     Running,
     Paused,
@@ -33,7 +33,7 @@ pub(crate) enum WorkflowRunState {
 /// Where a step stands. `ready`: held back by a pause or a limit; `skipped`: by its `if`; `omitted`: by its `when`
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum WorkflowStepState {
+pub enum WorkflowStepState {
     Waiting,
     Ready,
     Running,
@@ -72,47 +72,47 @@ same_states!(WorkflowStepState, workflow_step: Waiting, Ready, Running, Succeede
 
 /// A run of a workflow as it stands now
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct WorkflowRun {
-    id: String,
-    workflow: String,
-    version: u64,
-    state: WorkflowRunState,
+pub struct WorkflowRun {
+    pub id: String,
+    pub workflow: String,
+    pub version: u64,
+    pub state: WorkflowRunState,
     /// Why it has failed or was cancelled; already there while `finally` runs
     #[serde(skip_serializing_if = "String::is_empty")]
-    reason: String,
+    pub reason: String,
     /// Whose it is
-    client: String,
-    created: Instant,
+    pub client: String,
+    pub created: Instant,
     #[serde(skip_serializing_if = "Option::is_none")]
-    started: Option<Instant>,
+    pub started: Option<Instant>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    ended: Option<Instant>,
+    pub ended: Option<Instant>,
     /// Not in lists
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
-    input: Option<Box<RawValue>>,
+    pub input: Option<Box<RawValue>>,
     /// Not in lists
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
-    output: Option<Box<RawValue>>,
+    pub output: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "String::is_empty")]
-    concurrency_key: String,
+    pub concurrency_key: String,
     /// `request`, `event:NAME`, `task:ID` (a task or a schedule) or `run:ID` (its parent)
-    started_by: String,
-    steps: StepCounts,
+    pub started_by: String,
+    pub steps: StepCounts,
 }
 
 /// The steps of a run by state, children included
 #[derive(Debug, Serialize, ToSchema)]
-struct StepCounts {
+pub struct StepCounts {
     /// Waiting or ready
-    waiting: u32,
-    running: u32,
-    succeeded: u32,
-    failed: u32,
-    skipped: u32,
-    omitted: u32,
-    cancelled: u32,
+    pub waiting: u32,
+    pub running: u32,
+    pub succeeded: u32,
+    pub failed: u32,
+    pub skipped: u32,
+    pub omitted: u32,
+    pub cancelled: u32,
 }
 
 impl From<proto::WorkflowRun> for WorkflowRun {
@@ -140,38 +140,38 @@ impl From<proto::WorkflowRun> for WorkflowRun {
 
 /// A step of a run, or a child of one
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct WorkflowStep {
+pub struct WorkflowStep {
     /// That of a child is like `resize[3]`
-    id: String,
-    kind: String,
+    pub id: String,
+    pub kind: String,
     /// The steps that it waits for
-    after: Vec<String>,
+    pub after: Vec<String>,
     /// Of a child: the step that has fanned out
     #[serde(skip_serializing_if = "String::is_empty")]
-    parent: String,
-    state: WorkflowStepState,
+    pub parent: String,
+    pub state: WorkflowStepState,
     /// Why it has ended as it has, or what it waits for; of an open approval, its prompt
     #[serde(skip_serializing_if = "String::is_empty")]
-    reason: String,
+    pub reason: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    started: Option<Instant>,
+    pub started: Option<Instant>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    ended: Option<Instant>,
-    attempts: u32,
+    pub ended: Option<Instant>,
+    pub attempts: u32,
     /// Only with `outputs=true`
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
-    output: Option<Box<RawValue>>,
+    pub output: Option<Box<RawValue>>,
     /// The task that carries it out; `/v1/jobs?task=` lists its jobs
     #[serde(skip_serializing_if = "String::is_empty")]
-    task: String,
+    pub task: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    job: String,
+    pub job: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    child_run: String,
+    pub child_run: String,
     /// Number of its children
-    children: u32,
-    finally: bool,
+    pub children: u32,
+    pub finally: bool,
 }
 
 impl From<proto::WorkflowStep> for WorkflowStep {
@@ -198,18 +198,18 @@ impl From<proto::WorkflowStep> for WorkflowStep {
 
 /// Something that has happened to a run
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct WorkflowHistoryEntry {
-    at: Instant,
+pub struct WorkflowHistoryEntry {
+    pub at: Instant,
     /// Absent if it is about the run itself
     #[serde(skip_serializing_if = "String::is_empty")]
-    step: String,
+    pub step: String,
     /// The new state, or what was done, such as `resumed`, `retried` or `signalled`
-    what: String,
+    pub what: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    reason: String,
+    pub reason: String,
     /// Who did it, if a client did
     #[serde(skip_serializing_if = "String::is_empty")]
-    client: String,
+    pub client: String,
 }
 
 impl From<workflow_history_response::Entry> for WorkflowHistoryEntry {
@@ -217,4 +217,111 @@ impl From<workflow_history_response::Entry> for WorkflowHistoryEntry {
         let workflow_history_response::Entry { at_ms, step, what, reason, client_id } = entry;
         Self { at: Instant(at_ms), step, what, reason, client: client_id }
     }
+}
+
+/// The run that a path names.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub struct RunPath {
+    /// As it was answered
+    #[param(
+        pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$",
+        example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"
+    )]
+    pub id: String,
+}
+
+/// How long to wait for a run's end
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct Wait {
+    /// Where to work; by itself, where the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
+    _namespace: Option<String>,
+    /// The answer comes when the run has ended, or after so long; 0 unless given, 50s at most
+    pub wait: Option<Span>,
+}
+
+/// Which runs are listed
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct RunFilter {
+    /// Where to work; by itself, where the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
+    _namespace: Option<String>,
+    pub workflow: Option<String>,
+    pub state: Option<WorkflowRunState>,
+    /// Entries on a page; 100 unless given
+    #[param(minimum = 1, maximum = 1000)]
+    pub limit: Option<u32>,
+    /// `next` of the page before, with the same filter
+    pub cursor: Option<String>,
+}
+
+/// A page of runs
+#[derive(Debug, Serialize, ToSchema)]
+pub struct WorkflowRuns {
+    pub runs: Vec<WorkflowRun>,
+    /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
+}
+
+/// Which steps are listed
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct StepFilter {
+    /// Where to work; by itself, where the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
+    _namespace: Option<String>,
+    /// Only the one with this id
+    pub step: Option<String>,
+    pub state: Option<WorkflowStepState>,
+    /// With their outputs
+    pub outputs: Option<bool>,
+    /// Entries on a page; 100 unless given
+    #[param(minimum = 1, maximum = 1000)]
+    pub limit: Option<u32>,
+    /// `next` of the page before, with the same filter
+    pub cursor: Option<String>,
+}
+
+/// A page of a run's steps
+#[derive(Debug, Serialize, ToSchema)]
+pub struct WorkflowSteps {
+    pub steps: Vec<WorkflowStep>,
+    /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
+}
+
+/// Which page of a list without a filter
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct Page {
+    /// Where to work; by itself, where the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
+    _namespace: Option<String>,
+    /// Entries on a page; 100 unless given
+    #[param(minimum = 1, maximum = 1000)]
+    pub limit: Option<u32>,
+    /// `next` of the page before
+    pub cursor: Option<String>,
+}
+
+/// A page of a run's history
+#[derive(Debug, Serialize, ToSchema)]
+pub struct WorkflowHistory {
+    pub entries: Vec<WorkflowHistoryEntry>,
+    /// The `cursor` of the next page; absent on the last one. A page may be short or empty, and yet not be the last
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
 }

@@ -1,79 +1,79 @@
-//! A timetable as it is given and shown.
+//! Schedule specs: cron expressions, intervals and exclusions.
 
+use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{recurrence, timetable};
 use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
-use crate::rest::error::Failure;
-use crate::rest::json::Object;
-use crate::rest::times::{Instant, Span};
+use crate::json::Object;
+use crate::times::{Instant, Span};
 
 /// When a task is due: at every instant that `cron`, `every` or `at` names and no exclusion does
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"cron": ["0 9 * * MON-FRI"], "zone": "Europe/Berlin", "except_cron": ["* * 24-26 DEC *"]}))]
-pub(crate) struct Timetable {
+pub struct Timetable {
     #[serde(skip_serializing_if = "Option::is_none")]
-    cron: Option<CronLines>,
+    pub cron: Option<CronLines>,
     /// At most 16 intervals and cron lines together
     #[serde(default, deserialize_with = "objects", skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 16)]
-    every: Vec<Every>,
+    pub every: Vec<Every>,
     /// Explicit instants
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 1_000)]
-    at: Vec<Instant>,
+    pub at: Vec<Instant>,
     /// Local times at which nothing is due; a line of five fields covers whole minutes
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 16)]
-    except_cron: Vec<String>,
+    pub except_cron: Vec<String>,
     /// Names of schedules of the same client at whose instants nothing is due
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 4)]
-    except_schedules: Vec<String>,
+    pub except_schedules: Vec<String>,
     /// Names of date lists on whose local dates nothing is due
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 4)]
-    except_dates: Vec<String>,
+    pub except_dates: Vec<String>,
     /// Like `Europe/Berlin`; by default what `CRON_TZ=` in a line says, or else UTC
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(max_length = 64)]
-    zone: Option<String>,
-    dst_gap: Option<DstGap>,
-    dst_overlap: Option<DstOverlap>,
+    pub zone: Option<String>,
+    pub dst_gap: Option<DstGap>,
+    pub dst_overlap: Option<DstOverlap>,
     /// Each occurrence starts later than it is due by a fixed span below this one; at most a day
     #[serde(skip_serializing_if = "Option::is_none")]
-    spread: Option<Span>,
+    pub spread: Option<Span>,
     /// Nothing is due earlier
     #[serde(skip_serializing_if = "Option::is_none")]
-    start: Option<Instant>,
+    pub start: Option<Instant>,
     /// Nothing is due later
     #[serde(skip_serializing_if = "Option::is_none")]
-    end: Option<Instant>,
+    pub end: Option<Instant>,
     /// The task ends after so many due instants
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, format = "uint64")]
-    count: Option<u64>,
-    missed: Option<Missed>,
+    pub count: Option<u64>,
+    pub missed: Option<Missed>,
     /// With `missed` of `all`: the latest so many are run; 100 by default
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 10_000)]
-    missed_max: Option<u32>,
+    pub missed_max: Option<u32>,
     /// An occurrence that can start no more than this late is not missed
     #[serde(skip_serializing_if = "Option::is_none")]
-    grace: Option<Span>,
-    overlap: Option<Overlap>,
+    pub grace: Option<Span>,
+    pub overlap: Option<Overlap>,
     /// With `overlap` of `buffer_all`: so many may wait; 100 by default
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 10_000)]
-    buffer_max: Option<u32>,
+    pub buffer_max: Option<u32>,
 }
 
 /// Cron lines of five fields, or of six with seconds first; always shown as a list
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(untagged, expecting = "must be a cron line, or a list of them")]
-enum CronLines {
+pub enum CronLines {
     One(String),
     Many(Vec<String>),
 }
@@ -81,11 +81,11 @@ enum CronLines {
 /// Instants at a fixed distance from each other
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct Every {
-    interval: Span,
+pub struct Every {
+    pub interval: Span,
     /// The remainder of the time since 1970 divided by the interval; by default it counts from `start`, or else from the registration
     #[serde(skip_serializing_if = "Option::is_none")]
-    phase: Option<Span>,
+    pub phase: Option<Span>,
 }
 
 fn objects<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Every>, D::Error> {
@@ -95,7 +95,7 @@ fn objects<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Every>, D::
 /// What becomes of a fixed time of day that the clocks jump over; by default it is shifted to the end of the gap
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-enum DstGap {
+pub enum DstGap {
     Shift,
     Skip,
 }
@@ -103,7 +103,7 @@ enum DstGap {
 /// When a fixed time of day that the clocks show twice is due; by default the first time
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-enum DstOverlap {
+pub enum DstOverlap {
     First,
     Both,
 }
@@ -111,7 +111,7 @@ enum DstOverlap {
 /// What becomes of a due instant while the occurrence before is out or being retried; by default one waits
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-enum Overlap {
+pub enum Overlap {
     BufferOne,
     Skip,
     BufferAll,
@@ -122,7 +122,7 @@ enum Overlap {
 /// What becomes of due instants at which a task could not start: the node was down, or the one before still out
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Missed {
+pub enum Missed {
     /// They are run as one, at once
     Once,
     /// They are left out
@@ -155,29 +155,29 @@ same!(Overlap, timetable::Overlap:
     BufferOne = BufferOne, Skip = Skip, BufferAll = BufferAll, Allow = Allow, CancelPrevious = CancelPrevious);
 
 /// The timetable of a body that has either `cron` and perhaps `zone`, or `timetable`, or neither.
-pub(crate) fn short_or_full(
+pub fn short_or_full(
     cron: Option<String>,
     zone: Option<String>,
     full: Option<Box<Timetable>>,
-) -> Result<Option<proto::Timetable>, Failure> {
+) -> Result<Option<proto::Timetable>, Invalid> {
     match (cron, zone, full) {
-        (Some(_), _, Some(_)) => Err(Failure::invalid("cron, timetable: only one of them can be given")),
+        (Some(_), _, Some(_)) => Err(Invalid::new("cron, timetable: only one of them can be given")),
         (Some(line), zone, None) => {
             Ok(Some(proto::Timetable { cron: vec![line], zone: zone.unwrap_or_default(), ..Default::default() }))
         }
-        (None, Some(_), _) => Err(Failure::invalid("zone: goes with 'cron', or inside 'timetable'")),
+        (None, Some(_), _) => Err(Invalid::new("zone: goes with 'cron', or inside 'timetable'")),
         (None, None, full) => full.map(|full| full.into_message()).transpose(),
     }
 }
 
 impl Timetable {
-    fn into_message(self) -> Result<proto::Timetable, Failure> {
+    pub fn into_message(self) -> Result<proto::Timetable, Invalid> {
         if self.count == Some(0) {
-            return Err(Failure::invalid("timetable.count: must be at least 1"));
+            return Err(Invalid::new("timetable.count: must be at least 1"));
         }
         let cap = |field: &str, given: Option<u32>| match given {
             None | Some(1..=10_000) => Ok(given.unwrap_or(0)),
-            Some(_) => Err(Failure::invalid(format!("timetable.{field}: must be from 1 to 10000"))),
+            Some(_) => Err(Invalid::new(format!("timetable.{field}: must be from 1 to 10000"))),
         };
         let every = |Every { interval, phase }| timetable::Every {
             interval_ms: interval.0,
