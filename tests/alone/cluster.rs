@@ -29,7 +29,7 @@ fn busiest(cluster: &Cluster) -> usize {
     let nodes = cluster.ok(&["cluster", "status"]);
     let leads = |at: &usize| {
         let node = cluster.nodes[*at].started.node_id;
-        nodes.iter().find(|shown| shown["node_id"] == node).and_then(|shown| shown["leaders"].as_u64())
+        nodes.iter().find(|shown| shown["id"] == node).and_then(|shown| shown["leads"].as_u64())
     };
     (0..cluster.nodes.len()).max_by_key(leads).unwrap()
 }
@@ -46,7 +46,7 @@ fn failover_with_etcd_loses_nothing() {
     let mut cluster = Cluster::with_etcd(3, &etcd.url(), &["--shards", "2"]);
     cluster.wait_until_whole(3);
     let shards = cluster.ok(&["cluster", "shards"]);
-    let leader = &shards.iter().find(|shard| shard["shard"] == 0).unwrap()["leader_node"];
+    let leader = &shards.iter().find(|group| group["id"] == 1).unwrap()["leader"];
     let victim = cluster.nodes.iter().position(|node| *leader == node.started.node_id).unwrap();
     let load = cluster.load(&["--tasks", "300", "--spread", "6s", "--lead", "2s"]);
     cluster.wait_for_count(FIRED, 20);
@@ -199,7 +199,7 @@ fn shards_are_added_while_tasks_fire_and_a_node_dies() {
         ranges.iter().map(|range| range["shard"].as_u64().unwrap()).collect::<BTreeSet<_>>().len()
     };
     eventually("some slots have moved", || (owners(&cluster) > 9).then_some(()));
-    let leads = |group: &Value| (group["group"] == 0).then(|| group["leader_node"].as_u64()).flatten();
+    let leads = |group: &Value| (group["id"] == 0).then(|| group["leader"].as_u64()).flatten();
     let mover = eventually("group 0 has a leader", || cluster.ok(&["cluster", "shards"]).iter().find_map(leads));
     let victim = cluster.nodes.iter().position(|node| node.started.node_id == mover).unwrap();
     cluster.nodes[victim].kill();
@@ -245,8 +245,8 @@ fn a_replica_moves_away_and_back() {
     let load = cluster.load(&["--tasks", "2000", "--spread", "10s", "--lead", "2s"]);
     let holders = || -> Vec<u64> {
         let shown = cluster.ok(&["cluster", "shards"]);
-        let shard = shown.iter().find(|shard| shard["shard"] == 0).unwrap();
-        shard["replicas"].as_array().unwrap().iter().map(|replica| replica["node_id"].as_u64().unwrap()).collect()
+        let shard = shown.iter().find(|group| group["id"] == 1).unwrap();
+        shard["replicas"].as_array().unwrap().iter().map(|replica| replica["node"].as_u64().unwrap()).collect()
     };
     let begun = holders();
     let other = (1..=4).find(|node| !begun.contains(node)).unwrap();

@@ -29,13 +29,13 @@ fn clients_come_with_keys_and_go_with_what_they_have() {
     assert_eq!(json(&["client", "list"]).len(), 2, "with the administrator");
 
     let first = &json(&["client", "key", "orders", "--label", "ci", "--valid-for", "1d"])[0];
-    let (key_id, key) = (first["key_id"].as_str().unwrap(), first["key"].as_str().unwrap());
+    let (key_id, key) = (first["id"].as_str().unwrap(), first["key"].as_str().unwrap());
     says(&["client", "keys", "orders"], &["KEY", key_id, "never", "ci"]);
     let second = &json(&["client", "rotate-key", key_id, "--overlap", "1h"])[0];
     assert_eq!(second["replaces"], key_id);
     let keys = json(&["client", "keys"]);
     assert_eq!(keys.len(), 2, "both are good for an hour: {keys:?}");
-    assert!(keys.iter().all(|key| key["client_id"] == "orders"), "{keys:?}");
+    assert!(keys.iter().all(|key| key["client"] == "orders"), "{keys:?}");
 
     // The key is a way in, for what the client may do.
     let mut by_key = boomtool();

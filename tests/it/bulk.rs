@@ -100,7 +100,7 @@ async fn a_bulk_change_goes_on_at_the_next_leader() {
     let mut cluster = tokio::task::block_in_place(|| Cluster::with_peers(3, &["--insecure-plaintext"]));
     outlives_its_node(cluster.nodes[1].started.http, || {
         let leader = crate::common::eventually("group 0 has a leader", || {
-            cluster.ok(&["cluster", "shards"]).iter().find(|group| group["group"] == 0)?["leader_node"].as_u64()
+            cluster.ok(&["cluster", "shards"]).iter().find(|group| group["id"] == 0)?["leader"].as_u64()
         });
         let leader = usize::try_from(leader).unwrap() - 1;
         cluster.nodes[leader].kill();

@@ -6,11 +6,13 @@ use boomerang_client::{Client, Credentials, Options};
 use boomerang_testkit::Process;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::{self, finish_job_request::Outcome};
+use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::common::node::{ADMIN_PASSWORD, Ended, NodeProcess, TOOL_ENDS_WITHIN, boomtool, to_its_end};
 use crate::common::{PATIENCE, eventually_within};
+use crate::rest;
 
 struct Scene {
     client: Client,
@@ -50,7 +52,7 @@ impl Scene {
     }
 
     fn submit(&self, flags: &str) -> String {
-        self.json(&format!("job submit {flags}"))[0]["job_id"].as_str().unwrap().to_owned()
+        self.json(&format!("job submit {flags}"))[0]["id"].as_str().unwrap().to_owned()
     }
 
     fn call<R: Request>(&self, request: R) -> R::Answer {
@@ -106,7 +108,7 @@ fn a_job_is_followed_from_worker_to_worker_to_its_exit_code() {
 
     let logs = scene.ends_with(0, &format!("job logs {id}"));
     assert_eq!((logs.stdout.as_str(), logs.stderr.as_str()), ("two\n", "oops\n"));
-    assert_eq!(scene.json(&format!("job logs {id} --run 1"))[0]["data"], "one\n");
+    assert_eq!(scene.json(&format!("job logs {id} --run 1"))[0]["text"], "one\n");
     scene.says(&format!("job status {id}"), &["make", "exit code 3"]);
     scene.says(&format!("job runs {id}"), &["WORKER", "released", "failed"]);
     assert_eq!(scene.json(&format!("job runs {id} --state released"))[0]["worker_id"], "ann");
@@ -139,7 +141,7 @@ fn an_operator_sees_and_steers_queues_jobs_and_workers() {
 
     scene.says(&format!("job cancel {id}"), &["cancelled"]);
     let cancelled = scene.json("job list --state cancelled");
-    assert_eq!((cancelled.len(), &cancelled[0]["needs"]["cpu_millis"]), (1, &json!(500)), "{cancelled:?}");
+    assert_eq!((cancelled.len(), &cancelled[0]["resources"]["cpu_millis"]), (1, &json!(500)), "{cancelled:?}");
     scene.ends_with(1, &format!("job logs {id} --follow"));
     scene.ends_with(2, "queue purge mail");
     scene.says("queue purge mail --yes", &["1 jobs purged"]);
@@ -147,7 +149,7 @@ fn an_operator_sees_and_steers_queues_jobs_and_workers() {
 
     let task = scene.json("job submit --every 1h --in 1ms --shell date");
     let (job, _) = scene.claim("ann");
-    assert_eq!(task[0]["task_id"], job.task_id);
+    assert_eq!(task[0]["task"], job.task_id);
     scene.says(&format!("task get {}", job.task_id), &["every 1h"]);
 
     let profile = Some(proto::WorkerProfile { slots: 4, beat_interval_ms: 600_000, ..Default::default() });
@@ -156,4 +158,32 @@ fn an_operator_sees_and_steers_queues_jobs_and_workers() {
     scene.says("worker list", &["LAST POLL", "draining", "0 of 4"]);
     scene.says("worker drain ann --resume", &["ann  resumed"]);
     assert_eq!(scene.json("worker list")[0]["state"], "active");
+}
+
+#[test]
+fn cli_json_equals_rest_response() {
+    let (scene, http) = (Scene::start(), rest::client());
+    let request = |method, path: &str, body: Value| {
+        let (status, response) = scene.runtime.block_on(rest::ask(&http, scene.node.started.http, method, path, &body));
+        assert!(status.is_success(), "{path}: {response}");
+        response
+    };
+    let create = |path, body| request(Method::POST, path, body)["id"].as_str().unwrap().to_owned();
+
+    let task = json!({"payload_base64": "/wA=", "every": "1h", "callback": {"url": "http://127.0.0.1:9/due"}});
+    let task = create("/v1/tasks", task);
+    let job = create("/v1/jobs", json!({"command": ["ls", "-l"], "payload": {"order": 7}}));
+    scene.finish(scene.claim("ann"), Outcome::Complete, Some(0));
+    request(Method::PUT, "/v1/workflows/nap", json!({"steps": [{"id": "doze", "sleep": "1s"}]}));
+    let run = create("/v1/workflows/nap/runs", json!({"input": {"order": 7}}));
+    assert_eq!(request(Method::GET, &format!("/v1/runs/{run}?wait=30s"), Value::Null)["state"], "succeeded");
+
+    for (command, path, id) in
+        [("task get", "tasks", &task), ("job status", "jobs", &job), ("workflow status", "runs", &run)]
+    {
+        let response = request(Method::GET, &format!("/v1/{path}/{id}"), Value::Null);
+        assert_eq!(scene.json(&format!("{command} {id}")), [response], "{command}");
+    }
+    let steps = request(Method::GET, &format!("/v1/runs/{run}/steps?outputs=true"), Value::Null);
+    assert_eq!(scene.json(&format!("workflow status {run} --outputs"))[0]["step_details"], steps["steps"]);
 }

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::ValueEnum;
-use data_encoding::HEXLOWER_PERMISSIVE;
+use data_encoding::BASE64;
 use futures::StreamExt;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::args::delivery::{BackoffArg, parse_callback};
 use super::args::task::{TaskSpec, parse_missed};
-use super::output::{note, progress};
+use super::output::{merged, note, progress};
 use super::task::{registered_object, registered_text};
 use super::{Context, ToolError};
 use boomerang_client::{ClientError, Registered, Registration};
@@ -44,7 +44,7 @@ const BATCHES_UNDER_WAY: usize = 16;
 #[serde(deny_unknown_fields)]
 struct Line {
     payload: Option<Value>,
-    payload_hex: Option<String>,
+    payload_base64: Option<String>,
     r#in: Option<Time>,
     at: Option<Time>,
     every: Option<Time>,
@@ -113,11 +113,11 @@ fn put<T, U>(
 impl Line {
     /// What the line says, over the defaults.
     fn registration(self, defaults: &TaskSpec) -> Result<Registration, String> {
-        let payload = match (self.payload, self.payload_hex) {
-            (Some(_), Some(_)) => return Err("payload, payload_hex: only one of them can be given".into()),
+        let payload = match (self.payload, self.payload_base64) {
+            (Some(_), Some(_)) => return Err("payload, payload_base64: only one of them can be given".into()),
             (Some(Value::String(text)), None) => text.into_bytes(),
             (Some(value), None) => value.to_string().into_bytes(),
-            (None, Some(digits)) => from_hex(&digits)?,
+            (None, Some(text)) => BASE64.decode(text.as_bytes()).map_err(|error| format!("payload_base64: {error}"))?,
             (None, None) => return Err("payload: is missing; an empty one is \"\"".into()),
         };
         let mut spec = defaults.clone();
@@ -161,11 +161,6 @@ impl Line {
         put(&mut policy.dead_letters, "dead_letters", self.dead_letters, Ok)?;
         spec.registration(Bytes::from(payload)).map_err(|error| error.to_string())
     }
-}
-
-fn from_hex(digits: &str) -> Result<Vec<u8>, String> {
-    let bytes = HEXLOWER_PERMISSIVE.decode(digits.as_bytes());
-    bytes.map_err(|_| format!("payload_hex: '{digits}' is not pairs of hexadecimal digits"))
 }
 
 /// A task and the number of its line.
@@ -240,7 +235,7 @@ pub(super) async fn run(path: &Path, defaults: &TaskSpec, context: &Context) -> 
                 failed += 1;
                 first_of_code.entry(error.code().map(Code::name)).or_insert_with(|| ToolError::Client(error.clone()));
             }
-            bar.suspend(|| print(number, result, context))?;
+            bar.suspend(|| print(number, result, defaults.schedule, context))?;
             bar.inc(1);
         }
     }
@@ -257,15 +252,16 @@ pub(super) async fn run(path: &Path, defaults: &TaskSpec, context: &Context) -> 
     }
 }
 
-fn print(number: usize, result: Result<Registered, ClientError>, context: &Context) -> Result<(), ToolError> {
+fn print(
+    number: usize,
+    result: Result<Registered, ClientError>,
+    schedule: bool,
+    context: &Context,
+) -> Result<(), ToolError> {
     match result {
         Ok(registered) => context.output.line(
             || format!("line {number}  {}", registered_text(&registered)),
-            || {
-                let mut object = registered_object(&registered);
-                object["line"] = json!(number);
-                object
-            },
+            || merged(registered_object(&registered, schedule), json!({ "line": number })),
         ),
         Err(error) => context.output.line(
             || format!("line {number}  failed: {error}"),
@@ -295,7 +291,7 @@ mod tests {
         let text = r#"
             {"payload":"a","in":"5s"}
             {"payload":{"k":1},"at":"2030-01-31T08:00:00Z","name":"n","labels":{"a":"2"},"dedup_key":"d","dedup_ttl":1000}
-            {"payload_hex":"ff00","every":60000,"missed":"all:3","overlap":true,"callback":"http://h/x","secret":"s"}
+            {"payload_base64":"/wA=","every":60000,"missed":"all:3","overlap":true,"callback":"http://h/x","secret":"s"}
             {"payload":"","attempts":2,"backoff":"fixed","dead_letters":"ops"}"#;
         let defaults = TaskSpec {
             delay: Some(Duration::from_secs(9)),
@@ -322,8 +318,8 @@ mod tests {
             ("{", "column"),
             (r#"{"payload":"x"}"#, "say when"),
             (r#"{"in":"1s"}"#, "payload: is missing"),
-            (r#"{"payload":"x","payload_hex":"00","in":"1s"}"#, "only one"),
-            (r#"{"payload_hex":"0","in":"1s"}"#, "payload_hex"),
+            (r#"{"payload":"x","payload_base64":"AA==","in":"1s"}"#, "only one"),
+            (r#"{"payload_base64":"0","in":"1s"}"#, "payload_base64"),
             (r#"{"payload":"x","in":"1s","at":"2030-01-31T08:00:00Z"}"#, "only one"),
             (r#"{"payload":"x","in":"1"}"#, "in: '1': 1 has no unit"),
             (r#"{"payload":"x","at":1896076800}"#, "at: '1896076800' looks like seconds"),

@@ -6,12 +6,14 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::args::client::{AuditArgs, ClientAdd, ClientCommand, NamespaceCommand, TasksLeft};
-use super::output::{note, progress};
+use super::output::{merged, note, progress};
 use super::show::due_text;
 use super::{Context, ToolError};
 use boomerang_client::{
     ApiKey, ApiKeyDetails, AuditEntry, ClientDetails, ClientError, ClientSettings, NamespaceDetails, TasksOfRemoved,
 };
+use boomerang_model::auth as model;
+use boomerang_model::times::Instant;
 use boomerang_task::{ClientId, ClientNumber, Invalid, Place, Role, RoleIn};
 use boomerang_wire::proto::Status;
 
@@ -27,10 +29,7 @@ pub(super) async fn run(command: ClientCommand, context: &Context) -> Result<(),
             let client = context.connect().await?;
             client.register_client(settings).await?;
             context.hang_up(client).await;
-            output.line(
-                || format!("{client_id}  registered"),
-                || json!({ "client_id": client_id, "result": "registered" }),
-            )
+            output.line(|| format!("{client_id}  registered"), || json!({ "name": client_id, "result": "registered" }))
         }
         ClientCommand::List => {
             let client = context.connect().await?;
@@ -40,15 +39,7 @@ pub(super) async fn run(command: ClientCommand, context: &Context) -> Result<(),
                 let keys = client.api_keys.to_string();
                 vec![client.client_id.clone(), client.roles.join(" "), keys, due_text(client.since_ms)]
             };
-            let object = |client: &ClientDetails| {
-                json!({
-                    "client_id": client.client_id,
-                    "client_number": client.client_number,
-                    "roles": client.roles,
-                    "api_keys": client.api_keys,
-                    "since_ms": client.since_ms,
-                })
-            };
+            let object = |client: &ClientDetails| model::Client::from(client.clone());
             output.rows(&["CLIENT", "ROLES", "KEYS", "SINCE"], &found, row, object)
         }
         ClientCommand::Remove { client_id, tasks } => remove(&client_id, tasks, context).await,
@@ -56,7 +47,7 @@ pub(super) async fn run(command: ClientCommand, context: &Context) -> Result<(),
             let client = context.connect().await?;
             let made = client.create_api_key(&client_id, &label, valid_for).await?;
             context.hang_up(client).await;
-            show_key(&made, json!({ "client_id": client_id.to_string() }), context)
+            show_key(&made, json!({ "client": client_id.to_string() }), context)
         }
         ClientCommand::Keys { client_id } => {
             let client = context.connect().await?;
@@ -67,16 +58,7 @@ pub(super) async fn run(command: ClientCommand, context: &Context) -> Result<(),
                 let (expires, used) = (at(key.expires_at_ms, "never"), at(key.used_at_ms, "never"));
                 vec![key.key_id.clone(), key.client_id.clone(), expires, used, key.label.clone()]
             };
-            let object = |key: &ApiKeyDetails| {
-                json!({
-                    "key_id": key.key_id,
-                    "client_id": key.client_id,
-                    "label": key.label,
-                    "since_ms": key.since_ms,
-                    "expires_at_ms": (key.expires_at_ms > 0).then_some(key.expires_at_ms),
-                    "used_at_ms": (key.used_at_ms > 0).then_some(key.used_at_ms),
-                })
-            };
+            let object = |key: &ApiKeyDetails| model::Key::from(key.clone());
             output.rows(&["KEY", "CLIENT", "ENDS", "USED", "LABEL"], &found, row, object)
         }
         ClientCommand::RotateKey { key_id, overlap, valid_for } => {
@@ -89,7 +71,7 @@ pub(super) async fn run(command: ClientCommand, context: &Context) -> Result<(),
             let client = context.connect().await?;
             client.revoke_api_key(&key_id).await?;
             context.hang_up(client).await;
-            output.line(|| format!("{key_id}  revoked"), || json!({ "key_id": key_id, "result": "revoked" }))
+            output.line(|| format!("{key_id}  revoked"), || json!({ "id": key_id, "result": "revoked" }))
         }
     }
 }
@@ -138,18 +120,15 @@ async fn remove(client_id: &ClientId, tasks: Option<TasksLeft>, context: &Contex
             Some(TasksLeft::Cancel) if count > 0 => format!("{client_id}  removed, and {count} tasks cancelled"),
             _ => format!("{client_id}  removed"),
         },
-        || json!({ "client_id": client_id.to_string(), "result": "removed", "tasks": count, "client_number": removed.number.0 }),
+        || json!({ "name": client_id.to_string(), "result": "removed", "tasks": count, "number": number }),
     )
 }
 
-fn show_key(made: &ApiKey, mut object: Value, context: &Context) -> Result<(), ToolError> {
+fn show_key(made: &ApiKey, extra: Value, context: &Context) -> Result<(), ToolError> {
     note("keep the key: it is stored nowhere, and not shown again");
-    object["key_id"] = json!(made.key_id);
-    object["key"] = json!(made.key);
-    if let Some(expires_at_ms) = made.expires_at_ms {
-        object["expires_at_ms"] = json!(expires_at_ms);
-    }
-    context.output.line(|| format!("{}  {}", made.key_id, made.key), || object)
+    let key =
+        model::KeyMade { id: made.key_id.clone(), key: made.key.clone(), expires: made.expires_at_ms.map(Instant) };
+    context.output.line(|| format!("{}  {}", made.key_id, made.key), || merged(key, extra))
 }
 
 /// `boomtool namespace`.
@@ -163,13 +142,13 @@ pub(super) async fn run_namespace(command: NamespaceCommand, context: &Context) 
             }
             context.hang_up(client).await;
             let name = name.to_string();
-            context.output.line(|| format!("{name}  stored"), || json!({ "namespace": name, "result": "stored" }))
+            context.output.line(|| format!("{name}  stored"), || json!({ "name": name, "result": "stored" }))
         }
         NamespaceCommand::List => {
             let found = client.namespaces().await?;
             context.hang_up(client).await;
             let row = |found: &NamespaceDetails| vec![found.name.clone(), found.roles.join(" "), found.note.clone()];
-            let object = |found: &NamespaceDetails| json!({ "namespace": found.name, "roles": found.roles, "note": found.note, "since_ms": found.since_ms });
+            let object = |found: &NamespaceDetails| model::Namespace::from(found.clone());
             context.output.rows(&["NAMESPACE", "ROLES", "NOTE"], &found, row, object)
         }
     }
@@ -201,19 +180,7 @@ pub(super) async fn run_audit(args: AuditArgs, context: &Context) -> Result<(), 
         };
         vec![due_text(entry.at_ms), who, entry.address.clone(), entry.action.clone(), what.join("; ")]
     };
-    let object = |entry: &AuditEntry| {
-        json!({
-            "number": entry.number,
-            "at_ms": entry.at_ms,
-            "client_id": entry.client_id,
-            "client_number": Some(entry.client_number).filter(|number| *number > 0),
-            "address": Some(&entry.address).filter(|address| !address.is_empty()),
-            "action": entry.action,
-            "subject": entry.subject,
-            "note": entry.note,
-            "count": entry.count,
-        })
-    };
+    let object = |entry: &AuditEntry| model::Entry::from(entry.clone());
     context.output.rows(&["WHEN", "WHO", "FROM", "ACTION", "WHAT"], &entries, row, object)
 }
 
@@ -287,7 +254,7 @@ mod tests {
         assert_eq!(run("client key orders --label ci").await.0, "ci  secret\n");
         let printed = run("client key orders --label ci --json").await.0;
         let object: serde_json::Value = serde_json::from_str(&printed).unwrap();
-        assert_eq!(object, json!({ "client_id": "orders", "key_id": "ci", "key": "secret" }));
+        assert_eq!(object, json!({ "client": "orders", "id": "ci", "key": "secret" }));
         assert_eq!(run("client revoke-key ci").await.0, "ci  revoked\n");
         let (printed, result) = run("client remove orders").await;
         let error = result.unwrap_err();

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use data_encoding::HEXLOWER;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::args::cluster::{ClusterCommand, MoveArgs};
 use super::output::{note, table};
 use super::show::due_text;
 use super::{Context, ToolError, interrupted};
 use boomerang_client::{Client, ClientError};
+use boomerang_model::admin as model;
 use boomerang_wire::proto::cluster_group::State;
 use boomerang_wire::proto::cluster_nodes::Placement;
 use boomerang_wire::proto::{ClockRepair, ClusterGroup, ClusterNode, ClusterReplica, ClusterVerdict, ReplicaDigest};
@@ -46,13 +46,16 @@ pub(super) async fn run(command: ClusterCommand, context: &Context) -> Result<()
 }
 
 fn said(context: &Context, node: u64, result: &str) -> Result<(), ToolError> {
-    context.output.line(|| format!("node {node}  {result}"), || json!({ "node_id": node, "result": result }))
+    context.output.line(|| format!("node {node}  {result}"), || json!({ "id": node, "result": result }))
 }
 
 async fn status(client: &Client, context: &Context) -> Result<(), ToolError> {
     let found = client.cluster_nodes().await?;
     if context.output.json {
-        return found.nodes.iter().try_for_each(|node| context.output.line(String::new, || node_object(node)));
+        return found
+            .nodes
+            .into_iter()
+            .try_for_each(|node| context.output.line(String::new, || model::Node::from(node)));
     }
     let head = ["NODE", "STATE", "REPLICAS", "LEADS", "ZONE", "CLOCK", "VERSION", "TCP", "HTTP", "PEER"];
     let head = head.map(str::to_owned).to_vec();
@@ -105,35 +108,10 @@ fn clock_text(ahead_us: i64) -> String {
     format!("{sign}{}.{} ms", us / 1000, us % 1000 / 100)
 }
 
-fn node_object(node: &ClusterNode) -> Value {
-    json!({
-        "node_id": node.node_id,
-        "state": state_of(node),
-        "answers": node.answers,
-        "away_since_ms": (node.away_since_ms > 0).then_some(node.away_since_ms),
-        "draining": node.draining,
-        "stopping": node.stopping,
-        "replicas": node.replicas,
-        "leaders": node.leaders,
-        "zone": node.zone,
-        "version": node.version,
-        "tcp": node.tcp,
-        "http": node.http,
-        "peer": Some(&node.peer).filter(|address| !address.is_empty()),
-        "clock_ahead_us": node.clock_ahead_us,
-        "disk_low": node.disk_low,
-        "format_known": (node.format_known > 0).then_some(node.format_known),
-    })
-}
-
 async fn shards(client: &Client, context: &Context) -> Result<(), ToolError> {
     let found = client.cluster_groups().await?;
-    if context.output.json {
-        return found.groups.iter().try_for_each(|group| context.output.line(String::new, || group_object(group)));
-    }
-    let head = ["SHARD", "STATE", "LEADER", "TERM", "REPLICAS"].map(str::to_owned).to_vec();
-    let rows: Vec<Vec<String>> = std::iter::once(head).chain(found.groups.iter().map(group_row)).collect();
-    table(&rows).into_iter().try_for_each(|line| context.output.raw(&format!("{line}\n")))
+    let head = ["SHARD", "STATE", "LEADER", "TERM", "REPLICAS"];
+    context.output.rows(&head, &found.groups, group_row, |group| model::Group::from(group.clone()))
 }
 
 async fn slots(client: &Client, context: &Context) -> Result<(), ToolError> {
@@ -184,28 +162,6 @@ fn replica_text(replica: &ClusterReplica, leader_node: u64) -> String {
     text
 }
 
-fn group_object(group: &ClusterGroup) -> Value {
-    let replica = |replica: &ClusterReplica| {
-        json!({
-            "replica": replica.replica,
-            "node_id": replica.node_id,
-            "voter": replica.voter,
-            "leaving": replica.leaving,
-            "coming": replica.coming,
-            "lag": replica.lag,
-        })
-    };
-    json!({
-        "shard": shard_of(group),
-        "group": group.group,
-        "state": group_state(group),
-        "leader_node": (group.leader_node > 0).then_some(group.leader_node),
-        "term": group.term,
-        "epoch": group.epoch,
-        "replicas": group.replicas.iter().map(replica).collect::<Vec<_>>(),
-    })
-}
-
 /// What the digests of a group's replicas say.
 fn verdict_text(verdict: &ClusterVerdict) -> String {
     let digests: Vec<&ReplicaDigest> = verdict.replicas.iter().filter(|replica| replica.failed.is_empty()).collect();
@@ -231,27 +187,10 @@ async fn verify(client: &Client, context: &Context) -> Result<(), ToolError> {
         different += u32::from(result == DIFFERENT);
         unknown += u32::from(result != EQUAL && result != DIFFERENT);
         let shard = shard_of(group).map_or_else(|| "-".to_owned(), |shard| shard.to_string());
-        let replica = |replica: &ReplicaDigest| {
-            json!({
-                "replica": replica.replica,
-                "node_id": replica.node_id,
-                "digest": HEXLOWER.encode(&replica.digest),
-                "rows": replica.rows,
-                "applied_index": replica.applied_index,
-                "failed": (!replica.failed.is_empty()).then_some(&replica.failed),
-            })
-        };
         let rows = verdict.replicas.first().map_or(0, |replica| replica.rows);
         context.output.line(
             || format!("shard {shard}  {} replicas  {rows} rows  {result}", verdict.replicas.len()),
-            || {
-                json!({
-                    "shard": shard_of(group),
-                    "group": group.group,
-                    "result": result,
-                    "replicas": verdict.replicas.iter().map(replica).collect::<Vec<_>>(),
-                })
-            },
+            || model::Verdict::from(verdict.clone()),
         )?;
     }
     match (different, unknown) {
@@ -381,6 +320,8 @@ async fn wait(context: &Context, look: impl AsyncFn() -> Result<Option<String>, 
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use std::sync::atomic::{AtomicU32, Ordering};
 
     use super::super::tests::boomtool;
@@ -503,11 +444,11 @@ mod tests {
         assert!(printed.contains("3      moving  1       7     1* 2- 3?(12 behind) 4+"), "{printed}");
         let printed = run("shards --json").await.0;
         let object: Value = serde_json::from_str(&printed).unwrap();
-        assert_eq!((&object["shard"], &object["state"]), (&json!(3), &json!("moving")));
+        assert_eq!((&object["id"], &object["state"]), (&json!(4), &json!("moving")));
         assert_eq!(run("slots").await.0, "slots 0 to 1023  shard 0\nslots 1024 to 4095  shard 1\n");
         assert_eq!(run("slots --json").await.0.lines().last().unwrap(), r#"{"first":1024,"last":4095,"shard":1}"#);
         assert_eq!(run("drain 2").await.0, "node 2  drained\n");
-        assert_eq!(run("drain 2 --no-wait --json").await.0, "{\"node_id\":2,\"result\":\"draining\"}\n");
+        assert_eq!(run("drain 2 --no-wait --json").await.0, "{\"id\":2,\"result\":\"draining\"}\n");
         assert_eq!(run("upgrade --dry-run").await.0, "format 6  all nodes know 7\n");
         assert_eq!(run("upgrade").await.0, "format 7  there is none newer that all nodes know\n");
         assert_eq!(run("undrain 2").await.0, "node 2  undrained\n");

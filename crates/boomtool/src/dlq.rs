@@ -1,12 +1,14 @@
 //! `boomtool dlq`: list, get, replay, purge.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::args::dlq::{DlqChoice, DlqCommand, DlqList};
-use super::output::{note, progress, table};
+use super::output::{note, progress};
 use super::show::{LETTER_TITLES, letter_object, letter_row, letter_text};
 use super::{Context, ToolError};
-use boomerang_client::{DeadLetter, DeadLetterChoice};
+use crate::output::merged;
+use boomerang_client::DeadLetterChoice;
+use boomerang_model::dead_letters::{Purged, ReplayedLetter};
 use boomerang_task::DeadLetterId;
 
 /// What `list` asks for at a time, and how many ids go into one request.
@@ -33,7 +35,8 @@ async fn list(args: DlqList, context: &Context) -> Result<(), ToolError> {
         let cut = page.dead_letters.len() as u64 > left;
         page.dead_letters.truncate(usize::try_from(left).unwrap_or(usize::MAX));
         left -= page.dead_letters.len() as u64;
-        print_page(&page.dead_letters, head, context)?;
+        let letters = &page.dead_letters;
+        context.output.page(&LETTER_TITLES, head && !letters.is_empty(), letters, letter_row, letter_object)?;
         head &= page.dead_letters.is_empty();
         match page.next_token {
             Some(next) if left > 0 && !cut => token = next,
@@ -47,19 +50,6 @@ async fn list(args: DlqList, context: &Context) -> Result<(), ToolError> {
     }
     context.hang_up(client).await;
     Ok(())
-}
-
-/// Each page is a table of its own, since the next ones are not known yet; only the first has a head.
-fn print_page(letters: &[DeadLetter], head: bool, context: &Context) -> Result<(), ToolError> {
-    let output = &context.output;
-    if output.json {
-        return letters.iter().try_for_each(|letter| output.line(String::new, || letter_object(letter)));
-    }
-    let mut rows = vec![LETTER_TITLES.map(str::to_owned).to_vec()];
-    rows.extend(letters.iter().map(letter_row));
-    let lines = table(&rows);
-    let mut lines = lines.into_iter().skip(usize::from(!head || letters.is_empty()));
-    lines.try_for_each(|line| output.line(|| line, || Value::Null))
 }
 
 async fn get(id: DeadLetterId, context: &Context) -> Result<(), ToolError> {
@@ -102,17 +92,17 @@ async fn replay(args: DlqChoice, context: &Context) -> Result<(), ToolError> {
             let page = client.replay_dead_letters(&part, 0, &token).await?;
             for replayed in page.replayed {
                 let id = replayed.id.to_string();
+                let letter = ReplayedLetter { id: id.clone(), task: replayed.task_id.map(|task| task.to_string()) };
                 bar.inc(1);
                 bar.suspend(|| match replayed.task_id {
                     Some(task_id) => {
                         done += 1;
-                        let object =
-                            json!({ "dead_letter_id": id, "task_id": task_id.to_string(), "result": "replayed" });
+                        let object = merged(letter, json!({ "result": "replayed" }));
                         context.output.line(|| format!("{id}  replayed as {task_id}"), || object)
                     }
                     None => {
                         missing += 1;
-                        let object = json!({ "dead_letter_id": id, "result": "not_found" });
+                        let object = merged(letter, json!({ "result": "not_found" }));
                         context.output.line(|| format!("{id}  not found"), || object)
                     }
                 })?;
@@ -159,7 +149,7 @@ async fn purge(args: DlqChoice, yes: bool, context: &Context) -> Result<(), Tool
     }
     bar.finish_and_clear();
     context.hang_up(client).await;
-    context.output.line(|| format!("{purged} dead letters purged"), || json!({ "purged": purged }))?;
+    context.output.line(|| format!("{purged} dead letters purged"), || Purged { purged, next: None })?;
     match named {
         Some(named) if purged < named => {
             Err(ToolError::Undone(format!("{} of {named} dead letters were not found", named - purged)))
@@ -170,6 +160,8 @@ async fn purge(args: DlqChoice, yes: bool, context: &Context) -> Result<(), Tool
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use boomerang_task::locks::Mutex;
     use std::sync::Arc;
 
@@ -255,7 +247,7 @@ mod tests {
         result.unwrap();
         assert_eq!(printed.lines().count(), 3);
         let object: Value = serde_json::from_str(printed.lines().next().unwrap()).unwrap();
-        assert_eq!(object["dead_letter_id"], fake::dead_letter_id(1).to_string());
+        assert_eq!(object["id"], fake::dead_letter_id(1).to_string());
         assert_eq!((&object["payload"], &object["failure"]["class"]), (&json!("dead"), &json!("refused")));
         let Payload::ListDeadLettersRequest(first) = &requests.lock()[0] else { panic!() };
         assert_eq!(first.filter.as_ref().unwrap().failure_class(), proto::FailureClass::Refused);

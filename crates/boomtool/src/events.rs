@@ -3,13 +3,12 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use serde_json::{Value, json};
-
 use super::args::events::{Watch, WhatArg};
 use super::show::due_text;
 use super::watch::{again, look_again};
 use super::{Context, ToolError};
 use boomerang_client::{Event, EventFilter, EventPage, Heard};
+use boomerang_model as model;
 use boomerang_task::when::format_instant;
 use clap::ValueEnum;
 
@@ -31,7 +30,7 @@ pub(super) async fn run(args: Watch, context: &Context, stop: impl Future<Output
             Ok(EventPage { events, heard: until }) => {
                 heard = until;
                 for event in &events {
-                    context.output.line(|| event_text(event), || event_object(event))?;
+                    context.output.line(|| event_text(event), || model::events::Event::from(event.clone()))?;
                 }
                 if events.is_empty() { ASK_AGAIN_AFTER } else { Duration::ZERO }
             }
@@ -82,27 +81,6 @@ fn event_text(event: &Event) -> String {
         text.push_str(&format!("  {}", event.failure));
     }
     text
-}
-
-fn event_object(event: &Event) -> Value {
-    json!({
-        "event": name(event),
-        "at_ms": event.at_ms,
-        "node_id": event.node_id,
-        "count": event.count,
-        "task_id": event.task_id,
-        "client_id": event.client_id,
-        "name": event.name,
-        "labels": event.labels,
-        "occurrence": event.occurrence,
-        "attempt": event.attempt,
-        "due_ms": event.due_ms,
-        "failure": event.failure,
-        "correlation_id": event.correlation_id,
-        "group": event.group,
-        "about_node": event.about_node,
-        "worker_id": event.worker_id,
-    })
 }
 
 #[cfg(test)]

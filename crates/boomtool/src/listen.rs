@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::Notify;
 
 use super::args::listen::{Listen, StatusArg};
-use super::output::{Output, note, payload_into, payload_text};
+use super::output::{Output, note, payload_text};
 use super::{Context, ToolError, interrupted};
 use boomerang_receiver::{Answer, Handler, Novelty, Received, Receiver, Refusal, Reply, Tally, TallySummary};
 use boomerang_task::when::format_instant;
@@ -236,7 +236,10 @@ fn object(received: &Received, novelty: Novelty, reply: &Reply) -> Value {
             json!({ "target": http.target, "version": version, "signed": http.signed, "headers": headers }),
         );
     }
-    payload_into(&mut object, &received.payload);
+    match std::str::from_utf8(&received.payload) {
+        Ok(text) => object.insert("payload".into(), text.into()),
+        Err(_) => object.insert("payload_base64".into(), data_encoding::BASE64.encode(&received.payload).into()),
+    };
     Value::Object(object)
 }
 

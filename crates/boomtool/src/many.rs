@@ -14,6 +14,7 @@ use super::pages::{each_page, print_page};
 use super::show::due_text;
 use super::{Context, ToolError};
 use boomerang_client::{Cancelled, Client, TaskFilter, Triggered};
+use boomerang_model::times::Instant;
 use boomerang_task::{Invalid, TaskRef};
 
 /// Tasks that are on their way at a time.
@@ -36,18 +37,18 @@ struct TaskResult {
 
 impl TaskResult {
     fn not_found(id: &str) -> Self {
-        let object = json!({ "task_id": id, "result": "not_found" });
+        let object = json!({ "id": id, "result": "not_found" });
         Self { is_done: false, text: format!("{id}  not found"), object }
     }
 
     fn too_late(id: &str, occurrence: u64, attempt: u32) -> Self {
-        let object = json!({ "task_id": id, "result": "too_late", "occurrence": occurrence, "attempt": attempt });
+        let object = json!({ "id": id, "result": "too_late", "occurrence": occurrence, "attempt": attempt });
         let text = format!("{id}  too late: attempt {attempt} of occurrence {occurrence} may be out");
         Self { is_done: false, text, object }
     }
 
     fn failed(id: &str, error: &ToolError) -> Self {
-        let object = json!({ "task_id": id, "result": "failed", "error": error.to_string(), "code": error.code() });
+        let object = json!({ "id": id, "result": "failed", "error": error.to_string(), "code": error.code() });
         Self { is_done: false, text: format!("{id}  failed: {error}"), object }
     }
 
@@ -74,35 +75,35 @@ impl Act {
                 Triggered::Triggered { task_id, due_ms } => {
                     let now = task_id.to_string();
                     let text = if now == id { format!("{id}  due now") } else { format!("{id}  due now as {now}") };
-                    let object = json!({ "task_id": id, "result": "triggered", "due_as": now, "due_ms": due_ms });
+                    let object = json!({ "id": id, "result": "triggered", "due_as": now, "due": Instant(due_ms) });
                     TaskResult::done(text, object)
                 }
                 Triggered::TooLate { occurrence, attempt } => TaskResult::too_late(&id, occurrence, attempt),
                 Triggered::NotFound => TaskResult::not_found(&id),
             },
             Act::Pause => match client.pause_with_note(task, pause_note).await?.map(|paused| paused.maybe_out) {
-                Some(None) => TaskResult::done(format!("{id}  paused"), json!({ "task_id": id, "result": "paused" })),
+                Some(None) => TaskResult::done(format!("{id}  paused"), json!({ "id": id, "result": "paused" })),
                 Some(Some((occurrence, attempt))) => TaskResult::done(
                     format!("{id}  paused; attempt {attempt} of occurrence {occurrence} may be out"),
-                    json!({ "task_id": id, "result": "paused", "occurrence": occurrence, "attempt": attempt }),
+                    json!({ "id": id, "result": "paused", "occurrence": occurrence, "attempt": attempt }),
                 ),
                 None => TaskResult::not_found(&id),
             },
             Act::Resume => match client.resume(task).await?.map(|resumed| resumed.due_ms) {
                 Some(0) => TaskResult::done(
                     format!("{id}  resumed, and has ended: its last due instant passed while it was paused"),
-                    json!({ "task_id": id, "result": "ended" }),
+                    json!({ "id": id, "result": "ended" }),
                 ),
                 Some(due_ms) => {
                     let due = due_text(due_ms);
-                    let object = json!({ "task_id": id, "result": "resumed", "due_ms": due_ms, "due": due });
+                    let object = json!({ "id": id, "result": "resumed", "due": Instant(due_ms) });
                     TaskResult::done(format!("{id}  resumed  due {due}  {due_ms} ms"), object)
                 }
                 None => TaskResult::not_found(&id),
             },
             Act::Cancel => match client.cancel(task).await? {
                 Cancelled::Cancelled => {
-                    TaskResult::done(format!("{id}  cancelled"), json!({ "task_id": id, "result": "cancelled" }))
+                    TaskResult::done(format!("{id}  cancelled"), json!({ "id": id, "result": "cancelled" }))
                 }
                 Cancelled::TooLate { occurrence, attempt } => TaskResult::too_late(&id, occurrence, attempt),
                 Cancelled::NotFound => TaskResult::not_found(&id),

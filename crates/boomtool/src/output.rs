@@ -10,7 +10,8 @@ use std::time::Duration;
 use boomerang_task::locks::Mutex;
 use data_encoding::HEXLOWER;
 use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::{Map, Value};
+use serde::Serialize;
+use serde_json::Value;
 use unicode_width::UnicodeWidthStr;
 
 use super::ToolError;
@@ -43,40 +44,45 @@ impl Output {
     }
 
     /// One line of text, or one object, whichever was asked for.
-    pub fn line(&self, text: impl FnOnce() -> String, object: impl FnOnce() -> Value) -> Result<(), ToolError> {
-        let mut line = match self.format {
-            Format::Table => text(),
-            Format::Json => object().to_string(),
+    pub fn line<O: Serialize>(
+        &self,
+        text: impl FnOnce() -> String,
+        object: impl FnOnce() -> O,
+    ) -> Result<(), ToolError> {
+        let mut line = if self.json { json_line(&object()) } else { text() };
+        // A payload can be valid JSON that `Value` rejects, such as `1e999`. Such a line stays JSON.
+        let value = || serde_json::from_str::<Value>(&line).ok();
+        match self.format {
+            Format::Table | Format::Json => {}
             Format::Yaml => {
-                let yaml =
-                    serde_saphyr::to_string(&object()).map_err(|error| ToolError::Output(io::Error::other(error)))?;
-                return self.raw(&format!("---\n{yaml}"));
+                let yaml = value().and_then(|value| serde_saphyr::to_string(&value).ok());
+                return self.raw(&format!("---\n{}", yaml.unwrap_or(line + "\n")));
             }
-            Format::Wide => wide("", &object()),
-        };
+            Format::Wide => line = value().map_or(line, |value| wide("", &value)),
+        }
         line.push('\n');
         self.raw(&line)
     }
 
     /// A table with this head, or one object for each row.
-    pub fn rows<T>(
+    pub fn rows<T, O: Serialize>(
         &self,
         head: &[&str],
         found: &[T],
         row: impl Fn(&T) -> Vec<String>,
-        object: impl Fn(&T) -> Value,
+        object: impl Fn(&T) -> O,
     ) -> Result<(), ToolError> {
         self.page(head, true, found, row, object)
     }
 
     /// The same for one page of many; only the first shows its head.
-    pub fn page<T>(
+    pub fn page<T, O: Serialize>(
         &self,
         head: &[&str],
         is_first: bool,
         found: &[T],
         row: impl Fn(&T) -> Vec<String>,
-        object: impl Fn(&T) -> Value,
+        object: impl Fn(&T) -> O,
     ) -> Result<(), ToolError> {
         if self.json {
             return found.iter().try_for_each(|one| self.line(String::new, || object(one)));
@@ -96,6 +102,23 @@ impl Output {
         let mut writer = self.writer.lock();
         writer.write_all(bytes).and_then(|()| writer.flush()).map_err(ToolError::Output)
     }
+}
+
+/// Serializes to one line. Payloads are embedded verbatim, so they may contain line breaks.
+pub fn json_line(object: &impl Serialize) -> String {
+    serde_json::to_string(object).expect("all map keys are strings").replace(['\r', '\n'], "")
+}
+
+/// Serializes the fields of `model` and `extra` as one object.
+pub fn merged(model: impl Serialize, extra: impl Serialize) -> impl Serialize {
+    #[derive(Serialize)]
+    struct Merged<M, E> {
+        #[serde(flatten)]
+        model: M,
+        #[serde(flatten)]
+        extra: E,
+    }
+    Merged { model, extra }
 }
 
 /// Everything in an object, as `name=value`; what is within it as `name.name=value`.
@@ -165,25 +188,6 @@ fn shown_char(c: char) -> impl Iterator<Item = char> {
     escaped
 }
 
-/// A payload in JSON: `payload` when it is text, `payload_hex` when it is not. Never cut.
-pub fn payload_into(object: &mut Map<String, Value>, payload: &[u8]) {
-    object.extend([bytes_field("payload", payload)]);
-}
-
-/// The object with one more field, written as a payload is.
-pub fn with_bytes(mut object: Value, name: &str, bytes: &[u8]) -> Value {
-    let (name, value) = bytes_field(name, bytes);
-    object[name] = value;
-    object
-}
-
-fn bytes_field(name: &str, bytes: &[u8]) -> (String, Value) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => (name.to_owned(), text.into()),
-        Err(_) => (format!("{name}_hex"), HEXLOWER.encode(bytes).into()),
-    }
-}
-
 /// Aligns columns by display width. Escapes control characters, because cells may be untrusted.
 pub fn table(rows: &[Vec<String>]) -> Vec<String> {
     let visible = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
@@ -247,11 +251,13 @@ mod tests {
     }
 
     #[test]
-    fn json_has_text_or_hex() {
-        let mut object = Map::new();
-        payload_into(&mut object, b"a\"b");
-        payload_into(&mut object, &[0xfe]);
-        assert_eq!(Value::Object(object).to_string(), r#"{"payload":"a\"b","payload_hex":"fe"}"#);
+    fn embedded_json_keeps_its_numbers_and_fits_one_line() {
+        let payload = serde_json::value::RawValue::from_string("[1e999,\r\n18446744073709551617]".into()).unwrap();
+        for (format, prefix) in [(Format::Json, ""), (Format::Wide, ""), (Format::Yaml, "---\n")] {
+            let printed = Printed::default();
+            Output::new(printed.clone(), format, false).line(String::new, || &payload).unwrap();
+            assert_eq!(printed.text(), format!("{prefix}[1e999,18446744073709551617]\n"));
+        }
     }
 
     #[test]

@@ -1,8 +1,5 @@
 //! Tasks, a page at a time, for whoever lists them.
 
-use serde_json::Value;
-
-use super::output::table;
 use super::show::{TASK_TITLES, task_object, task_row};
 use super::{Context, ToolError};
 use boomerang_client::{Client, TaskFilter, TaskView};
@@ -39,13 +36,5 @@ pub(super) async fn each_page(
 
 /// Each page is a table of its own, since the next ones are not known yet; only the first has a head.
 pub(super) fn print_page(tasks: &[TaskView], head: bool, context: &Context) -> Result<(), ToolError> {
-    let output = &context.output;
-    if output.json {
-        return tasks.iter().try_for_each(|task| output.line(String::new, || Value::Object(task_object(task))));
-    }
-    let mut rows = vec![TASK_TITLES.map(str::to_owned).to_vec()];
-    rows.extend(tasks.iter().map(task_row));
-    let lines = table(&rows);
-    let mut lines = lines.into_iter().skip(usize::from(!head || tasks.is_empty()));
-    lines.try_for_each(|line| output.line(|| line, || Value::Null))
+    context.output.page(&TASK_TITLES, head && !tasks.is_empty(), tasks, task_row, task_object)
 }

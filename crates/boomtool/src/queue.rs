@@ -1,13 +1,13 @@
 //! `boomtool queue`: list, set, pause, resume, purge, depth.
 
 use indicatif::HumanBytes;
-use serde_json::{Value, json};
 
 use super::args::queue::{Named, QueueCommand};
 use super::output::{Output, progress};
-use super::show::{pairs, retry_object, retry_text};
+use super::show::{pairs, retry_text};
 use super::{Context, ToolError};
 use boomerang_client::{Client, ClientError};
+use boomerang_model::jobs::queues as model;
 use boomerang_task::Retry;
 use boomerang_task::when::format_duration;
 use boomerang_wire::convert::retry_from;
@@ -37,7 +37,7 @@ pub(super) async fn run(command: QueueCommand, context: &Context) -> Result<(), 
             let bar = progress("purging", None);
             let purged = purge(&client, name.as_str(), everything, |count| bar.inc(count)).await?;
             bar.finish_and_clear();
-            output.line(|| format!("{purged} jobs purged"), || json!({ "queue": name, "purged": purged }))?;
+            output.line(|| format!("{purged} jobs purged"), || model::QueuePurged { purged, more: false })?;
         }
         QueueCommand::Depth(Named { name }) => {
             let queue = get(&client, name.as_str()).await?;
@@ -119,26 +119,6 @@ fn text(queue: &Queue) -> String {
     ])
 }
 
-fn object(queue: &Queue) -> Value {
-    let (settings, counts) = (queue.settings.unwrap_or_default(), queue.counts.unwrap_or_default());
-    json!({
-        "queue": queue.name,
-        "waiting": counts.waiting,
-        "running": counts.running,
-        "succeeded": counts.succeeded,
-        "failed": counts.failed,
-        "cancelled": counts.cancelled,
-        "paused": settings.paused,
-        "partitions": settings.partitions,
-        "priorities": settings.priorities,
-        "lease_ms": settings.lease_ms,
-        "retry": retry(&settings).as_ref().map(retry_object),
-        "rate_limit": settings.rate_limit,
-        "rate_period_ms": settings.rate_period_ms,
-        "concurrency_per_key": settings.concurrency_per_key,
-        "max_length": settings.max_length,
-        "keep_ms": settings.keep_ms,
-        "keep_bytes": settings.keep_bytes,
-        "log_bytes": settings.log_bytes,
-    })
+fn object(queue: &Queue) -> model::Queue {
+    queue.clone().into()
 }

@@ -1,9 +1,11 @@
 //! `boomtool quota`: how much clients and namespaces may have, and how much they have.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::args::client::{QuotaCommand, QuotaSet};
+use super::show::unless_empty;
 use super::{Context, ToolError};
+use boomerang_model as model;
 use boomerang_task::Quota;
 use boomerang_wire::proto::{self, UsageResponse};
 
@@ -16,14 +18,14 @@ pub(super) async fn run(command: QuotaCommand, context: &Context) -> Result<(), 
             context.hang_up(client).await;
             let of = client_id.map_or_else(|| "all clients together".to_owned(), |client| client.to_string());
             let result = if quota.is_none() { "not limited" } else { "limited" };
-            context.output.line(|| format!("{of}  {result}"), || json!({ "client_id": of, "result": result }))
+            context.output.line(|| format!("{of}  {result}"), || json!({ "client": of, "result": result }))
         }
         QuotaCommand::Show { client_id, each } => {
             let found = client.usage(client_id.as_ref(), each).await?;
             context.hang_up(client).await;
             let UsageResponse { client, namespace, clients, .. } = found;
-            let named = namespace.map(|usage| proto::Usage { client_id: "(all together)".into(), ..usage });
-            let rows: Vec<proto::Usage> = client.into_iter().chain(clients).chain(named).collect();
+            let object = |usage: &proto::Usage| model::quotas::Usage::from(usage.clone());
+            let rows: Vec<proto::Usage> = client.into_iter().chain(clients).chain(namespace).collect();
             context.output.rows(&["CLIENT", "TASKS", "BYTES", "DEAD LETTERS", "PER SECOND"], &rows, row, object)
         }
     }
@@ -38,30 +40,12 @@ fn row(usage: &proto::Usage) -> Vec<String> {
         most => most.to_string(),
     };
     vec![
-        usage.client_id.clone(),
+        unless_empty(&usage.client_id).unwrap_or("(all together)").to_owned(),
         of(usage.tasks, quota.tasks),
         of(usage.payload_bytes, quota.payload_bytes),
         of(usage.dead_letters, quota.dead_letters),
         rate,
     ]
-}
-
-fn object(usage: &proto::Usage) -> Value {
-    let quota = usage.quota.unwrap_or_default();
-    let limit = |most: u64| (most > 0).then_some(most);
-    json!({
-        "client_id": usage.client_id,
-        "tasks": usage.tasks,
-        "payload_bytes": usage.payload_bytes,
-        "dead_letters": usage.dead_letters,
-        "dead_letter_bytes": usage.dead_letter_bytes,
-        "quota": {
-            "tasks": limit(quota.tasks),
-            "payload_bytes": limit(quota.payload_bytes),
-            "dead_letters": limit(quota.dead_letters),
-            "registrations_per_second": limit(quota.registrations_per_second),
-        },
-    })
 }
 
 #[cfg(test)]

@@ -1,12 +1,9 @@
-//! Tasks, what became of them, and dead letters: as rows and lines for people, and as objects for programs.
-//!
-//! Pure functions. Objects have every field always, `null` where there is nothing, so that a program need not guess.
+//! Formats tasks, their history and dead letters.
 
-use serde_json::{Map, Value, json};
-
-use super::output::{payload_into, payload_text, table};
+use super::output::{payload_text, table};
 use super::timetable::{self, missed_text};
 use boomerang_client::{DeadLetter, FailureView, Outcome, PastOccurrence, TaskState, TaskView};
+use boomerang_model as model;
 use boomerang_task::when::{format_duration, format_instant};
 use boomerang_task::{Backoff, Callback, Headers, InstantMs, Protocol, Recurrence, Retry, Tags};
 use boomerang_wire::proto::occurrence::Reason;
@@ -73,32 +70,8 @@ pub fn task_text(task: &TaskView) -> String {
     pairs(rows)
 }
 
-pub fn task_object(task: &TaskView) -> Map<String, Value> {
-    let recurrence = task.recurrence.as_ref();
-    let mut object = object([
-        ("task_id", json!(task.task_id.to_string())),
-        ("client_id", json!(task.client_id)),
-        ("state", json!(state_name(task.state))),
-        ("version", json!(task.version)),
-        ("due_ms", json!(task.due_ms)),
-        ("due", json!((task.due_ms > 0).then(|| format_instant(task.due_ms)))),
-        ("first_due_ms", json!(task.first_due_ms)),
-        ("repeat_interval_ms", json!(recurrence.map(|recurrence| recurrence.interval_ms))),
-        ("recurrence", recurrence.map_or(Value::Null, recurrence_object)),
-        ("timetable", task.timetable.as_deref().map_or(Value::Null, timetable::object)),
-        ("pause_note", json!(unless_empty(&task.pause_note))),
-        ("occurrence", json!(task.occurrence)),
-        ("attempt", json!(task.attempt)),
-        ("callback", callback_object(task.callback.as_ref())),
-        ("retry", task.retry.as_ref().map_or(Value::Null, retry_object)),
-        ("dead_letters", json!(task.dead_letters)),
-        ("last_failure", failure_object(task.last_failure.as_ref())),
-    ]);
-    tags_into(&mut object, &task.tags);
-    object.insert("schedule".into(), json!(task.schedule));
-    headers_into(&mut object, task.headers.as_deref());
-    payload_into(&mut object, &task.payload);
-    object
+pub fn task_object(task: &TaskView) -> model::tasks::Task {
+    (*task.message).clone().into()
 }
 
 /// One row for each occurrence, or for each run of them that was left out.
@@ -129,22 +102,8 @@ pub fn reason_name(past: &PastOccurrence) -> Option<String> {
     (past.reason != Reason::NoReason).then(|| past.reason.as_str_name().to_lowercase())
 }
 
-pub fn past_object(past: &PastOccurrence) -> Value {
-    json!({
-        "occurrence": past.occurrence,
-        "count": past.count,
-        "outcome": outcome_name(past.outcome),
-        "due_ms": past.due_ms,
-        "last_due_ms": past.last_due_ms,
-        "spread_ms": past.spread_ms,
-        "fired_ms": past.fired_ms,
-        "reason": reason_name(past),
-        "dispatched_ms": past.dispatched_ms,
-        "ended_ms": past.ended_ms,
-        "lateness_ms": lateness_ms(past),
-        "attempts": past.attempts,
-        "failure": failure_object(past.failure.as_ref()),
-    })
+pub fn past_object(past: &PastOccurrence) -> model::tasks::Occurrence {
+    (*past.message).clone().into()
 }
 
 /// From the due instant, with its spread, to the last attempt.
@@ -194,40 +153,18 @@ pub fn letter_text(letter: &DeadLetter) -> String {
     pairs(rows)
 }
 
-pub fn letter_object(letter: &DeadLetter) -> Value {
-    let mut object = object([
-        ("dead_letter_id", json!(letter.id.to_string())),
-        ("task_id", json!(letter.task_id.to_string())),
-        ("client_id", json!(letter.client_id)),
-        ("occurrence", json!(letter.occurrence)),
-        ("due_ms", json!(letter.due_ms)),
-        ("died_ms", json!(letter.died_ms)),
-        ("died", json!(format_instant(letter.died_ms))),
-        ("attempts", json!(letter.attempts)),
-        ("failure", failure_object(letter.failure.as_ref())),
-        ("callback", callback_object(letter.callback.as_ref())),
-        ("retry", letter.retry.as_ref().map_or(Value::Null, retry_object)),
-        ("destination", json!(letter.destination)),
-        ("copy", json!(letter.copy)),
-    ]);
-    tags_into(&mut object, &letter.tags);
-    headers_into(&mut object, letter.headers.as_deref());
-    payload_into(&mut object, &letter.payload);
-    Value::Object(object)
+pub fn letter_object(letter: &DeadLetter) -> model::dead_letters::DeadLetter {
+    (*letter.message).clone().into()
 }
 
 pub fn state_text(state: TaskState) -> &'static str {
-    state_name(state).unwrap_or("-")
-}
-
-fn state_name(state: TaskState) -> Option<&'static str> {
-    Some(match state {
-        TaskState::Unspecified => return None,
+    match state {
+        TaskState::Unspecified => "-",
         TaskState::Scheduled => "scheduled",
         TaskState::Retrying => "retrying",
         TaskState::Out => "out",
         TaskState::Paused => "paused",
-    })
+    }
 }
 
 pub fn outcome_name(outcome: Outcome) -> &'static str {
@@ -250,16 +187,6 @@ pub fn failure_text(failure: &FailureView) -> String {
 
 fn failure_long(failure: &FailureView) -> String {
     format!("{}  at {}", failure_text(failure), format_instant(failure.at_ms))
-}
-
-fn failure_object(failure: Option<&FailureView>) -> Value {
-    failure.map_or(Value::Null, |failure| {
-        json!({
-            "class": failure.class.map(|class| class.to_string().replace(' ', "_")),
-            "text": failure.text,
-            "at_ms": failure.at_ms,
-        })
-    })
 }
 
 pub fn callback_text(callback: Option<&Callback>) -> String {
@@ -292,10 +219,6 @@ fn callback_long(callback: Option<&Callback>) -> String {
     text
 }
 
-fn callback_object(callback: Option<&Callback>) -> Value {
-    callback.map_or(Value::Null, |callback| json!(callback_text(Some(callback))))
-}
-
 pub fn retry_text(retry: &Retry) -> String {
     let backoff = match retry.backoff {
         Backoff::Fixed => format!("{} apart", format_duration(retry.interval_ms)),
@@ -311,16 +234,6 @@ pub fn retry_text(retry: &Retry) -> String {
     }
 }
 
-pub fn retry_object(retry: &Retry) -> Value {
-    json!({
-        "attempts": retry.attempts_max,
-        "backoff": match retry.backoff { Backoff::Fixed => "fixed", Backoff::Exponential => "exponential" },
-        "interval_ms": retry.interval_ms,
-        "max_interval_ms": retry.interval_max_ms,
-        "jitter_percent": retry.jitter_percent,
-    })
-}
-
 fn recurrence_text(recurrence: &Recurrence) -> String {
     let mut text =
         format!("every {}, missed: {}", format_duration(recurrence.interval_ms), missed_text(recurrence.missed));
@@ -334,15 +247,6 @@ fn recurrence_text(recurrence: &Recurrence) -> String {
         text.push_str(&format!(", until {}", format_instant(until_ms)));
     }
     text
-}
-
-fn recurrence_object(recurrence: &Recurrence) -> Value {
-    json!({
-        "missed": missed_text(recurrence.missed),
-        "overlap": recurrence.overlap,
-        "count": recurrence.count,
-        "until_ms": recurrence.until_ms,
-    })
 }
 
 fn tags_rows(tags: &Tags) -> Vec<(&'static str, String)> {
@@ -367,24 +271,10 @@ fn headers_rows(headers: Option<&Headers>) -> Vec<(&'static str, String)> {
     headers_of(headers).into_iter().filter_map(|(name, text)| Some((name, text?.to_owned()))).collect()
 }
 
-fn headers_into(object: &mut Map<String, Value>, headers: Option<&Headers>) {
-    object.extend(headers_of(headers).map(|(name, text)| (name.to_owned(), json!(text))));
-}
-
-fn tags_into(object: &mut Map<String, Value>, tags: &Tags) {
-    object.insert("name".into(), json!(tags.name()));
-    let labels = tags.labels().iter().map(|(key, value)| (key.clone(), json!(value)));
-    object.insert("labels".into(), Value::Object(labels.collect()));
-}
-
 /// Names and values below each other.
 pub fn pairs(rows: Vec<(&'static str, String)>) -> String {
     let rows: Vec<_> = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]).collect();
     table(&rows).join("\n")
-}
-
-fn object<const N: usize>(fields: [(&str, Value); N]) -> Map<String, Value> {
-    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
 fn instant_text(at_ms: u64) -> String {
@@ -436,6 +326,7 @@ mod tests {
     #[test]
     fn history_has_a_row_for_each_run() {
         let past = |occurrence, count, outcome, dispatched_ms| PastOccurrence {
+            message: Box::default(),
             reason: Reason::NoReason,
             spread_ms: 0,
             fired_ms: None,

@@ -6,12 +6,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::args::millis;
 use super::args::task::{Backfill, Get, Labels, List, Register, TaskCommand, Update};
 use super::many::{self, Act};
-use super::output::note;
+use super::output::{json_line, merged, note};
 use super::pages::{each_page, print_page};
 use super::show::{
     TASK_TITLES, due_text, failure_text, history_table, outcome_name, past_object, state_text, task_object, task_row,
@@ -22,6 +23,8 @@ use super::{Context, ToolError, batch, interrupted};
 use boomerang_client::{
     Client, Due, LabelCount, LabelFilter, PastOccurrence, Registered, TaskHistory, TaskUpdate, TaskView, Updated,
 };
+use boomerang_model as model;
+use boomerang_model::times::Instant;
 use boomerang_task::when::format_instant;
 use boomerang_task::{InstantMs, Invalid, TaskRef};
 
@@ -62,7 +65,7 @@ async fn register(args: Register, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
     let registered = client.register(registration).await?;
     context.hang_up(client).await;
-    context.output.line(|| registered_text(&registered), || registered_object(&registered))
+    context.output.line(|| registered_text(&registered), || registered_object(&registered, args.spec.schedule))
 }
 
 pub(super) fn registered_text(registered: &Registered) -> String {
@@ -75,12 +78,14 @@ pub(super) fn registered_text(registered: &Registered) -> String {
     format!("{task_id}  due {}  {due_ms} ms{known}", due_text(*due_ms))
 }
 
-pub(super) fn registered_object(registered: &Registered) -> Value {
-    let Registered { task_id, due_ms, duplicate, replaced } = registered;
-    let due = due_text(*due_ms);
-    json!({
-        "task_id": task_id.to_string(), "due_ms": due_ms, "due": due, "duplicate": duplicate, "replaced": replaced
-    })
+/// The response of `PUT /v1/schedules/{name}` for a schedule, or else of `POST /v1/tasks`.
+pub(super) fn registered_object(registered: &Registered, schedule: bool) -> Value {
+    let &Registered { task_id, due_ms, duplicate, replaced } = registered;
+    if schedule {
+        json!(model::schedules::Put::new(task_id.to_string(), due_ms, duplicate, replaced))
+    } else {
+        json!(model::tasks::Registered { id: task_id.to_string(), due: Instant(due_ms), duplicate })
+    }
 }
 
 /// Not there now, and nothing is known of it.
@@ -116,17 +121,14 @@ fn found_text(task_id: &TaskRef, found: &TaskHistory) -> String {
     text
 }
 
-fn found_object(task_id: &TaskRef, found: &TaskHistory, history: bool) -> Value {
-    let mut object = match &found.task {
-        Some(task) => task_object(task),
-        None => [("task_id".to_owned(), json!(task_id.to_string()))].into_iter().collect(),
+fn found_object(task_id: &TaskRef, found: &TaskHistory, with_history: bool) -> impl Serialize {
+    let history: Vec<_> = found.past.iter().map(past_object).collect();
+    let extra = match found.task {
+        None => json!({ "id": task_id.to_string(), "ended": true, "history": history }),
+        Some(_) if with_history => json!({ "history": history }),
+        Some(_) => json!({}),
     };
-    object.insert("ended".into(), json!(found.task.is_none()));
-    // Of a task that has ended, there is nothing else to say.
-    if history || found.task.is_none() {
-        object.insert("history".into(), found.past.iter().map(past_object).collect());
-    }
-    Value::Object(object)
+    merged(found.task.as_ref().map(task_object), extra)
 }
 
 /// How a task ended, as far as is known: its latest occurrence says so.
@@ -151,8 +153,7 @@ async fn watch_one(
     stop: impl Future<Output = ()>,
 ) -> Result<(), ToolError> {
     let mut stop = pin!(stop);
-    let mut board =
-        Board::new(&context.output, &["TASK", "STATE", "VERSION", "DUE", "OCCURRENCE", "ATTEMPT"], "task_id");
+    let mut board = Board::new(&context.output, &["TASK", "STATE", "VERSION", "DUE", "OCCURRENCE", "ATTEMPT"]);
     let mut seen = false;
     loop {
         match client.get_with_history(task_id.clone()).await {
@@ -194,7 +195,7 @@ fn one_row(task: &TaskView) -> Row {
     {
         last.push_str(&format!("  after {}", failure_text(failure)));
     }
-    Row { key: task.task_id.to_string(), cells, object: Value::Object(task_object(task)) }
+    Row { key: task.task_id.to_string(), cells, object: json_line(&task_object(task)) }
 }
 
 async fn labels(args: Labels, context: &Context) -> Result<(), ToolError> {
@@ -206,10 +207,7 @@ async fn labels(args: Labels, context: &Context) -> Result<(), ToolError> {
         let LabelCount { label, scheduled, retrying, paused } = found;
         vec![label.clone(), scheduled.to_string(), retrying.to_string(), paused.to_string()]
     };
-    let object = |found: &LabelCount| {
-        let LabelCount { label, scheduled, retrying, paused } = found;
-        json!({ "label": label, "scheduled": scheduled, "retrying": retrying, "paused": paused })
-    };
+    let object = |found: &LabelCount| model::tasks::labels::Label::from(found.clone());
     context.output.rows(&["LABEL", "SCHEDULED", "RETRYING", "PAUSED"], &page.labels, row, object)?;
     if page.next_token.is_some() {
         note(&format!("there are more than {limit}: say how those begin that you want to see"));
@@ -251,7 +249,7 @@ async fn watch_many(
     stop: impl Future<Output = ()>,
 ) -> Result<(), ToolError> {
     let mut stop = pin!(stop);
-    let mut board = Board::new(&context.output, &TASK_TITLES, "task_id");
+    let mut board = Board::new(&context.output, &TASK_TITLES);
     loop {
         let mut tasks = Vec::new();
         let listed = each_page(client, args.filter.filter(), most(args), |page| {
@@ -267,7 +265,7 @@ async fn watch_many(
                 let rows = tasks.iter().map(|task| Row {
                     key: task.task_id.to_string(),
                     cells: task_row(task),
-                    object: Value::Object(task_object(task)),
+                    object: json_line(&task_object(task)),
                 });
                 board.show(&about, rows.collect(), &[])?;
             }
@@ -302,27 +300,28 @@ async fn update(args: Update, context: &Context) -> Result<(), ToolError> {
     let why = match updated {
         Updated::Updated { version, due_ms } => {
             let due = due_text(due_ms);
+            let changed = model::tasks::Changed { version, due: Instant::unless_zero(due_ms) };
             return output.line(
                 || format!("{id}  updated to version {version}  due {due}  {due_ms} ms"),
-                || json!({ "task_id": id, "result": "updated", "version": version, "due_ms": due_ms, "due": due }),
+                || merged(changed, json!({ "id": id, "result": "updated" })),
             );
         }
         Updated::TooLate { occurrence, attempt } => {
             output.line(
                 || format!("{id}  too late: attempt {attempt} of occurrence {occurrence} may be out"),
-                || json!({ "task_id": id, "result": "too_late", "occurrence": occurrence, "attempt": attempt }),
+                || json!({ "id": id, "result": "too_late", "occurrence": occurrence, "attempt": attempt }),
             )?;
             "an attempt may be out"
         }
         Updated::Conflict { version } => {
             output.line(
                 || format!("{id}  conflict: it has version {version} now"),
-                || json!({ "task_id": id, "result": "conflict", "version": version }),
+                || json!({ "id": id, "result": "conflict", "version": version }),
             )?;
             "somebody else has changed it"
         }
         Updated::NotFound => {
-            output.line(|| format!("{id}  not found"), || json!({ "task_id": id, "result": "not_found" }))?;
+            output.line(|| format!("{id}  not found"), || json!({ "id": id, "result": "not_found" }))?;
             "there is no such task"
         }
     };
@@ -338,7 +337,7 @@ async fn backfill(args: Backfill, context: &Context) -> Result<(), ToolError> {
     context.hang_up(client).await;
     let id = args.task_id.to_string();
     let text = format!("{id}  {occurrences} occurrences go out again");
-    context.output.line(|| text, || json!({ "task_id": id, "occurrences": occurrences }))
+    context.output.line(|| text, || model::tasks::occurrences::Backfilled { occurrences })
 }
 
 #[cfg(test)]
@@ -435,8 +434,8 @@ mod tests {
         let (printed, result) = boomtool(&format!("task register x --in 1s --json --addr {address}")).await;
         result.unwrap();
         let object: serde_json::Value = serde_json::from_str(&printed).unwrap();
-        assert_eq!(object["due_ms"], 1_896_076_800_000u64);
-        assert_eq!(object["task_id"], fake::task_id(1_896_076_800_000).to_string());
+        assert_eq!(object["due"], "2030-01-31T08:00:00.000Z");
+        assert_eq!(object["id"], fake::task_id(1_896_076_800_000).to_string());
     }
 
     #[tokio::test]
@@ -456,7 +455,10 @@ mod tests {
         }
         let (printed, _) = boomtool(&format!("task get {id} --json --addr {address}")).await;
         let object: serde_json::Value = serde_json::from_str(&printed).unwrap();
-        assert_eq!((object["payload"].as_str(), object["callback"].as_str()), (Some("hello"), Some("tcp://h:1")));
+        assert_eq!(
+            (object["payload"].as_str(), object["callback"]["url"].as_str()),
+            (Some("hello"), Some("tcp://h:1"))
+        );
     }
 
     #[tokio::test]
@@ -469,7 +471,7 @@ mod tests {
         let (printed, result) = boomtool(&format!("task list --limit 3 --json --once --addr {address}")).await;
         result.unwrap();
         assert_eq!(printed.lines().count(), 3);
-        assert!(printed.lines().all(|line| line.contains(r#""payload_hex":"ff""#)), "{printed}");
+        assert!(printed.lines().all(|line| line.contains(r#""payload_base64":"/w==""#)), "{printed}");
         let requests = requests.lock();
         let Payload::ListTasksRequest(last) = requests.last().unwrap() else { panic!("{requests:?}") };
         assert_eq!((last.limit, last.is_recurring, last.next_token.as_str()), (1, Some(false), "2"));
@@ -534,7 +536,7 @@ mod tests {
         let (printed, result) = boomtool(&format!("task resume {good} --json --addr {address}")).await;
         result.unwrap();
         let object: Value = serde_json::from_str(&printed).unwrap();
-        assert_eq!((&object["result"], &object["due_ms"]), (&json!("resumed"), &json!(1_896_076_800_000u64)));
+        assert_eq!((&object["result"], &object["due"]), (&json!("resumed"), &json!("2030-01-31T08:00:00.000Z")));
     }
 
     /// A node that knows one task, for so many looks; then only how it ended.

@@ -1,6 +1,4 @@
-//! A timetable as text and as an object.
-
-use serde_json::{Value, json};
+//! Formats a timetable as text.
 
 use boomerang_task::Missed;
 use boomerang_task::timetable::{DstGap, DstOverlap, Every, Overlap, Timetable};
@@ -40,28 +38,6 @@ pub fn rows(timetable: &Timetable) -> Vec<(&'static str, String)> {
     ];
     rows.extend(more.into_iter().filter_map(|(name, text)| Some((name, text?))));
     rows
-}
-
-pub fn object(timetable: &Timetable) -> Value {
-    let (gap, overlap) = dst_rules(timetable);
-    json!({
-        "cron": timetable.cron,
-        "every": timetable.every,
-        "at_ms": timetable.at_ms,
-        "except_cron": timetable.except_cron,
-        "except_schedules": timetable.except_schedules,
-        "except_dates": timetable.except_dates,
-        "zone": timetable.zone_name(),
-        "dst_gap": gap,
-        "dst_overlap": overlap,
-        "spread_ms": timetable.spread_ms,
-        "start_ms": timetable.start_ms,
-        "end_ms": timetable.end_ms,
-        "count": timetable.count,
-        "missed": missed_text(timetable.missed),
-        "grace_ms": timetable.grace_ms,
-        "if_running": if_running(timetable.overlap),
-    })
 }
 
 pub fn missed_text(missed: Missed) -> String {

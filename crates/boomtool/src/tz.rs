@@ -2,12 +2,11 @@
 
 use std::path::Path;
 
-use serde_json::{Value, json};
-
 use super::args::tz::TzCommand;
 use super::output::note;
 use super::show::{due_text, or_dash, pairs};
 use super::{Context, ToolError};
+use boomerang_model::schedules::zones as model;
 use boomerang_task::Invalid;
 use boomerang_wire::proto::{self, ZoneChange};
 
@@ -24,11 +23,7 @@ pub(super) async fn run(command: TzCommand, context: &Context) -> Result<(), Too
                 ("last changed", format!("{} zones", status.changed_zones.len())),
                 ("node's release", status.bundled_version.clone()),
             ]);
-            let object = json!({
-                "version": status.version, "revision": status.revision, "updated_ms": status.updated_ms,
-                "bundled_version": status.bundled_version, "zones": status.zones, "changed_zones": status.changed_zones,
-            });
-            output.line(|| text, || object)?;
+            output.line(|| text, || model::Zones::from(status))?;
         }
         TzCommand::Update { from, dry_run } => {
             let (version, zones) = from.as_deref().map(read_zones).transpose()?.unwrap_or_default();
@@ -36,8 +31,7 @@ pub(super) async fn run(command: TzCommand, context: &Context) -> Result<(), Too
                 client.call(proto::UpdateZonesRequest { zones, version, dry_run }).await?;
             let verb = if dry_run { "would change" } else { "changed" };
             let text = format!("{version}: {} zones {verb}\n{}", changed_zones.len(), changed_zones.join("\n"));
-            let object =
-                json!({ "version": version, "revision": revision, "dry_run": dry_run, "changed_zones": changed_zones });
+            let object = model::ZonesUpdated { version, revision, changed_zones: changed_zones.clone() };
             output.line(|| text.trim_end().to_owned(), || object)?;
             if !dry_run && !changed_zones.is_empty() {
                 note("schedules are being computed anew: 'boomtool tz changes' lists those that have moved");
@@ -48,7 +42,8 @@ pub(super) async fn run(command: TzCommand, context: &Context) -> Result<(), Too
             loop {
                 let page = client.call(request.clone()).await?;
                 let titles = ["TASK", "CLIENT", "NAME", "ZONE", "WAS DUE", "IS DUE"];
-                output.page(&titles, request.next_token.is_empty(), &page.changes, change_row, change_object)?;
+                let object = |change: &ZoneChange| model::ZoneChange::from(change.clone());
+                output.page(&titles, request.next_token.is_empty(), &page.changes, change_row, object)?;
                 if page.next_token.is_empty() {
                     break;
                 }
@@ -86,13 +81,6 @@ fn read_zones(folder: &Path) -> Result<(String, Vec<proto::ZoneData>), ToolError
 fn change_row(change: &ZoneChange) -> Vec<String> {
     let texts = [&change.task_id, &change.client_id, &change.name, &change.zone].map(|text| or_dash(text));
     texts.into_iter().chain([change.old_due_ms, change.new_due_ms].map(due_text)).collect()
-}
-
-fn change_object(change: &ZoneChange) -> Value {
-    json!({
-        "task_id": change.task_id, "client_id": change.client_id, "name": change.name, "zone": change.zone,
-        "revision": change.revision, "old_due_ms": change.old_due_ms, "new_due_ms": change.new_due_ms,
-    })
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::ToolError;
 use super::output::{Output, note, table};
@@ -21,22 +21,20 @@ pub struct Row {
     pub key: String,
     /// For people.
     pub cells: Vec<String>,
-    /// For programs.
-    pub object: Value,
+    /// One line of JSON.
+    pub object: String,
 }
 
 /// What was shown last.
 pub struct Board<'a> {
     output: &'a Output,
     titles: &'a [&'a str],
-    /// The name of the keys, in objects.
-    key_name: &'static str,
     shown: BTreeMap<String, String>,
 }
 
 impl<'a> Board<'a> {
-    pub fn new(output: &'a Output, titles: &'a [&'a str], key_name: &'static str) -> Self {
-        Self { output, titles, key_name, shown: BTreeMap::new() }
+    pub fn new(output: &'a Output, titles: &'a [&'a str]) -> Self {
+        Self { output, titles, shown: BTreeMap::new() }
     }
 
     /// Whether pictures are drawn whole, one over the other.
@@ -54,14 +52,14 @@ impl<'a> Board<'a> {
         }
         let mut before = std::mem::take(&mut self.shown);
         for row in rows {
-            let text = if self.output.json { row.object.to_string() } else { row.cells.join("  ") };
+            let text = if self.output.json { row.object } else { row.cells.join("  ") };
             if before.remove(&row.key).as_ref() != Some(&text) {
                 self.output.raw(&format!("{text}\n"))?;
             }
             self.shown.insert(row.key, text);
         }
         for key in before.into_keys() {
-            self.output.line(|| format!("{key}  gone"), || json!({ self.key_name: key, "gone": true }))?;
+            self.output.line(|| format!("{key}  gone"), || json!({ "id": key, "gone": true }))?;
         }
         Ok(())
     }
@@ -93,7 +91,7 @@ mod tests {
 
     fn row(key: &str, state: &str) -> Row {
         let cells = vec![key.to_owned(), state.to_owned()];
-        Row { key: key.to_owned(), cells, object: json!({ "id": key, "state": state }) }
+        Row { key: key.to_owned(), cells, object: json!({ "id": key, "state": state }).to_string() }
     }
 
     #[test]
@@ -108,7 +106,7 @@ mod tests {
         ] {
             let printed = Printed::default();
             let output = Output::new(printed.clone(), if json { Format::Json } else { Format::Table }, json);
-            let mut board = Board::new(&output, &["ID", "STATE"], "id");
+            let mut board = Board::new(&output, &["ID", "STATE"]);
             board.show("", vec![row("a", "new"), row("b", "new")], &[]).unwrap();
             board.show("", vec![row("a", "new"), row("b", "out")], &[]).unwrap();
             board.show("", vec![row("b", "out")], &[]).unwrap();
@@ -120,7 +118,7 @@ mod tests {
     fn a_terminal_gets_the_whole_picture() {
         let printed = Printed::default();
         let output = Output::new(printed.clone(), Format::Table, true);
-        let mut board = Board::new(&output, &["ID", "STATE"], "id");
+        let mut board = Board::new(&output, &["ID", "STATE"]);
         for _ in 0..2 {
             board.show("two tasks", vec![row("a", "new"), row("bb", "out")], &["below".into()]).unwrap();
         }

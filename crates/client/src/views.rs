@@ -14,7 +14,7 @@ use boomerang_wire::convert;
 use boomerang_wire::proto::{self, TaskState, occurrence};
 
 /// A task as it is stored now.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct TaskView {
     /// Its name.
     pub task_id: TaskId,
@@ -54,6 +54,8 @@ pub struct TaskView {
     pub payload: Bytes,
     /// What goes with it.
     pub headers: Option<Box<Headers>>,
+    /// The message that the other fields were parsed from.
+    pub message: Box<proto::TaskDetails>,
 }
 
 /// Why an attempt failed.
@@ -68,7 +70,7 @@ pub struct FailureView {
 }
 
 /// A task and what became of it. One that has ended is known by its history alone.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct TaskHistory {
     /// `None` when it has ended.
     pub task: Option<TaskView>,
@@ -103,10 +105,12 @@ pub struct PastOccurrence {
     pub attempts: u32,
     /// Of the last attempt, if that failed.
     pub failure: Option<FailureView>,
+    /// The message that the other fields were parsed from.
+    pub message: Box<proto::Occurrence>,
 }
 
 /// An occurrence whose every attempt failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct DeadLetter {
     /// Its name.
     pub id: DeadLetterId,
@@ -138,6 +142,8 @@ pub struct DeadLetter {
     pub destination: String,
     /// What became of the copy: empty, "under way", "delivered", or why it was not.
     pub copy: String,
+    /// The message that the other fields were parsed from.
+    pub message: Box<proto::DeadLetter>,
 }
 
 /// An optional message that must be valid when it is there.
@@ -152,6 +158,7 @@ fn known<T>(result: Result<T, Invalid>) -> Result<T, ClientError> {
 impl TaskView {
     pub(super) fn from_details(details: proto::TaskDetails) -> Result<Self, ClientError> {
         Ok(Self {
+            message: Box::new(details.clone()),
             task_id: known(details.task_id.parse())?,
             client_id: details.client_id,
             state: TaskState::try_from(details.state).unwrap_or(TaskState::Unspecified),
@@ -189,6 +196,7 @@ impl From<proto::Failure> for FailureView {
 impl From<proto::Occurrence> for PastOccurrence {
     fn from(past: proto::Occurrence) -> Self {
         Self {
+            message: Box::new(past.clone()),
             occurrence: past.occurrence,
             count: past.count.max(1),
             outcome: past.outcome(),
@@ -208,6 +216,7 @@ impl From<proto::Occurrence> for PastOccurrence {
 impl DeadLetter {
     pub(super) fn from_message(letter: proto::DeadLetter) -> Result<Self, ClientError> {
         Ok(Self {
+            message: Box::new(letter.clone()),
             id: known(letter.dead_letter_id.parse())?,
             task_id: known(letter.task_id.parse())?,
             client_id: letter.client_id,

@@ -337,6 +337,9 @@ pub struct Entry {
     pub at: Instant,
     /// Who did it; of a refused login, who it claimed to be
     pub client: String,
+    /// Distinguishes clients that have had the same name, like `#17`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_number: Option<String>,
     /// Where it came from; empty for what a node did by itself
     pub address: String,
     /// Such as `client.register`; never changes
@@ -354,6 +357,7 @@ impl From<AuditEntry> for Entry {
             number: entry.number,
             at: Instant(entry.at_ms),
             client: entry.client_id,
+            client_number: (entry.client_number > 0).then(|| format!("#{}", entry.client_number)),
             address: entry.address,
             action: entry.action,
             subject: entry.subject,

@@ -13,13 +13,11 @@ use crate::patience;
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 /// A replica that took in a snapshot has no digest of that moment; another look finds one.
 const DIGESTS_WITHIN: Duration = Duration::from_secs(60);
-/// What `boomtool cluster verify` makes of a group; anything else is why it cannot tell.
-const DIFFERENT: &str = "DIFFERENT";
-const EQUAL: &str = "equal";
 
 /// A group as `boomtool cluster shards` shows it.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Group {
+    #[serde(rename = "id")]
     pub group: u16,
     pub state: String,
     pub replicas: Vec<Replica>,
@@ -27,6 +25,7 @@ pub struct Group {
 
 #[derive(Debug, Clone, Deserialize)]
 pub struct Replica {
+    #[serde(rename = "node")]
     pub node_id: u64,
     pub voter: bool,
 }
@@ -34,16 +33,27 @@ pub struct Replica {
 #[derive(Debug, Deserialize)]
 struct Verdict {
     group: u16,
-    result: String,
+    agree: bool,
+    failed: Option<String>,
     replicas: Vec<Digest>,
+}
+
+impl Verdict {
+    /// Whether the replicas that reported a digest disagree.
+    fn differs(&self) -> bool {
+        let reported = self.replicas.iter().filter(|replica| replica.failed.is_none());
+        let states: BTreeSet<_> = reported.map(|replica| (&replica.digest, replica.rows, replica.applied)).collect();
+        self.failed.is_none() && states.len() > 1
+    }
 }
 
 #[derive(Debug, Deserialize)]
 struct Digest {
-    replica: u64,
-    node_id: u64,
+    id: u64,
+    node: u64,
+    rows: u64,
     digest: String,
-    applied_index: u64,
+    applied: u64,
     failed: Option<String>,
 }
 
@@ -113,7 +123,7 @@ impl Cluster {
         let told = self.boomtool(&["cluster", "verify"]).await.map_err(Unverified::Tool)?;
         let verdicts: Vec<Verdict> =
             told.lines.iter().cloned().filter_map(|line| serde_json::from_value(line).ok()).collect();
-        let differ = verdicts.iter().any(|verdict| verdict.result == DIFFERENT);
+        let differ = verdicts.iter().any(Verdict::differs);
         let enough = told.code == Some(0) || differ;
         if enough { Ok((told, verdicts)) } else { Err(Unverified::Some((told, verdicts))) }
     }
@@ -122,9 +132,9 @@ impl Cluster {
         for said in verdict.replicas.iter().filter(|said| said.failed.is_none()) {
             self.recorder().record(What::Digest {
                 group: verdict.group,
-                replica: said.replica,
-                node: said.node_id,
-                index: said.applied_index,
+                replica: said.id,
+                node: said.node,
+                index: said.applied,
                 digest: said.digest.clone(),
             });
         }
@@ -134,11 +144,11 @@ impl Cluster {
 /// Who has not said what its state is.
 fn silent(verdicts: &[Verdict], told: &Reported) -> String {
     let mut left = Vec::new();
-    for verdict in verdicts.iter().filter(|verdict| verdict.result != EQUAL) {
+    for verdict in verdicts.iter().filter(|verdict| !verdict.agree) {
         let failed = verdict.replicas.iter().filter_map(|said| Some((said, said.failed.as_ref()?)));
-        let names = failed.map(|(said, why)| format!("replica {} on node {}: {why}", said.replica, said.node_id));
+        let names = failed.map(|(said, why)| format!("replica {} on node {}: {why}", said.id, said.node));
         let names = names.collect::<Vec<_>>().join(", ");
-        let names = if names.is_empty() { &verdict.result } else { &names };
+        let names = if names.is_empty() { verdict.failed.as_deref().unwrap_or("no replicas") } else { &names };
         left.push(format!("group {}: {names}", verdict.group));
     }
     match (told.code, told.said.trim()) {
@@ -166,11 +176,11 @@ mod tests {
 
     #[test]
     fn who_is_silent_is_named() {
-        let busy = json!({"replica": 4, "node_id": 7, "digest": "", "applied_index": 0, "failed": "busy"});
+        let busy = json!({"id": 4, "node": 7, "rows": 0, "digest": "", "applied": 0, "failed": "busy"});
         let verdicts = json!([
-            {"group": 2, "result": "equal", "replicas": []},
-            {"group": 3, "result": "no digest from node 7: busy", "replicas": [busy]},
-            {"group": 4, "result": "it has no leader", "replicas": []},
+            {"group": 2, "agree": true, "replicas": []},
+            {"group": 3, "agree": false, "replicas": [busy]},
+            {"group": 4, "agree": false, "failed": "it has no leader", "replicas": []},
         ]);
         let verdicts: Vec<Verdict> = serde_json::from_value(verdicts).unwrap();
         let told = Reported { code: Some(1), lines: Vec::new(), said: "error: 2 groups\n".into() };

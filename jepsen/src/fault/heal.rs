@@ -45,7 +45,7 @@ pub async fn heal(cluster: &Cluster) -> Result<(), ClusterError> {
 async fn drained(cluster: &Cluster) -> Result<Vec<String>, ClusterError> {
     let told = insist(cluster, &["cluster", "status"]).await?;
     let draining = told.lines.iter().filter(|line| line["draining"] == true);
-    Ok(draining.filter_map(|line| line["node_id"].as_u64()).map(|node| node.to_string()).collect())
+    Ok(draining.filter_map(|line| line["id"].as_u64()).map(|node| node.to_string()).collect())
 }
 
 /// A node may hold replicas again.

@@ -28,7 +28,7 @@ fn printed(nodes: &Nodes<'_>, line: &str) -> String {
 
 /// The ids of the tasks that a command prints as JSON.
 fn printed_ids(nodes: &Nodes<'_>, line: &str) -> BTreeSet<String> {
-    let id = |object: &str| text(&serde_json::from_str::<Value>(object).unwrap()["task_id"]).to_owned();
+    let id = |object: &str| text(&serde_json::from_str::<Value>(object).unwrap()["id"]).to_owned();
     printed(nodes, &format!("{line} --output json")).lines().map(id).collect()
 }
 
@@ -51,7 +51,7 @@ pub async fn boomtool_cancels_many_and_watches(nodes: &Nodes<'_>) {
     assert!(list(&page["tasks"]).len() == 1 && page["tasks"][0]["id"] == other, "only {other} is left: {page}");
 
     let event: Value = serde_json::from_str(&watch.line(PATIENCE).await.unwrap()).unwrap();
-    assert!(event["event"] == "cancelled" && blue.contains(text(&event["task_id"])), "not of {blue:?}: {event}");
+    assert!(event["event"] == "cancelled" && blue.contains(text(&event["task"])), "not of {blue:?}: {event}");
 }
 
 pub async fn boomtool_shows_a_quota_in_each_format(nodes: &Nodes<'_>) {

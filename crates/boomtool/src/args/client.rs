@@ -32,7 +32,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   boomtool client list
-  boomtool client list --json | jq -r .client_id")]
+  boomtool client list --json | jq -r .name")]
     List,
     /// Remove a client and its keys
     #[command(after_help = "\

@@ -14,7 +14,7 @@ pub enum DlqCommand {
     #[command(after_help = "\
 Examples:
   boomtool dlq list --died-after 2030-01-01T00:00:00Z --class timeout
-  boomtool dlq list --all --json | jq -r .dead_letter_id")]
+  boomtool dlq list --all --json | jq -r .id")]
     List(DlqList),
     /// Show one dead letter
     #[command(after_help = "\

@@ -37,7 +37,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   boomtool job list --queue video --state failed
-  boomtool job list --worker build-1 --all --json | jq -r .job_id")]
+  boomtool job list --worker build-1 --all --json | jq -r .id")]
     List(Box<JobList>),
     /// Show one job, with its last run and its result
     #[command(
@@ -105,7 +105,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   boomtool job retry 0190b2c4-...
-  boomtool job list --state failed --json | jq -r .job_id | xargs boomtool job retry")]
+  boomtool job list --state failed --json | jq -r .id | xargs boomtool job retry")]
     Retry(JobIds),
 }
 

@@ -55,7 +55,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   boomtool queue depth mail
-  boomtool queue depth mail --json | jq '.waiting + .running'")]
+  boomtool queue depth mail --json | jq '.counts.waiting + .counts.running'")]
     Depth(Named),
 }
 

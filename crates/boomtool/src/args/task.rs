@@ -120,7 +120,7 @@ pub struct Backfill {
         nodes fail before. It goes to the receiver that --callback names, or else to the one the client was registered \
         with.\n\n\
         --batch reads many tasks, one JSON object per line, with these fields: payload (text, or any JSON, which is \
-        sent as its text) or payload_hex; in, at, every, missed, overlap, count, until; dedup_key, dedup_ttl; name, \
+        sent as its text) or payload_base64; in, at, every, missed, overlap, count, until; dedup_key, dedup_ttl; name, \
         labels (an object); content_type, correlation_id; callback, secret, callback_timeout, ack, http2, follow_redirects; attempts, backoff, \
         retry_interval, retry_max_interval, jitter; dead_letters. They mean what the flags of the same names mean, a \
         number where a time is wanted is in milliseconds, and the flags given are the defaults for all lines. Nothing \
@@ -298,7 +298,7 @@ Examples:
   boomtool task list --client-id orders --after 2030-01-01T00:00:00Z --limit 20
   boomtool task list --state retrying --watch
   boomtool task list --label team=blue --name-prefix night
-  boomtool task list --all --json | jq -r .task_id")]
+  boomtool task list --all --json | jq -r .id")]
 pub struct List {
     /// Show at most so many
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]

@@ -102,7 +102,7 @@ Examples:
         /// Look again so often, until it has ended [default: 1s]
         #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1s", value_parser = parse_timeout)]
         watch: Option<Duration>,
-        /// Also show the output of each step
+        /// Show the output of each step. With --json, add the steps as step_details
         #[arg(long, conflicts_with = "watch")]
         outputs: bool,
     },

@@ -7,12 +7,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde_json::json;
 
 use super::get;
-use super::show::{job_object, job_state, resources_text, run_text};
-use crate::output::{Output, note, with_bytes};
+use super::show::{job_state, resources_text, run_text};
+use crate::output::{Output, merged, note};
 use crate::show::{due_text, printable};
 use crate::watch::look_again;
 use crate::{ToolError, queue};
 use boomerang_client::{Client, ClientError};
+use boomerang_model as model;
 use boomerang_task::TaskId;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, Job, LogChunk, ReadLogRequest, Run, job::State};
@@ -50,7 +51,7 @@ pub(super) async fn follow(client: &Client, id: TaskId, first: Option<u32>, outp
         }
     }
     if output.json {
-        output.line(String::new, || job_object(&job))?;
+        output.line(String::new, || model::jobs::Job::from(job.clone()))?;
     }
     let end = format!("job {}: {}", job_state(&job), job.runs.first().map_or("it never ran".into(), run_text));
     if job.state() != State::Succeeded {
@@ -136,8 +137,8 @@ pub(super) async fn print(client: &Client, id: TaskId, run: u32, wait: bool, out
 
 fn print_chunk(chunk: &LogChunk, run: u32, offset: u64, output: &Output) -> Result<(), ToolError> {
     if output.json {
-        let object = json!({ "run": run, "offset": offset, "stderr": chunk.stderr });
-        output.line(String::new, || with_bytes(object, "data", &chunk.data))
+        let position = json!({ "run": run, "offset": offset });
+        output.line(String::new, || merged(model::jobs::logs::LogChunk::from(chunk.clone()), position))
     } else if chunk.stderr {
         let _ = io::stderr().write_all(&shown(&chunk.data, io::stderr().is_terminal()));
         Ok(())

@@ -1,6 +1,6 @@
 //! `boomtool job`: submit, list, status, logs, runs, cancel, retry.
 //!
-//! - `logs`: the output of a job, and following it from run to run; `show`: jobs and runs as text and objects
+//! - `logs`: the output of a job, and following it from run to run; `show`: jobs and runs as text
 
 mod logs;
 pub mod show;
@@ -10,16 +10,16 @@ use serde_json::json;
 use super::args::job::{JobCommand, JobIds, JobList, Submit};
 use super::args::millis;
 use super::output::note;
-use super::show::due_text;
-use super::task::{payload, registered_object, registered_text};
+use super::task::{payload, registered_text};
 use super::{Context, ToolError};
 use boomerang_client::{Client, ClientError, Registered};
+use boomerang_model as model;
 use boomerang_task::TaskId;
 use boomerang_wire::answers::Verdict;
 use boomerang_wire::convert::task_of_job;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, Job, job::State};
-use show::{JOB_TITLES, RUN_TITLES, job_object, job_row, job_text, run_object, run_row, run_state};
+use show::{JOB_TITLES, RUN_TITLES, job_row, job_text, run_row, run_state};
 
 /// Jobs that `list` asks for at a time.
 const PAGE: u64 = 100;
@@ -31,7 +31,7 @@ pub(super) async fn run(command: JobCommand, context: &Context) -> Result<(), To
         JobCommand::List(args) => list(&client, *args, context).await?,
         JobCommand::Status { id } => {
             let job = get(&client, id).await?;
-            output.line(|| job_text(&job), || job_object(&job))?;
+            output.line(|| job_text(&job), || model::jobs::Job::from(job.clone()))?;
         }
         JobCommand::Logs { id, run, follow: true } => logs::follow(&client, id, run, output).await?,
         JobCommand::Logs { id, run, follow: false } => {
@@ -40,7 +40,7 @@ pub(super) async fn run(command: JobCommand, context: &Context) -> Result<(), To
         JobCommand::Runs { id, state } => {
             let mut runs = get(&client, id).await?.runs;
             runs.retain(|run| state.as_ref().is_none_or(|state| *state == run_state(run)));
-            output.rows(&RUN_TITLES, &runs, run_row, run_object)?;
+            output.rows(&RUN_TITLES, &runs, run_row, |run| model::jobs::Run::from(run.clone()))?;
         }
         JobCommand::Cancel(JobIds { ids }) => each(&ids, "cancelled", |id| cancel(&client, id), context).await?,
         JobCommand::Retry(JobIds { ids }) => each(&ids, "retried", |id| retry(&client, id), context).await?,
@@ -55,23 +55,22 @@ async fn submit(client: &Client, args: Submit, context: &Context) -> Result<(), 
     let job = args.job(payload)?;
     if let Some(every) = every {
         let task = proto::Task { repeat_interval_ms: millis(every), ..task_of_job(&queue, &job) };
-        let proto::RegistrationResponse { task_id, scheduled_time_ms, duplicate, replaced, .. } =
-            client.call(task).await?;
+        let response = client.call(task).await?;
+        let proto::RegistrationResponse { task_id, scheduled_time_ms, duplicate, replaced, .. } = response.clone();
         let task = Registered { task_id: id_of(&task_id)?, due_ms: scheduled_time_ms, duplicate, replaced };
-        output.line(|| registered_text(&task), || registered_object(&task))?;
+        output.line(|| registered_text(&task), || model::jobs::Submitted::from(response))?;
         note("this is a task: 'boomtool job list --task ID' shows its jobs, 'boomtool task cancel ID' ends it");
         return Ok(());
     }
     let mut answer = client.call(proto::SubmitJobsRequest { queue, jobs: vec![job] }).await?;
-    let job = submitted(&answer.jobs.pop().ok_or_else(no_job)?)?;
-    let Registered { task_id: id, due_ms, duplicate, .. } = job;
+    let response = answer.jobs.pop().ok_or_else(no_job)?;
+    let job = submitted(&response)?;
+    let Registered { task_id: id, duplicate, .. } = job;
     if follow && !output.json {
         // Standard output is the job's alone.
         note(&format!("job {}", registered_text(&job)));
     } else {
-        let object =
-            json!({ "job_id": id.to_string(), "due_ms": due_ms, "due": due_text(due_ms), "duplicate": duplicate });
-        output.line(|| registered_text(&job), || object)?;
+        output.line(|| registered_text(&job), || model::jobs::Submitted::from(response))?;
     }
     if follow { logs::follow(client, id, (!duplicate).then_some(1), output).await } else { Ok(()) }
 }
@@ -103,7 +102,7 @@ async fn list(client: &Client, args: JobList, context: &Context) -> Result<(), T
         request.limit = u32::try_from(if all { PAGE } else { PAGE.min(limit - shown) }).expect("a page is small");
         let page = client.call(request.clone()).await?;
         let is_first = shown == 0 && !page.jobs.is_empty();
-        context.output.page(&JOB_TITLES, is_first, &page.jobs, job_row, job_object)?;
+        context.output.page(&JOB_TITLES, is_first, &page.jobs, job_row, |job| model::jobs::Job::from(job.clone()))?;
         shown += page.jobs.len() as u64;
         if page.next_token.is_empty() {
             return Ok(());
@@ -146,7 +145,7 @@ async fn each<F: Future<Output = Result<&'static str, ClientError>>>(
         };
         context.output.line(
             || format!("{id}  {}", why.as_deref().unwrap_or(result)),
-            || json!({ "job_id": id.to_string(), "result": result, "error": why }),
+            || json!({ "id": id.to_string(), "result": result, "error": why }),
         )?;
     }
     if refused == 0 {

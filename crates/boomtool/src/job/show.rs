@@ -1,11 +1,10 @@
-//! Jobs and their runs: as rows and lines for people, and as objects for programs.
+//! Formats jobs and their runs as text.
 
 use std::collections::HashMap;
 
 use indicatif::HumanBytes;
-use serde_json::{Value, json};
 
-use crate::output::{payload_text, with_bytes};
+use crate::output::payload_text;
 use crate::show::{cut, due_text, format_span, or_dash, pairs, printable, unless_empty, unless_zero};
 use boomerang_task::when::{format_duration, format_instant};
 use boomerang_wire::proto::{Job, Resources, Run, Work, run::State};
@@ -74,38 +73,6 @@ pub fn job_text(job: &Job) -> String {
     pairs(rows)
 }
 
-pub fn job_object(job: &Job) -> Value {
-    let headers = job.headers.clone().unwrap_or_default();
-    let object = json!({
-        "job_id": job.job_id,
-        "queue": job.queue,
-        "partition": job.partition,
-        "client_id": job.client_id,
-        "task_id": unless_empty(&job.task_id),
-        "state": job.state().as_str_name().to_lowercase(),
-        "cancelling": job.cancelling,
-        "name": unless_empty(&job.name),
-        "labels": job.labels,
-        "priority": job.priority,
-        "needs": job.needs.as_ref().map(resources_object),
-        "submitted_ms": job.submitted_ms,
-        "due_ms": job.due_ms,
-        "ended_ms": unless_zero(job.ended_ms),
-        "attempt": job.attempt,
-        "max_attempts": job.max_attempts,
-        "lease_ms": job.lease_ms,
-        "timeout_ms": unless_zero(job.timeout_ms),
-        "dedup_key": unless_empty(&job.dedup_key),
-        "unique_key": unless_empty(&job.unique_key),
-        "concurrency_key": unless_empty(&job.concurrency_key),
-        "correlation_id": headers.correlation_id,
-        "traceparent": unless_empty(&headers.traceparent),
-        "work": job.work.as_ref().map(work_object),
-        "last_run": job.runs.first().map(run_object),
-    });
-    with_bytes(object, "progress", &job.progress)
-}
-
 pub fn run_row(run: &Run) -> Vec<String> {
     vec![
         run.number.to_string(),
@@ -141,22 +108,6 @@ pub fn run_text(run: &Run) -> String {
     printable(&text)
 }
 
-pub fn run_object(run: &Run) -> Value {
-    let object = json!({
-        "run": run.number,
-        "attempt": run.attempt,
-        "state": run_state(run),
-        "worker_id": run.worker_id,
-        "token": run.token,
-        "started_ms": run.started_ms,
-        "lease_until_ms": run.lease_until_ms,
-        "ended_ms": unless_zero(run.ended_ms),
-        "exit_code": run.exit_code,
-        "error": unless_empty(&run.error),
-    });
-    with_bytes(with_bytes(object, "result", &run.result), "log_tail", &run.log_tail)
-}
-
 fn exit_text(run: &Run) -> String {
     run.exit_code.map_or("-".into(), |code| code.to_string())
 }
@@ -173,21 +124,6 @@ fn work_text(work: &Work) -> String {
     words.join(" ")
 }
 
-fn work_object(work: &Work) -> Value {
-    let (command, container) = (work.command.clone().unwrap_or_default(), work.container.as_ref());
-    let object = json!({
-        "handler": unless_empty(&work.handler),
-        "argv": command.argv,
-        "shell": unless_empty(&command.shell),
-        "env": command.env,
-        "working_dir": unless_empty(&command.working_dir),
-        "user": unless_empty(&command.user),
-        "image": container.map(|container| &container.image),
-        "pull": container.map(|container| container.pull().as_str_name().to_lowercase()),
-    });
-    with_bytes(object, "payload", &work.payload)
-}
-
 /// Empty when nothing is needed.
 pub fn resources_text(resources: &Resources) -> String {
     let parts = [
@@ -196,10 +132,6 @@ pub fn resources_text(resources: &Resources) -> String {
         (!resources.labels.is_empty()).then(|| labels_text(&resources.labels)),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
-}
-
-pub fn resources_object(resources: &Resources) -> Value {
-    json!({ "cpu_millis": resources.cpu_millis, "memory_bytes": resources.memory_bytes, "labels": resources.labels })
 }
 
 fn labels_text(labels: &HashMap<String, String>) -> String {

@@ -1,10 +1,11 @@
 //! `boomtool schedule dates`: put, list, get, delete.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::args::schedule::DatesCommand;
 use crate::show::or_dash;
 use crate::{Context, ToolError};
+use boomerang_model as model;
 use boomerang_wire::proto::{self, DateList};
 
 const TITLES: [&str; 4] = ["LIST", "DATES", "LAST", "NOTE"];
@@ -51,6 +52,6 @@ fn row(list: &DateList) -> Vec<String> {
     vec![list.name.clone(), list.dates.len().to_string(), last.to_owned(), or_dash(&list.note)]
 }
 
-fn object(list: &DateList) -> Value {
-    json!({ "name": list.name, "dates": list.dates, "note": list.note, "updated_ms": list.updated_ms })
+fn object(list: &DateList) -> model::schedules::date_lists::DateList {
+    list.clone().into()
 }

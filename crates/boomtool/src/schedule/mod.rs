@@ -40,5 +40,5 @@ async fn create(args: Create, context: &Context) -> Result<(), ToolError> {
     let client = context.connect().await?;
     let registered = client.register(registration).await?;
     context.hang_up(client).await;
-    context.output.line(|| registered_text(&registered), || registered_object(&registered))
+    context.output.line(|| registered_text(&registered), || registered_object(&registered, true))
 }

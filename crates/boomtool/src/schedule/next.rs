@@ -1,10 +1,11 @@
 //! `boomtool schedule next` and `explain`. A node is asked only for what it alone knows: stored schedules and date lists.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::args::schedule::Next;
 use crate::show::{or_dash, unless_empty};
 use crate::{Context, ToolError, now_ms};
+use boomerang_model::schedules::preview as model;
 use boomerang_task::timetable::{self, Zone};
 use boomerang_task::when::format_duration;
 use boomerang_wire::convert::{preview_to, timetable_to};
@@ -28,6 +29,7 @@ pub(super) async fn run(args: Next, context: &Context) -> Result<(), ToolError> 
             ask(PreviewScheduleRequest { timetable: Some(timetable_to(&timetable)), ..request }, context).await?
         }
     };
+    let object = |instant: &PreviewedInstant| model::PreviewedInstant::from(instant.clone());
     context.output.rows(&["DUE", "ZONE", "YOUR TIME", "NOTE"], &instants, row, object)
 }
 
@@ -72,28 +74,17 @@ fn row(instant: &PreviewedInstant) -> Vec<String> {
     vec![instant.local.clone(), or_dash(&instant.abbreviation), or_dash(&instant.viewer_local), notes.join("; ")]
 }
 
-fn object(instant: &PreviewedInstant) -> Value {
-    json!({
-        "due": instant.local,
-        "due_ms": instant.due_ms,
-        "abbreviation": instant.abbreviation,
-        "viewer_due": instant.viewer_local,
-        "dst": (instant.dst() != Dst::None).then(|| instant.dst().as_str_name().to_lowercase()),
-        "excluded_by": unless_empty(&instant.excluded_by),
-        "spread_ms": instant.spread_ms,
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use serde_json::Value;
+
     use crate::tests::boomtool;
 
     async fn next(flags: &str) -> Vec<String> {
         let line = format!("schedule next --zone America/New_York --count 2 --json --addr 127.0.0.1:1 {flags}");
         let (printed, result) = boomtool(&line).await;
         result.unwrap();
-        let due = |line: &str| serde_json::from_str::<Value>(line).unwrap()["due"].as_str().unwrap().to_owned();
+        let due = |line: &str| serde_json::from_str::<Value>(line).unwrap()["local"].as_str().unwrap().to_owned();
         printed.lines().map(due).collect()
     }
 

@@ -32,7 +32,7 @@ pub(super) async fn run(client: &Client, of: Versioned, format: GraphFormat, out
     } else {
         of_definition(client.call(proto::GetWorkflowRequest { name, version }).await?.graph)
     };
-    let object = |node: &Node| json!({ "step": node.id, "kind": node.kind, "state": unless_empty(&node.state), "after": after(node, &nodes) });
+    let object = |node: &Node| json!({ "id": node.id, "kind": node.kind, "state": unless_empty(&node.state), "after": after(node, &nodes) });
     output.line(|| draw(&nodes, format), || json!({ "steps": nodes.iter().map(object).collect::<Vec<_>>() }))
 }
 

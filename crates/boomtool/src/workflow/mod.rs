@@ -1,6 +1,6 @@
 //! `boomtool workflow`: definitions, and the start of runs.
 //!
-//! - `runs`: looking at runs; `steer`: changing them; `graph`: drawing them; `show`: all of it as rows and objects
+//! - `runs`: looking at runs; `steer`: changing them; `graph`: drawing them; `show`: all of it as text
 
 mod graph;
 mod runs;
@@ -16,10 +16,12 @@ use super::args::workflow::{Apply, Start, Versioned, WorkflowCommand};
 use super::show::{or_dash, unless_empty};
 use super::task::payload;
 use super::{Context, ToolError};
+use crate::output::merged;
 use boomerang_client::Client;
+use boomerang_model::workflows as model;
 use boomerang_task::Invalid;
 use boomerang_wire::proto::{self, publish_event_response::Started};
-use show::{WORKFLOW_TITLES, parsed, workflow_object, workflow_row};
+use show::{WORKFLOW_TITLES, workflow_row};
 
 pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(), ToolError> {
     if let WorkflowCommand::Delete { name, yes: false } = &command {
@@ -32,8 +34,9 @@ pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(
             let mut request = proto::ListWorkflowsRequest::default();
             loop {
                 let page = client.call(request.clone()).await?;
+                let object = |workflow: &proto::Workflow| model::Workflow::new(workflow.clone(), &[]);
                 let is_first = request.next_token.is_empty();
-                output.page(&WORKFLOW_TITLES, is_first, &page.workflows, workflow_row, workflow_object)?;
+                output.page(&WORKFLOW_TITLES, is_first, &page.workflows, workflow_row, object)?;
                 if page.next_token.is_empty() {
                     break;
                 }
@@ -41,8 +44,9 @@ pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(
             }
         }
         WorkflowCommand::Get { workflow: Versioned { name, version } } => {
-            let definition = parsed(&client.call(proto::GetWorkflowRequest { name, version }).await?.definition);
-            output.line(|| format!("{definition:#}"), || definition.clone())?;
+            let found = client.call(proto::GetWorkflowRequest { name, version }).await?;
+            let definition: Value = serde_json::from_str(&found.definition).unwrap_or_default();
+            output.line(|| format!("{definition:#}"), || model::Workflow::from_response(found))?;
         }
         WorkflowCommand::Delete { name, .. } => {
             client.call(proto::DeleteWorkflowRequest { name: name.clone() }).await?;
@@ -54,7 +58,7 @@ pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(
                 client.call(proto::StartWorkflowRequest { name, version, input, dedup_key }).await?;
             output.line(
                 || format!("{run_id}  version {version}  {}", started_text(duplicate)),
-                || json!({ "run_id": run_id, "version": version, "duplicate": duplicate }),
+                || model::WorkflowStarted { id: run_id.clone(), version, duplicate },
             )?;
             if watch {
                 Box::pin(runs::watch(&client, &run_id, Duration::from_secs(1), output)).await?;
@@ -87,8 +91,7 @@ async fn apply(client: &Client, args: Apply, context: &Context) -> Result<(), To
         (_, true) => format!("version {}  stored", workflow.version),
         (_, false) => format!("version {}  unchanged", workflow.version),
     };
-    let mut object = workflow_object(&workflow);
-    object["created"] = json!(answer.created);
+    let object = merged(model::Workflow::new(workflow.clone(), &answer.graph), json!({ "stored": answer.created }));
     context.output.line(|| format!("{}  {result}", workflow.name), || object)
 }
 
@@ -107,10 +110,7 @@ async fn publish(client: &Client, event: String, start: Start, context: &Context
         let result = unless_empty(&run.error).unwrap_or(started_text(run.duplicate));
         vec![or_dash(&run.run_id), run.workflow.clone(), result.to_owned()]
     };
-    let object = |run: &Started| {
-        let (run_id, error) = (unless_empty(&run.run_id), unless_empty(&run.error));
-        json!({ "workflow": run.workflow, "run_id": run_id, "duplicate": run.duplicate, "error": error })
-    };
+    let object = |run: &Started| model::WorkflowEventRun::from(run.clone());
     context.output.rows(&["RUN", "WORKFLOW", "RESULT"], &runs, row, object)?;
     match runs.iter().filter(|run| run.run_id.is_empty()).count() {
         0 => Ok(()),

@@ -1,16 +1,16 @@
 //! `boomtool workflow runs`, `status` and `history`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde_json::json;
-
-use super::show::{RUN_TITLES, STEP_TITLES, run_object, run_row, run_state, run_text, step_object, step_row};
+use super::show::{RUN_TITLES, STEP_TITLES, run_row, run_state, run_text, step_row};
 use crate::args::millis;
-use crate::output::{Output, note};
-use crate::show::{due_text, or_dash, printable, unless_empty};
+use crate::output::{Output, json_line, merged, note};
+use crate::show::{due_text, or_dash, printable};
 use crate::watch::{Board, Row, look_again};
 use crate::{ToolError, interrupted};
 use boomerang_client::{Client, ClientError};
+use boomerang_model::workflows::runs as model;
 use boomerang_wire::operations::WAIT_MS_MAX;
 use boomerang_wire::proto::workflow_history_response::Entry;
 use boomerang_wire::proto::{self, WorkflowRun, WorkflowStep, workflow_run::State, workflow_step};
@@ -45,11 +45,15 @@ pub(super) async fn list(
     Ok(())
 }
 
+fn run_object(run: &WorkflowRun) -> model::WorkflowRun {
+    run.clone().into()
+}
+
 pub(super) async fn status(client: &Client, id: &str, outputs: bool, output: &Output) -> Result<(), ToolError> {
     let (run, steps) = look(client, id, 0, outputs).await?;
-    let mut object = run_object(&run);
-    object["steps"] = steps.iter().map(step_object).collect();
-    output.line(|| run_text(&run) + "\n", || object)?;
+    let step_object = |step: &WorkflowStep| model::WorkflowStep::from(step.clone());
+    let details = outputs.then(|| BTreeMap::from([("step_details", Vec::from_iter(steps.iter().map(step_object)))]));
+    output.line(|| run_text(&run) + "\n", || merged(run_object(&run), details))?;
     if output.json { Ok(()) } else { output.rows(&STEP_TITLES, &steps, step_row, step_object) }
 }
 
@@ -65,7 +69,7 @@ pub(super) async fn watch(client: &Client, id: &str, every: Duration, output: &O
 }
 
 async fn until_ended(client: &Client, id: &str, every: Duration, output: &Output) -> Result<WorkflowRun, ToolError> {
-    let (mut board, mut wait_ms) = (Board::new(output, &STEP_TITLES, "step"), 0);
+    let (mut board, mut wait_ms) = (Board::new(output, &STEP_TITLES), 0);
     loop {
         let next_look = tokio::time::Instant::now() + Duration::from_millis(wait_ms);
         match look(client, id, wait_ms, false).await {
@@ -95,7 +99,7 @@ fn draw(board: &mut Board<'_>, run: &WorkflowRun, mut steps: Vec<WorkflowStep>) 
     }
     let row = |step: &WorkflowStep| {
         let cells = step_row(step).iter().map(|cell| printable(cell)).collect();
-        Row { key: step.id.clone(), cells, object: step_object(step) }
+        Row { key: step.id.clone(), cells, object: json_line(&model::WorkflowStep::from(step.clone())) }
     };
     board.show(&run_text(run), steps.iter().map(row).collect(), &below)
 }
@@ -127,10 +131,7 @@ pub(super) async fn history(client: &Client, run_id: String, output: &Output) ->
         let Entry { at_ms, step, what, reason, client_id } = entry;
         vec![due_text(*at_ms), or_dash(step), what.clone(), or_dash(client_id), or_dash(reason)]
     };
-    let object = |entry: &Entry| {
-        let [step, reason, client_id] = [&entry.step, &entry.reason, &entry.client_id].map(|text| unless_empty(text));
-        json!({ "at_ms": entry.at_ms, "step": step, "what": entry.what, "reason": reason, "client_id": client_id })
-    };
+    let object = |entry: &Entry| model::WorkflowHistoryEntry::from(entry.clone());
     let mut request = proto::WorkflowHistoryRequest { run_id, limit: PAGE, ..Default::default() };
     loop {
         let page = client.call(request.clone()).await?;

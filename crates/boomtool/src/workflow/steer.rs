@@ -4,9 +4,10 @@ use serde_json::json;
 
 use crate::ToolError;
 use crate::args::workflow::Steer;
-use crate::output::Output;
+use crate::output::{Output, merged};
 use crate::show::{or_dash, pairs};
 use boomerang_client::Client;
+use boomerang_model::workflows::control::WorkflowCancelled;
 use boomerang_wire::proto;
 
 pub(super) async fn run(client: &Client, command: Steer, output: &Output) -> Result<(), ToolError> {
@@ -18,11 +19,7 @@ pub(super) async fn run(client: &Client, command: Steer, output: &Output) -> Res
                 ("not begun", names(&answer.not_begun, answer.not_begun_count)),
                 ("may be out", names(&answer.may_be_out, answer.may_be_out_count)),
             ]);
-            let object = json!({
-                "run_id": run, "result": "cancelled",
-                "not_begun": answer.not_begun, "not_begun_count": answer.not_begun_count,
-                "may_be_out": answer.may_be_out, "may_be_out_count": answer.may_be_out_count,
-            });
+            let object = merged(WorkflowCancelled::from(answer), json!({ "id": run, "result": "cancelled" }));
             return output.line(|| text, || object);
         }
         Steer::Pause { run } => {
@@ -52,7 +49,7 @@ pub(super) async fn run(client: &Client, command: Steer, output: &Output) -> Res
             (run, "reported")
         }
     };
-    output.line(|| format!("{run}  {result}"), || json!({ "run_id": run, "result": result }))
+    output.line(|| format!("{run}  {result}"), || json!({ "id": run, "result": result }))
 }
 
 /// A list that the node may have cut short.

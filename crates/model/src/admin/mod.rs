@@ -56,6 +56,12 @@ pub struct Node {
     /// Where it takes clients
     pub tcp: String,
     pub http: String,
+    /// Address for traffic between nodes
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub peer: String,
+    /// Newest storage format that the node supports; absent if unknown
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub format_known: Option<u32>,
 }
 
 impl From<ClusterNode> for Node {
@@ -74,6 +80,8 @@ impl From<ClusterNode> for Node {
             zone: node.zone,
             tcp: node.tcp,
             http: node.http,
+            peer: node.peer,
+            format_known: (node.format_known > 0).then_some(node.format_known),
         }
     }
 }

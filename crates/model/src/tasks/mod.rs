@@ -253,6 +253,9 @@ pub struct Task {
     pub every: Option<Span>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missed: Option<Missed>,
+    /// If `missed` is `all`: the maximum number of missed occurrences to run
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missed_max: Option<u32>,
     #[serde(skip_serializing_if = "is_false")]
     pub overlap: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -326,6 +329,7 @@ impl From<TaskDetails> for Task {
             first_due: Instant(task.first_due_ms),
             every: recurrence.map(|_| Span(task.repeat_interval_ms)),
             missed: recurrence.map(|recurrence| recurrence.missed().into()),
+            missed_max: recurrence.map(|recurrence| recurrence.missed_max).filter(|max| *max > 0),
             overlap: recurrence.is_some_and(|recurrence| recurrence.overlap),
             count: recurrence.map(|recurrence| recurrence.count).filter(|count| *count > 0),
             until: recurrence.map(|recurrence| recurrence.until_ms).filter(|until| *until > 0).map(Instant),
@@ -361,6 +365,9 @@ pub struct Occurrence {
     /// When its first attempt left
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fired: Option<Instant>,
+    /// When the last attempt was sent
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dispatched: Option<Instant>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<OccurrenceReason>,
     pub ended: Instant,
@@ -412,6 +419,7 @@ impl From<proto::Occurrence> for Occurrence {
             last_due: Instant::unless_zero(past.last_due_ms),
             spread: (past.spread_ms > 0).then_some(Span(past.spread_ms)),
             fired: Instant::unless_zero(past.fired_ms),
+            dispatched: Instant::unless_zero(past.dispatched_ms),
             reason: match past.reason() {
                 occurrence::Reason::NoReason => None,
                 occurrence::Reason::Missed => Some(OccurrenceReason::Missed),

@@ -24,7 +24,7 @@ pub struct WorkflowPath {
 /// Described as any object: its rules are checked when it is compiled.
 #[derive(Debug, Serialize)]
 #[serde(transparent)]
-pub struct WorkflowDefinition(pub Box<RawValue>);
+pub struct WorkflowDefinition(Box<RawValue>);
 
 impl PartialSchema for WorkflowDefinition {
     fn schema() -> RefOr<Schema> {
@@ -73,6 +73,12 @@ pub struct WorkflowNode {
 }
 
 impl Workflow {
+    /// Includes the definition. `None` if the response has no workflow.
+    pub fn from_response(found: proto::GetWorkflowResponse) -> Option<Self> {
+        let definition = runs::value_of(found.definition).map(WorkflowDefinition);
+        Some(Self { definition, ..Self::new(found.workflow?, &found.graph) })
+    }
+
     pub fn new(workflow: proto::Workflow, graph: &[proto::WorkflowNode]) -> Self {
         let nodes = graph.iter().map(|node| WorkflowNode {
             id: node.id.clone(),

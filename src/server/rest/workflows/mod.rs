@@ -6,7 +6,7 @@ pub(crate) mod runs;
 use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use boomerang_model::workflows::runs::{Page, text_of, value_of};
+use boomerang_model::workflows::runs::{Page, text_of};
 use boomerang_model::workflows::{
     NewWorkflowRun, Storing, Version, Workflow, WorkflowDefinition, WorkflowEvent, WorkflowEventRuns, WorkflowPath,
     WorkflowStarted, Workflows,
@@ -86,8 +86,7 @@ pub(super) async fn show(
 ) -> Result<Response, Failure> {
     let found =
         asker.ask(proto::GetWorkflowRequest { name: path.name, version: query.version.map_or(0, u64::from) }).await?;
-    let workflow = Workflow::new(found.workflow.ok_or_else(Failure::incomplete)?, &found.graph);
-    Ok(ok(&Workflow { definition: value_of(found.definition).map(WorkflowDefinition), ..workflow }))
+    Ok(ok(&Workflow::from_response(found).ok_or_else(Failure::incomplete)?))
 }
 
 /// List workflows
