@@ -82,22 +82,6 @@ impl From<ClientDetails> for Client {
     }
 }
 
-/// Which page
-#[derive(Debug, Default, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub struct Page {
-    /// Where to look; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// On a page
-    #[param(minimum = 1, maximum = 1000)]
-    pub limit: Option<u32>,
-    /// `next` of the page before
-    pub cursor: Option<String>,
-}
-
 /// A page of clients
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Clients {

@@ -17,6 +17,37 @@ pub mod times;
 pub mod workflows;
 
 use boomerang_task::Invalid;
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+/// Query of a list without filters
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct Page {
+    /// Default: the namespace in which the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
+    _namespace: Option<String>,
+    /// Page size. Default: 100
+    #[param(minimum = 1, maximum = 1000)]
+    pub limit: Option<u32>,
+    /// `next` of the previous page
+    pub cursor: Option<String>,
+}
+
+/// Query of a list with a fixed page size
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct Cursor {
+    /// Default: the namespace in which the client has a role
+    #[serde(rename = "namespace")]
+    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
+    _namespace: Option<String>,
+    /// `next` of the previous page
+    pub cursor: Option<String>,
+}
 
 /// Validates a page size. Returns 0, which selects the server's default, if there is none.
 pub fn page_limit(limit: Option<u32>) -> Result<u32, Invalid> {

@@ -117,22 +117,6 @@ impl From<proto::Worker> for Worker {
     }
 }
 
-/// Which page of workers
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub struct Paging {
-    /// Where to work; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// Workers on a page; 100 unless given
-    #[param(minimum = 1, maximum = 1000)]
-    pub limit: Option<u32>,
-    /// `next` of the page before
-    pub cursor: Option<String>,
-}
-
 /// A page of workers, in the order of their ids
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Workers {

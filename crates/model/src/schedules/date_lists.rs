@@ -2,7 +2,7 @@
 
 use boomerang_wire::proto;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use utoipa::ToSchema;
 
 use crate::times::Instant;
 
@@ -32,19 +32,6 @@ pub struct NewDateList {
     pub dates: Vec<String>,
     #[schema(max_length = 1_024)]
     pub note: Option<String>,
-}
-
-/// Which date lists are shown
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub struct Filter {
-    /// Where to look; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// `next` of the page before
-    pub cursor: Option<String>,
 }
 
 /// A page of date lists

@@ -4,7 +4,7 @@ use boomerang_task::Invalid;
 use boomerang_wire::proto;
 use boomerang_wire::proto::ListTasksRequest;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use utoipa::ToSchema;
 
 use crate::json::object;
 use crate::tasks::{State, due_before};
@@ -128,19 +128,6 @@ impl From<proto::BulkChange> for BulkChange {
             problem: Some(change.problem).filter(|text| !text.is_empty()),
         }
     }
-}
-
-/// Which page of bulk changes is listed
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub struct Page {
-    /// Where to look; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// `next` of the page before
-    pub cursor: Option<String>,
 }
 
 /// A page of bulk changes

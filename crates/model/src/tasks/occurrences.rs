@@ -16,22 +16,6 @@ pub struct History {
     pub next: Option<String>,
 }
 
-/// Which page is shown
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub struct WhichPage {
-    /// Where to look; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// Entries on a page; 100 by default
-    #[param(minimum = 1, maximum = 1000)]
-    pub limit: Option<u32>,
-    /// `next` of the page before
-    pub cursor: Option<String>,
-}
-
 /// How many due instants are shown
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]

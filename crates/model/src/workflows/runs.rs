@@ -301,22 +301,6 @@ pub struct WorkflowSteps {
     pub next: Option<String>,
 }
 
-/// Which page of a list without a filter
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub struct Page {
-    /// Where to work; by itself, where the client has a role
-    #[serde(rename = "namespace")]
-    #[param(pattern = "^[a-z0-9._-]{1,64}$", example = "default")]
-    _namespace: Option<String>,
-    /// Entries on a page; 100 unless given
-    #[param(minimum = 1, maximum = 1000)]
-    pub limit: Option<u32>,
-    /// `next` of the page before
-    pub cursor: Option<String>,
-}
-
 /// A page of a run's history
 #[derive(Debug, Serialize, ToSchema)]
 pub struct WorkflowHistory {

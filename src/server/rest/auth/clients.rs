@@ -4,10 +4,10 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use boomerang_model::auth::{
     Alerts, Audit, Client, ClientGone, Clients, Entry, Key, KeyFilter, KeyMade, Keys, Leaving, Namespace, Namespaces,
-    NewClient, NewKey, NewNamespace, Page, TasksLeft,
+    NewClient, NewKey, NewNamespace, TasksLeft,
 };
 use boomerang_model::times::Instant;
-use boomerang_model::{next_of, page_limit};
+use boomerang_model::{Page, next_of, page_limit};
 use boomerang_wire::proto::client_deregistration_request::Tasks;
 use boomerang_wire::proto::{
     ApiKeyRevocation, ClientDeregistrationRequest, ListApiKeysRequest, ListAuditRequest, ListClientsRequest,

@@ -2,10 +2,8 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use boomerang_model::jobs::workers::{
-    Drain, Paging, Worker, WorkerLoad, WorkerOrders, WorkerPath, WorkerProfile, Workers,
-};
-use boomerang_model::{next_of, page_limit};
+use boomerang_model::jobs::workers::{Drain, Worker, WorkerLoad, WorkerOrders, WorkerPath, WorkerProfile, Workers};
+use boomerang_model::{Page, next_of, page_limit};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{DrainWorkerRequest, ListWorkersRequest, WorkerBeatRequest};
 
@@ -15,10 +13,10 @@ use crate::rest::json::{Json, Path, Query, ok};
 
 /// List workers
 #[utoipa::path(
-    get, path = "/v1/workers", tag = "workers", operation_id = "list_workers", params(Paging),
+    get, path = "/v1/workers", tag = "workers", operation_id = "list_workers", params(Page),
     responses((status = 200, description = "A page of them", body = Workers), Refusals)
 )]
-pub(crate) async fn list(asker: Asker, Query(paging): Query<Paging>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: Asker, Query(paging): Query<Page>) -> Result<Response, Failure> {
     let (limit, next_token) = (page_limit(paging.limit)?, paging.cursor.unwrap_or_default());
     let page = asker.ask_for_page(ListWorkersRequest { worker_id: String::new(), limit, next_token }).await?;
     Ok(ok(&Workers { workers: page.workers.into_iter().map(Worker::from).collect(), next: next_of(page.next_token) }))

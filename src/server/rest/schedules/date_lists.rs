@@ -2,8 +2,8 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use boomerang_model::next_of;
-use boomerang_model::schedules::date_lists::{DateList, DateLists, Filter, NewDateList};
+use boomerang_model::schedules::date_lists::{DateList, DateLists, NewDateList};
+use boomerang_model::{Cursor, next_of};
 use boomerang_wire::proto::{DeleteDateListRequest, ListDateListsRequest, PutDateListRequest};
 
 use crate::rest::auth::caller::{Asker, Where};
@@ -53,10 +53,10 @@ pub(crate) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<Sta
 
 /// List date lists
 #[utoipa::path(
-    get, path = "/v1/date-lists", tag = "schedules", operation_id = "list_date_lists", params(Filter),
+    get, path = "/v1/date-lists", tag = "schedules", operation_id = "list_date_lists", params(Cursor),
     responses((status = 200, description = "A page of them, by name", body = DateLists), Refusals)
 )]
-pub(crate) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: Asker, Query(filter): Query<Cursor>) -> Result<Response, Failure> {
     let request = ListDateListsRequest { next_token: filter.cursor.unwrap_or_default(), ..Default::default() };
     let page = asker.ask(request).await?;
     Ok(ok(&DateLists { lists: page.lists.into_iter().map(DateList::from).collect(), next: next_of(page.next_token) }))

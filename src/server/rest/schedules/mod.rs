@@ -6,9 +6,10 @@ pub(crate) mod zones;
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use boomerang_model::Page;
 use boomerang_model::schedules::preview::NextTimes;
 use boomerang_model::schedules::{Change, Put};
-use boomerang_model::tasks::occurrences::{Backfilled, History, HowMany, Past, Triggered, WhichPage};
+use boomerang_model::tasks::occurrences::{Backfilled, History, HowMany, Past, Triggered};
 use boomerang_model::tasks::{Filter, NewTask, Paused, Task, Tasks, Why};
 use boomerang_model::times::Span;
 use boomerang_wire::proto;
@@ -162,13 +163,13 @@ pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Path(name): Path<S
 /// Show the ledger of a schedule
 #[utoipa::path(
     get, path = "/v1/schedules/{name}/history", tag = "schedules", operation_id = "get_schedule_history",
-    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), WhichPage),
+    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Page),
     responses((status = 200, description = "What became of the due instants of the task that has the name now", body = History), Refusals)
 )]
 pub(super) async fn history(
     asker: Asker,
     Path(name): Path<String>,
-    Query(wanted): Query<WhichPage>,
+    Query(wanted): Query<Page>,
 ) -> Result<Response, Failure> {
     history_of(&asker, by_name(&name), wanted).await
 }

@@ -2,8 +2,7 @@
 
 use axum::response::Response;
 use boomerang_model::schedules::zones::{ZoneChanges, ZoneUpdate, Zones, ZonesUpdated};
-use boomerang_model::tasks::occurrences::WhichPage;
-use boomerang_model::{next_of, page_limit};
+use boomerang_model::{Page, next_of, page_limit};
 use boomerang_wire::proto::{ListZoneChangesRequest, ZoneStatusRequest};
 
 use crate::rest::auth::caller::{Asker, Where};
@@ -32,10 +31,10 @@ pub(crate) async fn update(asker: Asker, Json(given): Json<ZoneUpdate>) -> Resul
 
 /// List the tasks that new zone data have moved
 #[utoipa::path(
-    get, path = "/v1/zones/changes", tag = "schedules", operation_id = "list_zone_changes", params(WhichPage),
+    get, path = "/v1/zones/changes", tag = "schedules", operation_id = "list_zone_changes", params(Page),
     responses((status = 200, description = "A page of them", body = ZoneChanges), Refusals)
 )]
-pub(crate) async fn list_changes(asker: Asker, Query(page): Query<WhichPage>) -> Result<Response, Failure> {
+pub(crate) async fn list_changes(asker: Asker, Query(page): Query<Page>) -> Result<Response, Failure> {
     let request =
         ListZoneChangesRequest { limit: page_limit(page.limit)?, next_token: page.cursor.unwrap_or_default() };
     let page = asker.ask(request).await?;

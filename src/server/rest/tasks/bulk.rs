@@ -5,8 +5,8 @@ use std::time::Duration;
 use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use boomerang_model::next_of;
-use boomerang_model::tasks::bulk::{Bulk, BulkChange, BulkChanges, Page};
+use boomerang_model::tasks::bulk::{Bulk, BulkChange, BulkChanges};
+use boomerang_model::{Cursor, next_of};
 use boomerang_wire::proto;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::{ListBulkRequest, StartBulkRequest, StopBulkRequest, bulk_change};
@@ -103,10 +103,10 @@ pub(crate) async fn trigger(asker: Asker, headers: HeaderMap, Json(wanted): Json
 ///
 /// The latest sixteen of each client, until a day after their end.
 #[utoipa::path(
-    get, path = "/v1/bulk", tag = "bulk", operation_id = "list_bulk_changes", params(Page),
+    get, path = "/v1/bulk", tag = "bulk", operation_id = "list_bulk_changes", params(Cursor),
     responses((status = 200, description = "A page of them", body = BulkChanges), Refusals)
 )]
-pub(crate) async fn list(asker: Asker, Query(page): Query<Page>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: Asker, Query(page): Query<Cursor>) -> Result<Response, Failure> {
     let page = asker.ask(ListBulkRequest { id: String::new(), next_token: page.cursor.unwrap_or_default() }).await?;
     Ok(ok(&BulkChanges {
         changes: page.changes.into_iter().map(BulkChange::from).collect(),

@@ -4,9 +4,9 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use boomerang_model::schedules::preview::NextTimes;
 use boomerang_model::tasks::Occurrence;
-use boomerang_model::tasks::occurrences::{Backfilled, History, HowMany, Past, Triggered, WhichPage};
+use boomerang_model::tasks::occurrences::{Backfilled, History, HowMany, Past, Triggered};
 use boomerang_model::times::Instant;
-use boomerang_model::{next_of, page_limit};
+use boomerang_model::{Page, next_of, page_limit};
 use boomerang_service::problem::Problem;
 use boomerang_task::Recurrence;
 use boomerang_wire::convert::recurrence_from;
@@ -25,18 +25,18 @@ use crate::rest::json::{Json, Path, Query, ok};
 /// Also of one that has ended, for as long as the node keeps it.
 #[utoipa::path(
     get, path = "/v1/tasks/{id}/history", tag = "tasks", operation_id = "get_task_history",
-    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), WhichPage),
+    params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Page),
     responses((status = 200, description = "Its occurrences that have ended", body = History), Refusals)
 )]
 pub(crate) async fn history(
     asker: Asker,
     Path(id): Path<String>,
-    Query(page): Query<WhichPage>,
+    Query(page): Query<Page>,
 ) -> Result<Response, Failure> {
     history_of(&asker, id, page).await
 }
 
-pub(crate) async fn history_of(asker: &Asker, task_id: String, page: WhichPage) -> Result<Response, Failure> {
+pub(crate) async fn history_of(asker: &Asker, task_id: String, page: Page) -> Result<Response, Failure> {
     let (history_limit, history_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
     let found = asker.ask(GetTaskRequest { task_id, history: true, history_limit, history_token }).await?;
     let occurrences = found.history.into_iter().map(Occurrence::from).collect();

@@ -6,12 +6,12 @@ pub(crate) mod runs;
 use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use boomerang_model::workflows::runs::{Page, text_of};
+use boomerang_model::workflows::runs::text_of;
 use boomerang_model::workflows::{
     NewWorkflowRun, Storing, Version, Workflow, WorkflowDefinition, WorkflowEvent, WorkflowEventRuns, WorkflowPath,
     WorkflowStarted, Workflows,
 };
-use boomerang_model::{next_of, page_limit};
+use boomerang_model::{Page, next_of, page_limit};
 use boomerang_wire::proto;
 use utoipa_axum::routes;
 

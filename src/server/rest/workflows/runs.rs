@@ -2,10 +2,10 @@
 
 use axum::response::Response;
 use boomerang_model::workflows::runs::{
-    Page, RunFilter, RunPath, StepFilter, Wait, WorkflowHistory, WorkflowRun, WorkflowRunState, WorkflowRuns,
+    RunFilter, RunPath, StepFilter, Wait, WorkflowHistory, WorkflowRun, WorkflowRunState, WorkflowRuns,
     WorkflowStepState, WorkflowSteps,
 };
-use boomerang_model::{next_of, page_limit};
+use boomerang_model::{Page, next_of, page_limit};
 use boomerang_wire::proto;
 
 use crate::rest::auth::caller::Asker;
