@@ -5,7 +5,8 @@
 //! # Changing a stored type
 //!
 //! Until the first release, add a plain field and run `UPDATE_FORMATS=1 cargo test golden`.
-//! Existing data directories become unreadable.
+//! Also raise [`Format::OLDEST`] and [`Format::NEWEST`] together if data directories are in use, so
+//! that a node rejects them instead of reporting corruption.
 //!
 //! After that, raise [`Format::NEWEST`] and mark the addition with
 //! [`Since`](boomerang_task::since::Since). This works at any depth of a command or row:
@@ -20,8 +21,12 @@
 //!
 //! Until the cluster is upgraded, the proposer rejects commands that use the addition. The state
 //! machine needs no check, as long as the default value means the old behavior and other values
-//! come only from commands. Code that sends such a value to a peer outside the log must check
-//! [`can_encode`] itself.
+//! come only from commands. The proposer's check does not cover two cases:
+//!
+//! - Values that the server generates, such as attempt outcomes and peer messages, must keep the
+//!   default until [`can_encode`] is true.
+//! - A leader on the old release ignores unknown protobuf fields. If ignoring a new request field
+//!   would be harmful, reject the request before routing it.
 
 use bincode::enc::write::SizeWriter;
 use boomerang_task::since::in_format;

@@ -141,22 +141,6 @@ pub struct TaskFilter {
     pub token: String,
 }
 
-impl TaskFilter {
-    /// What a node of an older release overlooks: it would list everything.
-    fn names(&self, task: &TaskView) -> bool {
-        let has = |wanted: &String| {
-            task.tags.labels().iter().any(|(key, value)| match (wanted.strip_suffix('*'), format!("{key}={value}")) {
-                (Some(beginning), label) => label.starts_with(beginning),
-                (None, label) => label == *wanted,
-            })
-        };
-        self.labels.iter().all(has)
-            && task.tags.name().unwrap_or_default().contains(&self.name_part)
-            && self.schedule.is_none_or(|wanted| wanted == task.schedule)
-            && task.callback.as_ref().map(convert::url_shown).unwrap_or_default().starts_with(&self.callback_prefix)
-    }
-}
-
 /// Which labels to list. The default is all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LabelFilter {
@@ -220,7 +204,6 @@ impl Client {
 
     /// One page of tasks.
     pub async fn list(&self, filter: TaskFilter) -> Result<Page, ClientError> {
-        let wanted = filter.clone();
         let request = proto::ListTasksRequest {
             client_id: filter.client_id.map(|client| client.to_string()).unwrap_or_default(),
             scheduled_after: filter.due_after_ms.unwrap_or(0),
@@ -239,12 +222,7 @@ impl Client {
         };
         match self.request(Payload::ListTasksRequest(request)).await? {
             Payload::ListTasksResponse(answer) => Ok(Page {
-                tasks: answer
-                    .tasks
-                    .into_iter()
-                    .map(TaskView::from_details)
-                    .filter(|task| task.as_ref().map_or(true, |task| wanted.names(task)))
-                    .collect::<Result<_, _>>()?,
+                tasks: answer.tasks.into_iter().map(TaskView::from_details).collect::<Result<_, _>>()?,
                 next_token: (!answer.next_token.is_empty()).then_some(answer.next_token),
             }),
             _ => Err(unexpected("the wrong kind of answer to a list")),
@@ -619,10 +597,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_page_says_where_the_next_begins() {
-        let labelled = |task| proto::TaskDetails { labels: [("a".to_owned(), "beta".to_owned())].into(), ..task };
-        // A node of an older release lists others as well.
-        let tasks =
-            vec![labelled(fake::details(1, b"one")), fake::details(3, b"three"), labelled(fake::details(2, b"two"))];
+        let tasks = vec![fake::details(1, b"one"), fake::details(2, b"two")];
         let answer = proto::ListTasksResponse { tasks, next_token: "more".into(), ..Default::default() };
         let filter = TaskFilter {
             recurring: Some(false),

@@ -182,7 +182,12 @@ pub enum Ask {
 impl Ask {
     /// What it takes besides [`REQUEST_BYTES`].
     pub fn payload_bytes(&self) -> usize {
-        match self {
+        let plan = match self {
+            Ask::Settle(Settle { plan, .. }) | Ask::Pause { plan, .. } | Ask::Detach { plan, .. } => plan,
+            Ask::Plain(Request::CatchUp(catch_up)) => &catch_up.plan,
+            _ => &None,
+        };
+        let data = match self {
             Ask::Register { payload, tags, headers, policy, timetable, .. } => {
                 let tags = tags.as_ref().map_or(0, Tags::bytes) + headers.as_ref().map_or(0, |headers| headers.bytes());
                 // A session's policy is shared, a task's own is not.
@@ -204,7 +209,8 @@ impl Ask {
                 STAND_INS_MAX * BACKFILLED_BYTES + timetable.as_deref().map_or(0, NewTimetable::bytes)
             }
             _ => 0,
-        }
+        };
+        data + plan.as_deref().map_or(0, size_of_val)
     }
 
     /// Whether it is work that this node has not taken on yet, and need not.

@@ -16,8 +16,6 @@ pub(super) fn routes(router: ApiRouter) -> ApiRouter {
 }
 
 /// Show how much there is, and how much there may be
-///
-/// Tasks that were registered before the cluster wrote format 14 are not counted.
 #[utoipa::path(
     get, path = "/v1/stats", tag = "access", operation_id = "get_stats", params(Whose),
     responses((status = 200, description = "Counted by all nodes", body = Stats), Refusals)

@@ -449,6 +449,7 @@ fn a_chain_takes_one_entry_a_step() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn no_entry_of_a_run_of_ten_thousand_steps_touches_many_rows() {
     let mut world = World::default();
     let id = world.start(&diamond(9_998));

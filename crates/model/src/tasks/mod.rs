@@ -44,8 +44,7 @@ pub struct NewTask {
     #[schema(content_encoding = "base64")]
     pub payload_base64: Option<String>,
     /// Of the payload; its receiver is told. By itself it is `text/plain; charset=utf-8`, `application/json` or
-    /// `application/octet-stream`, by how the payload is given. Neither this nor `correlation_id` is kept by a cluster whose nodes were given
-    /// a newer release, before `boomtool cluster upgrade`
+    /// `application/octet-stream`, by how the payload is given
     #[schema(max_length = 128)]
     pub content_type: Option<String>,
     /// By which you know what the task belongs to; its receiver is told

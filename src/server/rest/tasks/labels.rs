@@ -11,7 +11,7 @@ use crate::rest::json::{Query, ok};
 
 /// List labels, and how many tasks have each
 ///
-/// Costs the same however many tasks there are. Those that were registered before the cluster wrote format 14 are not counted.
+/// Costs the same however many tasks there are.
 #[utoipa::path(
     get, path = "/v1/labels", tag = "tasks", operation_id = "list_labels", params(Filter),
     responses((status = 200, description = "A page of them, in the order of their texts", body = Labels), Refusals)
