@@ -47,19 +47,20 @@ use boomerang_server::rest::RestSettings;
 use boomerang_server::tls::Tls;
 use boomerang_server::{http, tcp};
 use boomerang_service::admin::liveness;
+use boomerang_service::admin::sealing_key;
+use boomerang_service::admin::sealing_key::SealingKeyError;
 use boomerang_service::alerts::Alerts;
-use boomerang_service::auth::audit_buffer::AuditBuffer;
+use boomerang_service::audit;
+use boomerang_service::audit::AuditBuffer;
 use boomerang_service::auth::authenticator::{Auth, random_bytes, random_hex};
 use boomerang_service::auth::jwt::Tokens;
-use boomerang_service::auth::sealing_key::SealingKeyError;
 use boomerang_service::auth::sessions::{Ending, Sessions};
-use boomerang_service::auth::{audit_buffer, sealing_key};
 use boomerang_service::bulk::runner;
 use boomerang_service::jobs::logs::local::{Logs, rotate};
 use boomerang_service::jobs::{Work, maintenance};
+use boomerang_service::node::read_pool::ReadPool;
+use boomerang_service::node::router::Router;
 use boomerang_service::quotas::Quotas;
-use boomerang_service::read_pool::ReadPool;
-use boomerang_service::routing::Router;
 use boomerang_service::targets::TaskJobs;
 use boomerang_service::{Service, alerts, quotas};
 use boomerang_shard::{Act, Administer, PutClient, Reply, Request};
@@ -427,12 +428,12 @@ impl Node {
         helpers.spawn(groups.alarmed("who tells operators", alerts::run(service.clone())));
         helpers.spawn(groups.alarmed("who carries out bulk changes", runner::run(service.clone())));
         helpers.spawn(groups.alarmed("who tells which nodes are up", liveness::run(service.clone())));
-        let reports = audit_buffer::run(service.clone(), settings.server.audit);
+        let reports = audit::run(service.clone(), settings.server.audit);
         helpers.spawn(groups.alarmed("who reports what was seen", reports));
         let noting = service.clone();
         let notes = async move {
             while let Some(entry) = to_audit.recv().await {
-                audit_buffer::note(&noting, entry).await;
+                audit::note(&noting, entry).await;
             }
         };
         helpers.spawn(groups.alarmed("who notes what was removed", notes));
@@ -646,11 +647,8 @@ async fn begin_with_newest(cluster: Cluster, proposer: Proposer) {
     let (told, why) = match known.await {
         Ok(known) if known <= written => return,
         Ok(known) => {
-            let entry = audit_buffer::done_by_node(
-                "cluster.upgrade",
-                "",
-                format!("the cluster begins with format {}", known.0),
-            );
+            let entry =
+                audit::done_by_node("cluster.upgrade", "", format!("the cluster begins with format {}", known.0));
             let administer = Administer { act: Act::Upgrade(known), entry, within: None };
             let asked = proposer.ask(GroupId::CLUSTER, Ask::Plain(Request::Administer(Box::new(administer)))).await;
             (asked.is_ok(), "it could not be stored")
@@ -684,7 +682,7 @@ async fn make_admin(settings: &Settings, auth: &Auth, proposer: &Proposer) -> Re
         limits: Default::default(),
         first: Some(random_bytes(CLUSTER_SECRET_BYTES)),
     };
-    let entry = audit_buffer::done_by_node("client.register", ClientId::ADMIN, "the first client of the cluster");
+    let entry = audit::done_by_node("client.register", ClientId::ADMIN, "the first client of the cluster");
     let administer = Administer { act: Act::PutClient(put), entry, within: None };
     let stored = proposer.ask(GroupId::CLUSTER, Ask::Plain(Request::Administer(Box::new(administer)))).await;
     stored.map(|reply| reply == Reply::Stored).map_err(NodeError::Admin)

@@ -7,7 +7,7 @@ use axum::http::HeaderValue;
 use boomerang_base::certs::files::{PemFile, TlsFiles};
 use boomerang_base::flags::{DurationMs, WrongFlag, duration, range, within, wrong};
 use boomerang_schema::sealing::Keyring;
-use boomerang_service::auth::audit_buffer::AuditLimits;
+use boomerang_service::audit::AuditLimits;
 use boomerang_service::auth::authenticator::PASSWORD_BYTES_MAX;
 use boomerang_service::auth::flags::TokenFlags;
 use boomerang_service::auth::jwt::TokenSettings;

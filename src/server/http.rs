@@ -19,7 +19,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use boomerang_service::Service;
 use boomerang_service::auth::Origin;
-use boomerang_service::routing::Router;
+use boomerang_service::node::router::Router;
 use boomerang_task::{GroupId, ShardId};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;

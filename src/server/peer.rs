@@ -8,11 +8,11 @@ use std::sync::{Arc, OnceLock};
 
 use boomerang_base::blocking;
 use boomerang_schema::{StoreError, codec};
-use boomerang_service::auth::audit_buffer;
+use boomerang_service::audit;
 use boomerang_service::auth::authenticator::Who;
-use boomerang_service::auth::handshake::applied_index;
 use boomerang_service::auth::sessions::Session;
 use boomerang_service::jobs::logs::local;
+use boomerang_service::login::handshake::applied_index;
 use boomerang_service::quotas::load;
 use boomerang_service::quotas::messages::{Want, holder_from};
 use boomerang_service::routing::forward::{CallerRow, MESSAGE_BYTES_MAX, envelope, written};
@@ -228,7 +228,7 @@ impl Asked {
         self.check(&request.cluster)?;
         let seen = codec::decode(&request.seen);
         let seen = seen.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        Ok(peer::ReportResponse { stored: audit_buffer::store(&self.service, seen).await.is_ok() })
+        Ok(peer::ReportResponse { stored: audit::store(&self.service, seen).await.is_ok() })
     }
 }
 

@@ -53,7 +53,7 @@ use tonic::transport::Server;
 
 use crate::Service;
 use crate::alerts::Alerts;
-use crate::auth::audit_buffer::AuditBuffer;
+use crate::audit::AuditBuffer;
 use crate::auth::authenticator::{Auth, AuthError, Identity};
 use crate::auth::caller::Caller;
 use crate::auth::jwt::Tokens;
@@ -61,11 +61,11 @@ use crate::auth::sessions::{Ending, Session, Sessions};
 use crate::jobs::Work;
 use crate::jobs::logs::LogSettings;
 use crate::jobs::logs::local::Logs;
+use crate::node::read_pool::ReadPool;
+use crate::node::router::Router;
 use crate::operation::Operation;
 use crate::problem::Problem;
 use crate::quotas::Quotas;
-use crate::read_pool::ReadPool;
-use crate::routing::Router;
 use crate::routing::forward::envelope;
 use crate::targets::TaskJobs;
 

@@ -24,7 +24,7 @@ use boomerang_raft::{Groups, Observer, PeerNetwork, PeerService, peer_service};
 use boomerang_schema::format::Format;
 use boomerang_schema::rows::ShardMetaRow;
 use boomerang_service::Service;
-use boomerang_service::routing::Router;
+use boomerang_service::node::router::Router;
 use boomerang_shard::Effect;
 use boomerang_store::Store;
 use boomerang_store::formats::Formats;

@@ -36,7 +36,7 @@ use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use boomerang_service::Service;
-use boomerang_service::auth::oidc::Provider;
+use boomerang_service::login::oidc::Provider;
 use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
 use error::{Failure, Refusals};

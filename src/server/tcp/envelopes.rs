@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_service::auth::Origin;
-use boomerang_service::auth::handshake::authenticate;
+use boomerang_service::login::handshake::authenticate;
 use boomerang_service::problem::Problem;
 use boomerang_service::{Service, api};
 use boomerang_wire::answers::{Answer, Verdict};

@@ -25,7 +25,7 @@ use boomerang_wire::proto::{ClusterRequest, ClusterResponse};
 use super::administer;
 use super::repair_clock::repair;
 use crate::Service;
-use crate::auth::audit_buffer::{done_by, note};
+use crate::audit::{done_by, note};
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;

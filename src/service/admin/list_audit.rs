@@ -10,7 +10,7 @@ use boomerang_wire::proto::{AuditEntry, ListAuditRequest, ListAuditResponse};
 
 use super::page_limit;
 use crate::Service;
-use crate::auth::audit_buffer;
+use crate::audit;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
@@ -22,7 +22,7 @@ const ROWS_PER_READ: usize = 256;
 impl Operation for ListAuditRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
         // Whoever looks sees what has happened by now, at this node.
-        audit_buffer::tell(service, None).await;
+        audit::tell(service, None).await;
         respond(blocking::in_place(|| list(service, &session, &self)));
     }
 
@@ -75,7 +75,7 @@ mod tests {
     use boomerang_wire::proto::{ApiKeyRequest, ApiKeyRevocation, ClientRegistrationRequest, NamespaceRequest};
 
     use super::*;
-    use crate::auth::audit_buffer::{AuditLimits, store};
+    use crate::audit::{AuditLimits, store};
     use crate::test_util::{TestNode, check};
 
     #[tokio::test(start_paused = true)]
@@ -130,10 +130,10 @@ mod tests {
                 rig.service.audit_buffer.login_refused([10, 0, round, address].into(), "\x1b[2J", now_ms);
             }
             // Those of this round are there when the next one is stored.
-            audit_buffer::tell(&rig.service, Some(limits)).await;
+            audit::tell(&rig.service, Some(limits)).await;
             rig.ask(&rig.admin(), shop()).await.unwrap();
         }
-        audit_buffer::tell(&rig.service, Some(limits)).await;
+        audit::tell(&rig.service, Some(limits)).await;
         let entries = rig.ask(&rig.admin(), ListAuditRequest::default()).await.unwrap().entries;
         let refused: Vec<_> = entries.iter().filter(|entry| entry.action == "login.refused").collect();
         assert_eq!((entries.len(), refused.len()), (4 + 2, 2));

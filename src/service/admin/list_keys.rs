@@ -74,7 +74,7 @@ mod tests {
     use boomerang_wire::proto::{ApiKeyRequest, ClientRegistrationRequest};
 
     use super::*;
-    use crate::auth::audit_buffer::store;
+    use crate::audit::store;
     use crate::test_util::{TestNode, check};
 
     #[tokio::test(start_paused = true)]

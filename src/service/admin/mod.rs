@@ -14,6 +14,7 @@ mod register_client;
 mod remove_client;
 mod repair_clock;
 mod revoke_key;
+pub mod sealing_key;
 mod shard_map;
 mod upgrade;
 mod usage;
@@ -29,7 +30,7 @@ use boomerang_task::{ClientId, Grants, GroupId, NamespaceId, NamespaceName, Plac
 use boomerang_wire::problems::Code;
 
 use crate::Service;
-use crate::auth::audit_buffer::done_by;
+use crate::audit::done_by;
 use crate::auth::sessions::Session;
 use crate::problem::Problem;
 

@@ -16,7 +16,7 @@ use boomerang_wire::proto::{ClockRepair, RepairClock};
 use futures::future::try_join_all;
 
 use crate::Service;
-use crate::auth::audit_buffer::{done_by, note};
+use crate::audit::{done_by, note};
 use crate::auth::sessions::Session;
 use crate::jobs::maintenance::set_jobs_back;
 use crate::problem::Problem;

@@ -110,7 +110,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    pub(super) fn registered(client: ClientId, row: ClientRow) -> Self {
+    pub(crate) fn registered(client: ClientId, row: ClientRow) -> Self {
         let fingerprint = Some(Fingerprint::of(&row));
         let ClientRow { number, grants, policy, limits, .. } = row;
         Self { client, number, grants, policy, limits, fingerprint, key_id: None, ends_ms: InstantMs::MAX }
@@ -515,7 +515,7 @@ impl Auth {
     }
 
     /// What the nodes of the cluster sign tickets with; empty until there is an administrator.
-    pub(super) fn secret(&self) -> Result<Vec<u8>, StoreError> {
+    pub(crate) fn secret(&self) -> Result<Vec<u8>, StoreError> {
         let meta: Option<AccessMetaRow> = get_row(&self.store, &Key::access_meta())?;
         Ok(meta.unwrap_or_default().secret)
     }

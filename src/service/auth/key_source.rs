@@ -230,7 +230,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, String> {
 }
 
 /// A redirect is not followed: it may lead to where this node was not sent.
-pub(super) async fn fetch(request: Builder, body: Bytes, trust: &Trust) -> Result<Vec<u8>, String> {
+pub(crate) async fn fetch(request: Builder, body: Bytes, trust: &Trust) -> Result<Vec<u8>, String> {
     let tls = HttpsConnectorBuilder::new().with_tls_config(trust.https()).https_or_http().enable_http1().build();
     let client: Client<_, Full<Bytes>> = Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(tls);
     let request = request.header(USER_AGENT, USER_AGENT_TEXT).header(ACCEPT, "application/json");

@@ -9,23 +9,18 @@
 //! - [`tokens`]: JSON Web Tokens; [`key_set`]: by which keys they are checked; [`key_source`]: where those are; [`flags`]: the
 //!   settings for all that
 
-pub mod audit_buffer;
 pub mod authenticator;
 pub mod caller;
 mod failures;
-mod fingerprint;
+pub(crate) mod fingerprint;
 pub mod flags;
-pub mod handshake;
 pub mod jwt;
 #[cfg(test)]
 mod jwt_fuzz;
 mod jwt_verify;
 mod key_set;
 pub mod key_source;
-pub mod logins;
-pub mod oidc;
 mod passwords;
-pub mod sealing_key;
 pub mod sessions;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_issuer;

@@ -88,7 +88,7 @@ impl Session {
     }
 
     /// Of a login by cookie, for one request.
-    pub(super) fn of_login(caller: Caller, grants: Grants, policy: Option<Policy>, limits: ClientLimits) -> Self {
+    pub(crate) fn of_login(caller: Caller, grants: Grants, policy: Option<Policy>, limits: ClientLimits) -> Self {
         Self { grants, ..Self::of_node(caller, policy, limits) }
     }
 

@@ -30,8 +30,8 @@ use super::workers::{self, QUEUES_MAX, resources_from, resources_to};
 use super::{WAIT_SLICE, millis, wait};
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::router::Route;
 use crate::problem::Problem;
-use crate::routing::Route;
 
 const SLOTS_MAX: u32 = 256;
 /// Of all queues of one poll together.

@@ -51,9 +51,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use crate::Service;
+use crate::node::router::Route;
 use crate::problem::Problem;
+use crate::routing::forward;
 use crate::routing::forward::Forwarded;
-use crate::routing::{Route, forward};
 
 /// So long a keeper is looked for; an election takes less.
 const KEEPER_WITHIN: Duration = Duration::from_secs(1);

@@ -11,9 +11,9 @@ use futures::future::join_all;
 use super::erased::{done_here, erase, typed};
 use super::forward::{self, Forwarded};
 use super::leader::lost;
-use super::router::{Patience, Route};
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::router::{Patience, Route};
 use crate::operation::Operation;
 use crate::problem::Problem;
 

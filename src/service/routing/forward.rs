@@ -28,11 +28,11 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::erased::{AnyAnswer, AnyRequest};
-use super::router::Route;
 use crate::Service;
 use crate::auth::authenticator::{Stored, Who};
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
+use crate::node::router::Route;
 use crate::problem::Problem;
 use crate::quotas::messages::{Given, LoadHere, Want, holder_to};
 use crate::scan::Part;

@@ -10,9 +10,9 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::erased::{AnyAnswer, AnyRequest, AnyRespond, done_here, erase, typed};
 use super::forward::{self, Forwarded};
-use super::router::{Patience, Route};
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::router::{Patience, Route};
 use crate::operation::Operation;
 use crate::problem::Problem;
 

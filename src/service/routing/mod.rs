@@ -23,7 +23,3 @@ pub(crate) mod erased;
 pub mod forward;
 pub(crate) mod leader;
 pub(crate) mod pages;
-mod router;
-
-pub(crate) use router::Route;
-pub use router::{Router, ShownLeader, ShownMap, ShownNode};

@@ -8,11 +8,11 @@ use boomerang_task::timetable::bundled_version;
 use boomerang_wire::convert::{preview_count, preview_to, timetable_from};
 use boomerang_wire::proto::{PreviewScheduleRequest, PreviewScheduleResponse};
 
-use super::{resolve, timetable_shown};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
+use crate::tasks::planning::{resolve, timetable_shown};
 use crate::tasks::{details, named, not_found};
 
 impl Operation for PreviewScheduleRequest {

@@ -17,7 +17,7 @@ use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::quotas::Room;
-use crate::schedules::backfill_plan;
+use crate::tasks::planning::backfill_plan;
 
 impl Operation for BackfillTaskRequest {
     async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {

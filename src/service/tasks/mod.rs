@@ -15,6 +15,7 @@ pub(crate) mod labels;
 pub(crate) mod list;
 mod list_labels;
 mod pause;
+pub(crate) mod planning;
 pub(crate) mod register;
 mod register_batch;
 pub(crate) mod trigger;

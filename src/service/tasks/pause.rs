@@ -12,7 +12,7 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
-use crate::schedules::resume_plan;
+use crate::tasks::planning::resume_plan;
 
 const NOTE_BYTES_MAX: usize = 1_024;
 

@@ -25,7 +25,7 @@ use crate::operation::{Operation, Respond, answered};
 use crate::problem::Problem;
 use crate::quotas::Room;
 use crate::routing::leader::{in_the_background, seek, spawn_holding};
-use crate::schedules::first_plan;
+use crate::tasks::planning::first_plan;
 use crate::{Service, targets};
 
 /// Of the name a sender of registrations gives itself.

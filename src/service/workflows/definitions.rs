@@ -21,7 +21,7 @@ use prost::Message;
 use super::parse::parse;
 use super::state::propose;
 use crate::Service;
-use crate::auth::audit_buffer::done_by;
+use crate::audit::done_by;
 use crate::auth::sessions::Session;
 use crate::jobs::page_limit;
 use crate::problem::Problem;

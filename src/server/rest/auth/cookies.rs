@@ -4,7 +4,7 @@ use axum::http::HeaderName;
 use axum::http::header::{COOKIE, SET_COOKIE};
 use axum::http::request::Parts;
 use boomerang_service::Service;
-use boomerang_service::auth::logins::Signed;
+use boomerang_service::login::logins::Signed;
 use boomerang_service::problem::Problem;
 use cookie::time::Duration;
 use cookie::{Cookie, SameSite};

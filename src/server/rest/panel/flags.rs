@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use boomerang_base::flags::{OrDefault, WrongFlag, wrong};
 use boomerang_service::auth::jwt::TokenSettings;
-use boomerang_service::auth::oidc::{OidcSettings, safe_url};
+use boomerang_service::login::oidc::{OidcSettings, safe_url};
 use clap::builder::{PossibleValuesParser, StringValueParser};
 use url::Url;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::routing::{get, post};
 use boomerang_dispatch::propose::Ask;
-use boomerang_service::auth::audit_buffer::done_by_node;
+use boomerang_service::audit::done_by_node;
 use boomerang_service::auth::flags::TokenFlags;
 use boomerang_service::auth::jwt::Tokens;
 use boomerang_service::auth::test_issuer::{Issuer, Signer, encoded};

@@ -18,14 +18,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 
-use super::Origin;
-use super::authenticator::Identity;
-use super::caller::Caller;
-use super::fingerprint::Fingerprint;
 use super::handshake::{identify, namespace};
-use super::jwt::Tokens;
-use super::sessions::Session;
 use crate::Service;
+use crate::auth::Origin;
+use crate::auth::authenticator::Identity;
+use crate::auth::caller::Caller;
+use crate::auth::fingerprint::Fingerprint;
+use crate::auth::jwt::Tokens;
+use crate::auth::sessions::Session;
 use crate::problem::Problem;
 
 /// The longest that a login lasts, however often it is refreshed.

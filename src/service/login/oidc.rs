@@ -21,11 +21,11 @@ use sha2::{Digest, Sha256};
 use tokio::sync::{OnceCell, Semaphore};
 use url::{Url, form_urlencoded};
 
-use super::authenticator::{Identity, random_hex};
 use super::handshake::by_token;
-use super::key_source::{KeySource, fetch};
 use super::logins::{Login, Signed};
 use crate::Service;
+use crate::auth::authenticator::{Identity, random_hex};
+use crate::auth::key_source::{KeySource, fetch};
 use crate::problem::Problem;
 
 /// Time for a person to log in at the provider.

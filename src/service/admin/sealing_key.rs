@@ -14,9 +14,9 @@ use boomerang_schema::sealing::{KeyName, SealingError};
 use boomerang_shard::{Act, Administer, Request};
 use boomerang_task::GroupId;
 
-use super::audit_buffer::done_by_node;
-use super::authenticator::random_bytes;
 use crate::Service;
+use crate::audit::done_by_node;
+use crate::auth::authenticator::random_bytes;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 

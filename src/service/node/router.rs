@@ -1,8 +1,8 @@
 //! Which node leads what, as seen from here, and what a client is told about it.
 //!
 //! Every request belongs to a group, or to several, and only the leader of a group answers for it: a follower may be
-//! behind. This module says where that leader is and waits until there is one; [`super::forward`] asks it,
-//! [`super::batches`] and [`super::pages`] take apart what belongs to several. A node that is alone leads everything, and none of this is on
+//! behind. This module says where that leader is and waits until there is one; [`crate::routing::forward`] asks it,
+//! [`crate::routing::batches`] and [`crate::routing::pages`] take apart what belongs to several. A node that is alone leads everything, and none of this is on
 //! the way of its requests.
 //!
 //! To lead means two things here. For a write it is a valid lease: the proposer checks it once more, and an entry is
@@ -274,7 +274,7 @@ impl Router {
 }
 
 /// How a group is called towards clients.
-pub(super) fn shown(group: GroupId) -> String {
+pub(crate) fn shown(group: GroupId) -> String {
     group.shard().map_or_else(|| "the cluster's own group".to_owned(), |shard| format!("shard {shard}"))
 }
 
@@ -306,7 +306,7 @@ pub struct ShownMap {
 }
 
 /// How long somebody is kept waiting, with pauses that grow and differ.
-pub(super) struct Patience {
+pub(crate) struct Patience {
     until: Instant,
     pauses: Pauses,
 }

@@ -13,13 +13,13 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::{PROTOCOL, proto};
 use futures::future::BoxFuture;
 
-use super::Origin;
-use super::authenticator::{AuthError, Identity, LeaderSays, Who};
-use super::caller::Caller;
-use super::fingerprint::Fingerprint;
-use super::jwt::TokenIdentity;
-use super::sessions::Opened;
 use crate::Service;
+use crate::auth::Origin;
+use crate::auth::authenticator::{AuthError, Identity, LeaderSays, Who};
+use crate::auth::caller::Caller;
+use crate::auth::fingerprint::Fingerprint;
+use crate::auth::jwt::TokenIdentity;
+use crate::auth::sessions::Opened;
 use crate::problem::Problem;
 use crate::routing::forward;
 

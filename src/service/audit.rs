@@ -21,8 +21,8 @@ use boomerang_store::Store;
 use boomerang_task::locks::Mutex;
 use boomerang_task::{ClientId, ClientNumber, GroupId, InstantMs};
 
-use super::caller::Caller;
 use crate::Service;
+use crate::auth::caller::Caller;
 use crate::auth::source_network;
 use crate::routing::forward;
 

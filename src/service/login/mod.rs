@@ -1,0 +1,5 @@
+//! Logins.
+
+pub mod handshake;
+pub mod logins;
+pub mod oidc;

@@ -1,0 +1,4 @@
+//! Node state.
+
+pub mod read_pool;
+pub mod router;
