@@ -46,23 +46,18 @@ use boomerang_server::peer::Forwarding;
 use boomerang_server::rest::RestSettings;
 use boomerang_server::tls::Tls;
 use boomerang_server::{http, tcp};
-use boomerang_service::admin::liveness;
-use boomerang_service::admin::sealing_key;
 use boomerang_service::admin::sealing_key::SealingKeyError;
 use boomerang_service::alerts::Alerts;
-use boomerang_service::audit;
-use boomerang_service::audit::AuditBuffer;
-use boomerang_service::auth::authenticator::{Auth, random_bytes, random_hex};
+use boomerang_service::auth::authenticator::{Authenticator, random_bytes, random_hex};
 use boomerang_service::auth::jwt::Tokens;
 use boomerang_service::auth::sessions::{Ending, Sessions};
-use boomerang_service::bulk::runner;
-use boomerang_service::jobs::logs::local::{Logs, rotate};
-use boomerang_service::jobs::{Work, maintenance};
+use boomerang_service::jobs::JobTracker;
+use boomerang_service::jobs::logs::local::Logs;
+use boomerang_service::node::Config;
 use boomerang_service::node::read_pool::ReadPool;
 use boomerang_service::node::router::Router;
 use boomerang_service::quotas::Quotas;
-use boomerang_service::targets::TaskJobs;
-use boomerang_service::{Service, alerts, quotas};
+use boomerang_service::{Service, ServiceParts, audit};
 use boomerang_shard::{Act, Administer, PutClient, Reply, Request};
 use boomerang_store::Store;
 use boomerang_store::data_dir::{DataDir, DataDirError, Identity};
@@ -277,8 +272,8 @@ impl Node {
         let keyring = settings.server.keyring.clone();
         let ending = Ending { sessions: sessions.clone(), store: store.clone(), keyring: keyring.clone() };
         let (quotas, notices) = (Quotas::new(store.clone())?, Arc::new(Alerts::default()));
-        let queues = Work::new();
-        let (audit, mut to_audit) = mpsc::unbounded_channel();
+        let queues = JobTracker::new();
+        let (audit, to_audit) = mpsc::unbounded_channel();
         let mut foundation = Foundation::lay(boomerang_cluster::assembly::NodeParts {
             cluster: settings.cluster.clone(),
             node_id: settings.node_id,
@@ -341,7 +336,7 @@ impl Node {
             Here { groups: groups.clone(), store: store.clone(), ledger: ledger.clone(), proposer: proposer.clone() };
         let leaders = Everywhere::new(Arc::new(here), cluster.clone());
         moves.begin(leaders.clone());
-        let auth = Auth::new(store.clone(), readers.handle().clone(), settings.open);
+        let auth = Authenticator::new(store.clone(), readers.handle().clone(), settings.open);
         let tokens = settings.server.tokens.clone().map(Tokens::new).transpose()?;
         let ready = async {
             wait_until_ready(&groups, settings.placement == Placement::Alone).await?;
@@ -355,37 +350,35 @@ impl Node {
                 "this release can do more than the cluster makes use of: see 'boomtool cluster upgrade --help'"
             );
         }
-        let service = Arc::new(Service {
+        let service = Service::new(ServiceParts {
+            config: Config {
+                limits: settings.server.limits,
+                callback_retry: settings.server.callback_retry,
+                history_ms: settings.firing.history_ms,
+                frame_bytes_max: settings.server.tcp.frame_bytes_max,
+            },
             store: store.clone(),
             readers: ReadPool::new(readers.handle().clone(), READERS),
             logs,
             clock,
             proposer: proposer.clone(),
             dispatches: ledger.clone(),
-            history_ms: settings.firing.history_ms,
             sessions,
-            router: Router::new(cluster.clone(), proposer.slots().clone()),
-            auth,
-            audit_buffer: AuditBuffer::default(),
-            throttle: Default::default(),
+            authenticator: auth,
             tokens,
             keyring,
             metrics: metrics.clone(),
-            limits: settings.server.limits,
-            callback_retry: settings.server.callback_retry,
             quotas,
-            work: queues,
-            notices,
-            bulk_news: Default::default(),
-            frame_bytes_max: settings.server.tcp.frame_bytes_max,
+            jobs: queues,
+            alerts: notices,
             settings: settings.shown.clone(),
             cluster: cluster.clone(),
             digests: marks.clone(),
             control: placement.control(),
         });
-        sealing_key::begin(&service).await?;
+        service.load_sealing_key().await?;
         forwarding.begin(service.clone());
-        callbacks.set_queues(TaskJobs::new(service.clone()));
+        callbacks.set_queues(service.task_targets());
         cluster.set_begun();
 
         let watched = Arc::new(Watched {
@@ -422,21 +415,9 @@ impl Node {
         let listeners = Listening { stop, running: listeners };
         let peers = Listening { stop: stop_peers, running: peers.into_iter().collect() };
         helpers.spawn(groups.alarmed("who moves slots", rebalance::run(leaders)));
-        helpers.spawn(groups.alarmed("who rotates the logs of jobs", rotate(service.clone())));
-        helpers.spawn(groups.alarmed("who looks after the sealing key", sealing_key::run(service.clone())));
-        helpers.spawn(groups.alarmed("who looks after the queues", maintenance::run(service.clone())));
-        helpers.spawn(groups.alarmed("who tells operators", alerts::run(service.clone())));
-        helpers.spawn(groups.alarmed("who carries out bulk changes", runner::run(service.clone())));
-        helpers.spawn(groups.alarmed("who tells which nodes are up", liveness::run(service.clone())));
-        let reports = audit::run(service.clone(), settings.server.audit);
-        helpers.spawn(groups.alarmed("who reports what was seen", reports));
-        let noting = service.clone();
-        let notes = async move {
-            while let Some(entry) = to_audit.recv().await {
-                audit::note(&noting, entry).await;
-            }
-        };
-        helpers.spawn(groups.alarmed("who notes what was removed", notes));
+        for task in service.background_tasks(settings.server.audit, to_audit) {
+            helpers.spawn(task);
+        }
         helpers.spawn(groups.alarmed("who keeps house", keep_house(service, system_clock)));
         Ok(Self {
             start_line,
@@ -606,7 +587,7 @@ fn here(settings: &Settings, bound: &StartLine, format_known: Format) -> NodeInf
 /// Whoever leads the cluster's own group does it, and is told so; the others wait until they know of it.
 async fn ensure_admin(
     settings: &Settings,
-    auth: &Auth,
+    auth: &Authenticator,
     cluster: &Cluster,
     proposer: &Proposer,
 ) -> Result<bool, NodeError> {
@@ -661,7 +642,7 @@ async fn begin_with_newest(cluster: Cluster, proposer: Proposer) {
 }
 
 /// Returns whether it was not there before.
-async fn make_admin(settings: &Settings, auth: &Auth, proposer: &Proposer) -> Result<bool, NodeError> {
+async fn make_admin(settings: &Settings, auth: &Authenticator, proposer: &Proposer) -> Result<bool, NodeError> {
     let password = match &settings.server.admin_password {
         Some(password) => password.clone(),
         None => {
@@ -745,7 +726,7 @@ async fn keep_house(service: Arc<Service>, clock: Arc<SystemClock>) {
         tokio::select! {
             _ = clock_looks.tick() => {
                 let ahead_us = clock.look();
-                service.metrics.clock_offset_seconds.set(ahead_us as f64 / 1e6);
+                service.metrics().clock_offset_seconds.set(ahead_us as f64 / 1e6);
                 if (ahead_us != 0) != stepped {
                     stepped = ahead_us != 0;
                     tracing::warn!(ahead_us, "the wall clock was stepped, or agrees again; time is slewed towards it");
@@ -761,7 +742,7 @@ async fn keep_house(service: Arc<Service>, clock: Arc<SystemClock>) {
                 }
                 was_held_back = is_held_back;
             }
-            _ = sweeps.tick() => service.sessions.sweep(service.clock.now_ms()),
+            _ = sweeps.tick() => service.sessions().sweep(service.now_ms()),
         }
     }
 }
@@ -793,7 +774,7 @@ impl http::Watched for Watched {
     }
 
     fn router(&self) -> &Router {
-        &self.service.router
+        self.service.router()
     }
 
     fn metrics(&self) -> String {
@@ -814,15 +795,15 @@ impl http::Watched for Watched {
         metrics.destinations_down.set(shown(destinations.breakers_open));
         metrics.groups_led.set(shown(counts.led));
         metrics.groups_suspended.set(shown(counts.suspended));
-        metrics.sessions.set(shown(self.service.sessions.count()));
+        metrics.sessions.set(shown(self.service.sessions().count()));
         let (syncs, appends) = self.writer.counts();
         metrics.log_syncs.set(shown(syncs));
         metrics.log_appends.set(shown(appends));
         metrics.cache_bytes.set(shown(self.store.cache_bytes()));
-        metrics.peer_messages.set(shown(self.service.cluster.network().messages()));
+        metrics.peer_messages.set(shown(self.service.router().cluster().network().messages()));
         metrics.lease_age_seconds.set(self.groups.lease_age().as_secs_f64());
         metrics.memtable_bytes.set(shown(self.store.memtable_bytes()));
-        for (namespace, tasks, dead_letters) in quotas::of_namespaces(&self.service) {
+        for (namespace, tasks, dead_letters) in self.service.namespace_usage() {
             metrics.set_namespace(namespace.as_str(), shown(tasks), shown(dead_letters));
         }
         metrics.text()

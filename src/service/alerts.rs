@@ -24,7 +24,8 @@ use tokio::sync::Notify;
 
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
-use crate::{Service, api};
+use crate::node::Node;
+use crate::routing::erased::call;
 
 /// So often the operators of a namespace are told something.
 const TOLD_EVERY: Duration = Duration::from_secs(1);
@@ -84,20 +85,20 @@ impl Observer for Alerts {
 }
 
 /// For as long as the node runs.
-pub async fn run(service: Arc<Service>) {
+pub(crate) async fn run(node: Arc<Node>, alerts: Arc<Alerts>) {
     // What was applied again when the node started has been told before.
-    service.notices.since.lock().clear();
+    alerts.since.lock().clear();
     let mut of_namespaces: HashMap<NamespaceId, Since> = HashMap::new();
     loop {
         if of_namespaces.is_empty() {
-            service.notices.any.notified().await;
+            alerts.any.notified().await;
         }
-        for ((group, namespace), since) in std::mem::take(&mut *service.notices.since.lock()) {
+        for ((group, namespace), since) in std::mem::take(&mut *alerts.since.lock()) {
             // Each replica applies it; one tells of it.
-            if service.router.leads(group).is_none() {
+            if node.router.leads(group).is_none() {
                 continue;
             }
-            tell_watchers(&service.metrics.events, service.clock.now_ms(), &since);
+            tell_watchers(&node.metrics.events, node.clock.now_ms(), &since);
             match of_namespaces.entry(namespace) {
                 Entry::Vacant(first) => drop(first.insert(since)),
                 Entry::Occupied(mut known) => {
@@ -109,7 +110,7 @@ pub async fn run(service: Arc<Service>) {
             }
         }
         if !of_namespaces.is_empty() {
-            tell_operators(&service, &mut of_namespaces).await;
+            tell_operators(&node, &mut of_namespaces).await;
         }
         tokio::time::sleep(TOLD_EVERY).await;
     }
@@ -129,9 +130,9 @@ fn tell_watchers(events: &Events, now_ms: InstantMs, since: &Since) {
 }
 
 /// Leaves in `untold` what the node had no room for: a busy node is when operators want to hear most.
-async fn tell_operators(service: &Arc<Service>, untold: &mut HashMap<NamespaceId, Since>) {
+async fn tell_operators(node: &Arc<Node>, untold: &mut HashMap<NamespaceId, Since>) {
     let mut of_namespaces = std::mem::take(untold);
-    let namespaces = match blocking::in_place(|| service.auth.namespaces()) {
+    let namespaces = match blocking::in_place(|| node.directory.namespaces()) {
         Ok(namespaces) => namespaces,
         // It ends the node elsewhere.
         Err(error) => return tracing::error!(%error, "cannot read whom to tell of dead letters"),
@@ -155,7 +156,7 @@ async fn tell_operators(service: &Arc<Service>, untold: &mut HashMap<NamespaceId
         });
         let headers = Headers { content_type: "application/json".into(), ..Headers::default() };
         let task = Task { payload: said.to_string().into(), headers: Some(headers), ..Task::default() };
-        let Err(problem) = api::asked(service, Arc::new(session), task).await else { continue };
+        let Err(problem) = call(node, Arc::new(session), task).await else { continue };
         if matches!(problem.code, Code::Overloaded | Code::NotLeader) {
             untold.insert(row.id, since);
         } else {
@@ -205,7 +206,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn operators_are_told_of_what_is_dead_and_not_of_their_own() {
         let rig = TestNode::start().await.with_all_shards().await;
-        tokio::spawn(run(rig.service.clone()));
+        tokio::spawn(run(rig.node.clone(), rig.service.alerts.clone()));
         let callback = CallbackConfig { endpoint: "127.0.0.1:9".into(), ..Default::default() };
         let notices = proto::Notices { callback: Some(callback), retry: None };
         let request = NamespaceRequest { name: "default".into(), note: String::new(), notices: Some(notices) };
@@ -222,10 +223,10 @@ mod tests {
 
         let mut untold = HashMap::from([(NamespaceId::DEFAULT, Since { dead: 1, ..Since::default() })]);
         rig.let_disk_run_low();
-        tell_operators(&rig.service, &mut untold).await;
+        tell_operators(&rig.node, &mut untold).await;
         assert_eq!(untold.len(), 1, "a notice that was refused is kept");
         rig.let_disk_be();
-        tell_operators(&rig.service, &mut untold).await;
+        tell_operators(&rig.node, &mut untold).await;
         assert_eq!(untold.len(), 0, "it is told when there is room");
     }
 

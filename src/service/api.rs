@@ -1,32 +1,14 @@
-//! What can be asked for: one file per operation, and the dispatcher that finds it.
+//! The dispatcher: authorizes a request, routes it and calls its handler.
 //!
-//! Which operations there are is one table, [`boomerang_wire::for_each_operation!`]. A new one is a line there, its messages in
-//! `proto/client.proto`, and a file here with what it does, named below.
-//!
-//! - [`operation`]: what an operation is
-//! - tasks: [`register_task`], [`register_tasks`], [`cancel_task`], [`cancel_tasks`], [`update_task`], [`pause_task`],
-//!   [`trigger_task`], [`backfill_task`], [`get_task`], [`list_tasks`]; what they share: [`tasks`], [`gathered`]
-//! - timetables: [`preview_schedule`], [`zones`], [`list_zone_changes`], [`date_lists`]; what they share: [`timetables`]; the ledger:
-//!   [`history`]
-//! - all tasks that a filter names: [`start_bulk`], [`list_bulk`], [`stop_bulk`]; what they share: [`bulk_changes`]
-//! - the logs of jobs: [`append_log`], [`read_log`]
-//! - for an overview: [`count_tasks`], [`activity`], [`group_dead_letters`]; for browsers: [`log_out`]
-//! - [`list_labels`]: how many tasks have which
-//! - [`list_events`]: what has happened lately; which labels are meant there and in lists: [`labels`]
-//! - dead letters: [`list_dead_letters`], [`get_dead_letter`], [`replay_dead_letters`], [`purge_dead_letters`]; what they
-//!   share: [`dead_letters`]
-//! - for administrators: [`register_client`], [`remove_client`], [`list_clients`], [`create_key`], [`revoke_key`], [`list_keys`],
-//!   [`put_namespace`], [`list_namespaces`], [`put_quota`], [`list_audit`], [`cluster`] with [`repair_clock`], [`upgrade`]; what they share: [`administration`]
-//! - jobs: [`submit_jobs`], [`get_job`], [`list_jobs`], [`cancel_job`], [`retry_job`]; for workers: [`poll`], [`heartbeat`],
-//!   [`finish_job`], [`worker_beat`]; for operators: [`put_queue`], [`list_queues`], [`purge_queue`], [`list_workers`],
-//!   [`drain_worker`]; between nodes: [`partition`]; what they share: [`crate::jobs`]
-//! - [`workflows`] and their runs, with [`list_runs`]
-//! - [`usage`]: how much somebody has; [`shard_map`]: who leads what
+//! To add an operation, define its messages in `proto/client.proto`, add a line to
+//! [`boomerang_wire::for_each_operation!`], and implement [`Operation`] in its feature's module.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use boomerang_task::GroupId;
 use boomerang_wire::answers::Answer;
+use boomerang_wire::operations::Request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::routing::{Asker, Target};
 use boomerang_wire::{for_each_operation, operations, proto};
@@ -34,12 +16,12 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use crate::Service;
 use crate::auth::sessions::Session;
-use crate::operation::{Operation, PartRead, answered};
+use crate::operation::{AnyAnswer, AnyRespond, Dispatcher, Operation, PartRead, Respond, answered};
 use crate::problem::Problem;
-use crate::routing::erased::{AnyAnswer, AnyRequest, AnyRespond, done_here, erase, typed};
+use crate::routing::erased::{Erased, ErasedRequest, erase_answer, typed};
 use crate::routing::leader;
+use crate::{Provides, Service};
 
 /// What is no request, and why; in words for whoever sent it.
 fn no_request(payload: &Payload) -> Problem {
@@ -54,9 +36,9 @@ fn no_request(payload: &Payload) -> Problem {
 
 macro_rules! dispatch {
     ($($request:ident: $message:ident => $answer:ident $(($mark:ident))?, $effect:expr, $right:ident, $target:expr;)*) => {
-        fn request_in(payload: Payload) -> Result<AnyRequest, Problem> {
+        fn request_in(payload: Payload) -> Result<Box<dyn AnyOperation>, Problem> {
             match payload {
-                $(Payload::$request(request) => Ok(erase(request)),)*
+                $(Payload::$request(request) => Ok(Box::new(Erased(request, PhantomData))),)*
                 // Named one by one, so that the compiler asks for the line of a new request.
                 Payload::AuthHandshake(_)
                 | Payload::AuthResponse(_)
@@ -66,6 +48,14 @@ macro_rules! dispatch {
                 | Payload::CallbackResponse(_)
                 | Payload::ErrorResponse(_)
                 $(| Payload::$answer(_))* => Err(no_request(&payload)),
+            }
+        }
+
+        /// Bypasses [`request_in`] to save its allocation.
+        fn execute(service: &Service, session: Arc<Session>, payload: Payload, respond: AnyRespond) -> BoxFuture<'_, ()> {
+            match payload {
+                $(Payload::$request(request) => execute_typed(request, service, session, respond),)*
+                _ => Box::pin(async move { respond(Err(no_request(&payload))) }),
             }
         }
 
@@ -85,7 +75,7 @@ for_each_operation!(dispatch);
 /// `gone` ends the requests that wait for long.
 #[must_use]
 pub fn answer<'a>(
-    service: &'a Arc<Service>,
+    service: &'a Service,
     session: Arc<Session>,
     payload: Payload,
     gone: &CancellationToken,
@@ -95,7 +85,7 @@ pub fn answer<'a>(
         Ok(request) => {
             let refuse = request.refuser();
             let respond = Box::new(move |answer: AnyAnswer| respond(answer.unwrap_or_else(refuse)));
-            ask_until(service, session, request, gone, respond)
+            dispatch(service, session, request, gone, respond)
         }
         Err(problem) => {
             respond(Box::new(misunderstood(problem)));
@@ -105,21 +95,15 @@ pub fn answer<'a>(
 }
 
 /// Answers a request of another node's client on this node.
-pub async fn answer_here(service: &Arc<Service>, session: Arc<Session>, payload: Payload) -> Payload {
+pub(crate) async fn answer_here(service: &Service, session: Arc<Session>, payload: Payload) -> Payload {
     match request_in(payload) {
         Ok(request) => {
             let refuse = request.refuser();
-            *done_here(service, session, request).await.unwrap_or_else(refuse)
+            let (respond, answer) = answered();
+            request.here(service, session, respond).await;
+            *answer.await.unwrap_or_else(refuse)
         }
         Err(problem) => misunderstood(problem),
-    }
-}
-
-/// This node's part of what several nodes answer together.
-pub fn part_here(service: &Arc<Service>, session: Arc<Session>, payload: Payload, groups: Vec<GroupId>) -> PartRead {
-    match request_in(payload) {
-        Ok(request) => request.part(service, session, groups),
-        Err(problem) => Box::pin(async { Err(problem) }),
     }
 }
 
@@ -136,33 +120,11 @@ pub fn refused(payload: &Payload, problem: Problem) -> Payload {
     }
 }
 
-/// Asks as whoever brings a request, and waits for the answer.
-pub fn asked<O: Operation>(
-    service: &Arc<Service>,
+/// Authorizes and routes a request. A node that it is forwarded to does not check the role again.
+fn dispatch<'a>(
+    service: &'a Service,
     session: Arc<Session>,
-    request: O,
-) -> impl Future<Output = Result<O::Answer, Problem>> + Send {
-    let answer = asked_any(service, session, erase(request));
-    async { typed::<O>(answer.await) }
-}
-
-fn asked_any(service: &Arc<Service>, session: Arc<Session>, request: AnyRequest) -> BoxFuture<'_, AnyAnswer> {
-    Box::pin(async move {
-        let (respond, answer) = answered();
-        let gone = CancellationToken::new();
-        let _given_up = gone.drop_guard_ref();
-        if let Some(work) = ask_until(service, session, request, &gone, respond) {
-            work.await;
-        }
-        answer.await
-    })
-}
-
-/// Where it is found out whether somebody may ask for this: other nodes trust that it was.
-fn ask_until<'a>(
-    service: &'a Arc<Service>,
-    session: Arc<Session>,
-    request: AnyRequest,
+    request: Box<dyn AnyOperation>,
     gone: &CancellationToken,
     respond: AnyRespond,
 ) -> Option<BoxFuture<'a, ()>> {
@@ -179,16 +141,123 @@ fn ask_until<'a>(
             return None;
         }
     };
-    if service.router.is_alone() {
+    if service.node.router.is_alone() {
         return Some(request.here(service, session, respond));
     }
-    match request.target(&Asker { owner: Some(session.caller.owner), slots: &service.slots() }) {
+    match request.target(&Asker { owner: Some(session.caller.owner), slots: &service.node.slots() }) {
         Target::Any => Some(request.here(service, session, respond)),
-        Target::Leader(group, access) => leader::ask(service, session, request, group, access, respond),
+        Target::Leader(group, access) if service.node.router.may_serve(group, access) => {
+            let respond = leader::unless_led_elsewhere(&service.node, &session, &*request, group, access, respond);
+            Some(request.here(service, session, respond))
+        }
+        Target::Leader(group, access) => {
+            leader::redirect_or_forward(&service.node, session, request, group, access, respond)
+        }
         Target::AnyLeader | Target::Batch | Target::Cancellations | Target::Page | Target::DeadLetters => {
             Some(request.among_nodes(service, session, respond))
         }
     }
+}
+
+/// Like [`answer`], for a typed request. Dropping the future ends a long poll.
+pub fn call<O: Request>(
+    service: &Service,
+    session: Arc<Session>,
+    request: O,
+) -> impl Future<Output = Result<O::Answer, Problem>> + Send {
+    let answer = service.call(session, request.into());
+    async { typed::<O>(answer.await) }
+}
+
+impl Dispatcher for Service {
+    fn call(&self, session: Arc<Session>, request: Payload) -> BoxFuture<'_, AnyAnswer> {
+        let request = request_in(request);
+        Box::pin(async move {
+            let (respond, answer) = answered();
+            let gone = CancellationToken::new();
+            let _cancel_on_drop = gone.drop_guard_ref();
+            if let Some(work) = dispatch(self, session, request?, &gone, respond) {
+                work.await;
+            }
+            answer.await
+        })
+    }
+
+    fn execute(&self, session: Arc<Session>, request: Payload, respond: AnyRespond) -> BoxFuture<'_, ()> {
+        execute(self, session, request, respond)
+    }
+
+    fn read_part(&self, session: Arc<Session>, request: Payload, groups: Vec<GroupId>) -> PartRead {
+        match request_in(request) {
+            Ok(request) => request.part(self, session, groups),
+            Err(problem) => Box::pin(async { Err(problem) }),
+        }
+    }
+}
+
+/// [`Operation`] as a trait object, so that [`dispatch()`] is compiled once.
+trait AnyOperation: ErasedRequest {
+    fn here(self: Box<Self>, service: &Service, session: Arc<Session>, respond: AnyRespond) -> BoxFuture<'_, ()>;
+    fn among_nodes(self: Box<Self>, service: &Service, session: Arc<Session>, respond: AnyRespond)
+    -> BoxFuture<'_, ()>;
+    fn attended(
+        self: Box<Self>,
+        service: &Service,
+        session: &Arc<Session>,
+    ) -> Result<BoxFuture<'static, AnyAnswer>, Box<dyn AnyOperation>>;
+    fn part(self: Box<Self>, service: &Service, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead;
+}
+
+impl<O: Operation<C>, C: 'static> AnyOperation for Erased<O, C>
+where
+    Service: Provides<C>,
+{
+    fn here(self: Box<Self>, service: &Service, session: Arc<Session>, respond: AnyRespond) -> BoxFuture<'_, ()> {
+        execute_typed(self.0, service, session, respond)
+    }
+
+    fn among_nodes(
+        self: Box<Self>,
+        service: &Service,
+        session: Arc<Session>,
+        respond: AnyRespond,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.among_nodes(service.component(), session, typed_respond::<O>(respond)))
+    }
+
+    fn attended(
+        mut self: Box<Self>,
+        service: &Service,
+        session: &Arc<Session>,
+    ) -> Result<BoxFuture<'static, AnyAnswer>, Box<dyn AnyOperation>> {
+        match self.0.attended(service.component(), session) {
+            Ok(answer) => Ok(Box::pin(async { erase_answer::<O>(answer.await) })),
+            Err(request) => {
+                self.0 = request;
+                Err(self)
+            }
+        }
+    }
+
+    fn part(self: Box<Self>, service: &Service, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        self.0.part(service.component(), session, groups)
+    }
+}
+
+fn execute_typed<O: Operation<C>, C: 'static>(
+    request: O,
+    service: &Service,
+    session: Arc<Session>,
+    respond: AnyRespond,
+) -> BoxFuture<'_, ()>
+where
+    Service: Provides<C>,
+{
+    Box::pin(request.here(service.component(), session, typed_respond::<O>(respond)))
+}
+
+fn typed_respond<O: Request>(respond: AnyRespond) -> Respond<O> {
+    Box::new(move |answer| respond(erase_answer::<O>(answer)))
 }
 
 #[cfg(test)]

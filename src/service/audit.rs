@@ -21,9 +21,9 @@ use boomerang_store::Store;
 use boomerang_task::locks::Mutex;
 use boomerang_task::{ClientId, ClientNumber, GroupId, InstantMs};
 
-use crate::Service;
 use crate::auth::caller::Caller;
 use crate::auth::source_network;
+use crate::node::Node;
 use crate::routing::forward;
 
 const TOLD_EVERY: Duration = Duration::from_secs(60);
@@ -35,6 +35,12 @@ const KEYS_MAX: usize = 10_000;
 const ENTRIES_MAX: usize = 1_000;
 /// Entries of the audit log that are looked at to find those that are too old.
 const LOOKED_AT_MAX: usize = 10_000;
+
+/// Buffers audit entries and reports them to the leader of group 0.
+pub(crate) struct AuditService {
+    pub node: Arc<Node>,
+    pub buffer: AuditBuffer,
+}
 
 /// How long the audit log is kept, and how many refused logins of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -174,7 +180,7 @@ impl AuditBuffer {
 }
 
 /// Tells what was seen, as long as the node runs.
-pub async fn run(service: Arc<Service>, limits: AuditLimits) {
+pub(crate) async fn run(service: Arc<AuditService>, limits: AuditLimits) {
     loop {
         tokio::time::sleep(TOLD_EVERY).await;
         tell(&service, Some(limits)).await;
@@ -182,18 +188,18 @@ pub async fn run(service: Arc<Service>, limits: AuditLimits) {
 }
 
 /// Has an entry stored that no request to group 0 stores by itself. When nobody leads the group it waits here.
-pub async fn note(service: &Service, entry: AuditRow) {
-    service.audit_buffer.put(AuditRow { at_ms: service.clock.now_ms(), ..entry });
+pub(crate) async fn note(service: &AuditService, entry: AuditRow) {
+    service.buffer.put(AuditRow { at_ms: service.node.clock.now_ms(), ..entry });
     tell(service, None).await;
 }
 
 /// Has the cluster remember what was seen by now. With limits, the leader also forgets what is beyond them.
-pub async fn tell(service: &Service, limits: Option<AuditLimits>) {
-    let mut seen = service.audit_buffer.take();
-    let is_led_here = service.router.is_alone() || service.router.leads(GroupId::CLUSTER).is_some();
+pub(crate) async fn tell(service: &AuditService, limits: Option<AuditLimits>) {
+    let mut seen = service.buffer.take();
+    let is_led_here = service.node.router.is_alone() || service.node.router.leads(GroupId::CLUSTER).is_some();
     if let Some(limits) = limits.filter(|_| is_led_here) {
-        let now_ms = service.clock.now_ms();
-        match blocking::in_place(|| beyond(&service.store, limits, now_ms)) {
+        let now_ms = service.node.clock.now_ms();
+        match blocking::in_place(|| beyond(&service.node.store, limits, now_ms)) {
             Ok(beyond) => seen = Seen { keys: seen.keys, entries: seen.entries, ..beyond },
             Err(error) => tracing::error!(%error, "cannot read the audit log"),
         }
@@ -202,18 +208,18 @@ pub async fn tell(service: &Service, limits: Option<AuditLimits>) {
         return;
     }
     let stored = match is_led_here {
-        true => store(service, seen.clone()).await.is_ok(),
-        false => forward::report(service, &seen).await,
+        true => store(&service.node, seen.clone()).await.is_ok(),
+        false => forward::report(&service.node, &seen).await,
     };
     if !stored {
         tracing::debug!("nobody stores now what was seen; it is told again");
-        service.audit_buffer.take_back(seen);
+        service.buffer.take_back(seen);
     }
 }
 
 /// Stores what this or another node has seen, if this one leads group 0.
-pub async fn store(service: &Service, seen: Seen) -> Result<(), Refused> {
-    service.proposer.ask(GroupId::CLUSTER, Ask::Plain(Request::Seen(seen))).await.map(|_| ())
+pub(crate) async fn store(node: &Node, seen: Seen) -> Result<(), Refused> {
+    node.proposer.ask(GroupId::CLUSTER, Ask::Plain(Request::Seen(seen))).await.map(|_| ())
 }
 
 /// What is to be forgotten now: entries that are too old, and the oldest refused logins when they are too many.

@@ -11,8 +11,8 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::{ListEventsRequest, ListEventsResponse, event};
 use prost::Message;
 
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, PartRead, Respond};
 use crate::problem::Problem;
 use crate::routing::leader::in_the_background;
@@ -20,7 +20,6 @@ use crate::routing::pages;
 use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
 use crate::scan::{Part, Place, Room, place_behind, token};
 use crate::tasks::labels::Label;
-use crate::tasks::whose;
 
 const INDEX: char = 'e';
 /// An instant, a node, and the number of its event.
@@ -30,22 +29,22 @@ const EVENTS_MAX: u32 = 1_000;
 /// Nodes whose clocks differ by more say so in their logs.
 const CLOCKS_DIFFER_MS: u64 = 300;
 
-impl Operation for ListEventsRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let service = service.clone();
-        let asked = Self { until_ms: service.clock.now_ms(), ..self };
-        tokio::spawn(async move { respond(read_all(&service, session, asked).await.map(answer)) });
+impl Operation<Node> for ListEventsRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let node = node.clone();
+        let asked = Self { until_ms: node.clock.now_ms(), ..self };
+        tokio::spawn(async move { respond(read_all(&node, session, asked).await.map(answer)) });
     }
 
-    async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let other = service.clone();
-        let asked = Self { until_ms: service.clock.now_ms().saturating_sub(CLOCKS_DIFFER_MS), ..self };
+    async fn among_nodes(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let other = node.clone();
+        let asked = Self { until_ms: node.clock.now_ms().saturating_sub(CLOCKS_DIFFER_MS), ..self };
         let work = async move { gather(&other, &session, &asked).await.map(answer) };
-        in_the_background(service, respond, work).await;
+        in_the_background(node, respond, work).await;
     }
 
-    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        pages::encoded(service, session, self, groups)
+    fn part(self, node: &Arc<Node>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(node, session, self, groups)
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -58,10 +57,10 @@ impl InParts for ListEventsRequest {
 
     const KEPT_BY_NODES: bool = true;
 
-    fn read(&self, service: &Service, session: &Session, _: &[GroupId]) -> Result<Part<proto::Event>, Problem> {
-        let filter = Filter::new(service, session, self)?;
-        let node_id = service.cluster.groups().node_id();
-        let now_ms = service.clock.now_ms();
+    fn read(&self, node: &Node, session: &Session, _: &[GroupId]) -> Result<Part<proto::Event>, Problem> {
+        let filter = Filter::new(node, session, self)?;
+        let node_id = node.cluster.groups().node_id();
+        let now_ms = node.clock.now_ms();
         // A node whose clock is ahead asks for what is yet to come.
         let until_ms = self.until_ms.min(now_ms);
         let from = match self.next_token.as_str() {
@@ -73,12 +72,12 @@ impl InParts for ListEventsRequest {
                 .ok_or_else(|| Invalid::new("next_token: is not one that an earlier page of events answered with"))?,
         };
         let behind_ms = from.first_chunk().copied().map_or(0, InstantMs::from_be_bytes);
-        let room = self.room(service);
+        let room = self.room(node);
         let mut part = Part::default();
         // Everything up to here has been looked at.
         let mut looked_at = place(until_ms, u64::MAX, u64::MAX).max(from.iter().copied().take(PLACE_BYTES).collect());
         let mut bytes = 0;
-        for event in service.metrics.events.since(now_ms, (behind_ms.saturating_sub(1), u64::MAX), until_ms) {
+        for event in node.metrics.events.since(now_ms, (behind_ms.saturating_sub(1), u64::MAX), until_ms) {
             let at = place(event.at_ms, node_id, event.number);
             if at < from || !filter.takes(&event) {
                 continue;
@@ -95,12 +94,12 @@ impl InParts for ListEventsRequest {
         Ok(part)
     }
 
-    fn room(&self, service: &Service) -> Room {
+    fn room(&self, node: &Node) -> Room {
         let items = match self.limit {
             0 => EVENTS_DEFAULT,
             limit => limit.min(EVENTS_MAX),
         };
-        Room { items: items as usize, bytes: page_bytes(service) }
+        Room { items: items as usize, bytes: page_bytes(node) }
     }
 }
 
@@ -126,8 +125,8 @@ struct Filter {
 }
 
 impl Filter {
-    fn new(service: &Service, session: &Session, request: &ListEventsRequest) -> Result<Self, Problem> {
-        let reach = whose(service, session, &request.client_id, Right::See)?;
+    fn new(node: &Node, session: &Session, request: &ListEventsRequest) -> Result<Self, Problem> {
+        let reach = node.directory.scope(session, &request.client_id, Right::See)?;
         let task = Some(&request.task_id).filter(|id| !id.is_empty()).map(|id| id.parse()).transpose()?;
         let labels = Label::parse_all(&request.labels)?;
         let what = request.what.iter().map(|what| event::What::try_from(*what));

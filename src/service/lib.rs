@@ -1,130 +1,213 @@
-//! What comes in: connections, sessions, requests; and the answers that go back.
+//! Request handling, independent of the transport: authorization, validation and routing, followed
+//! by a read of the local store or a Raft proposal. This crate never writes to the store.
 //!
-//! This room checks who asks and whether the request makes sense, turns it into an [`boomerang_dispatch::propose::Ask`] or a read of
-//! this node's state, and turns the reply into an answer. It never writes to the store. Of Raft it knows refusals, and in
-//! [`routing`] who leads and whether this node's state may be read.
+//! Each module depends only on those listed before it:
 //!
-//! ```text
-//!   tcp: frames, envelopes --+                            +--> api: one file per operation
-//!   http: JSON --------------+--> api: the dispatcher --> |
-//!   peer: from other nodes --+                            +--> routing: to whoever leads --> other nodes
-//! ```
+//! 1. [`problem`] (errors) and [`scan`] (index scans across shards)
+//! 2. [`auth`]: credentials, sessions and permissions
+//! 3. [`operation`]: the handler and dispatcher traits
+//! 4. [`node`]: access to replicated state
+//! 5. [`routing`]: gets a request to the leader
+//! 6. The features: [`audit`], [`login`], [`quotas`], [`jobs`], [`workflows`], [`targets`],
+//!    [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`], [`alerts`]
+//! 7. The entry points: [`Service`] with its dispatcher [`api`], and [`peer`]
 //!
-//! - [`tcp`], [`faktory`], [`peer`], [`http`] with [`rest`] and [`health`]: listeners; what they read becomes a request of [`api`], what it answers goes back
-//! - [`api`]: what can be asked for; [`problem`]: what can go wrong with it
-//! - [`routing`]: which node leads what, and how a request gets there
-//! - [`bulk`]: carries out changes of all tasks that a filter names
-//! - [`work`]: queues, jobs and workers; [`workflows`]: definitions and runs
-//! - [`task_jobs`]: the jobs and runs of tasks whose target is a queue or a workflow
-//! - [`quotas`]: how much somebody may have; [`notices`]: who is told when something has gone wrong; [`liveness`]: which nodes come and go
-//! - [`access`]: who somebody is, what it may do, and until when; [`guests`]: how many may be connected; [`tls`]: what they
-//!   speak in
-//! - [`logs`]: what jobs have printed
-//! - [`scan`]: an index of all shards as one; [`sieve`]: those of several labels as one
-//! - [`readers`]: who reads it; [`flags`]: the room's settings
+//! A handler takes [`Node`], or its feature's component (such as [`JobService`]) if it needs more.
 
 pub mod admin;
 pub mod alerts;
 pub mod api;
 pub mod audit;
 pub mod auth;
-pub mod bulk;
+mod bulk;
 mod dead_letters;
 mod events;
 pub mod jobs;
 pub mod login;
 pub mod node;
-pub mod operation;
+mod operation;
+pub mod peer;
 pub mod problem;
 pub mod quotas;
 pub mod routing;
-pub mod scan;
+mod scan;
 mod schedules;
-pub mod targets;
-pub mod tasks;
+mod targets;
+mod tasks;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 mod workflows;
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Weak};
 
-use alerts::Alerts;
-use audit::AuditBuffer;
-use auth::authenticator::Auth;
-use auth::jwt::Tokens;
-use auth::sessions::{Session, Sessions};
-use auth::throttle::Throttle;
 use boomerang_base::clock::Clock;
 use boomerang_base::flags::ShownSetting;
 use boomerang_base::metrics::Metrics;
+use boomerang_callback::Queues;
 use boomerang_cluster::verify::Marks;
 use boomerang_cluster::{Cluster, Control};
 use boomerang_dispatch::propose::{Dispatches, Proposer};
+use boomerang_schema::rows::AuditRow;
 use boomerang_schema::sealing::Keyring;
 use boomerang_store::Store;
-use boomerang_task::{GroupId, Limits, Policy, Retry, Slot, Slots};
-use boomerang_wire::convert::policy_over;
+use boomerang_task::{InstantMs, NamespaceId, QueueName, QueueSettings};
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
-use boomerang_wire::routing::Access;
+use boomerang_wire::proto::{GetJobRequest, Job};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use jobs::logs::local::Logs;
-use node::read_pool::ReadPool;
-use node::router::Router;
-use problem::Problem;
-use quotas::Quotas;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// Told to who asks for what is on its way from one shard to another.
-const ON_ITS_WAY_RETRY: Duration = Duration::from_millis(50);
+use crate::admin::AdminService;
+use crate::admin::sealing_key::{self, SealingKeyError};
+use crate::alerts::Alerts;
+use crate::audit::{AuditLimits, AuditService};
+use crate::auth::authenticator::Authenticator;
+use crate::auth::directory::Directory;
+use crate::auth::jwt::Tokens;
+use crate::auth::sessions::{Session, Sessions};
+use crate::bulk::BulkService;
+use crate::jobs::logs::local::Logs;
+use crate::jobs::{JobService, JobTracker};
+use crate::login::LoginService;
+use crate::node::read_pool::ReadPool;
+use crate::node::router::Router;
+use crate::node::{Config, Node};
+use crate::problem::Problem;
+use crate::quotas::Quotas;
+use crate::tasks::TaskService;
+use crate::workflows::WorkflowService;
 
-/// What every request may need of this node.
-pub struct Service {
+/// The arguments of [`Service::new`]. The caller registers `quotas`, `jobs` and `alerts` as Raft
+/// observers, along with an [`auth::sessions::Ending`] for `sessions` and `keyring`.
+pub struct ServiceParts {
+    pub config: Config,
+    pub settings: Arc<[ShownSetting]>,
+    pub clock: Arc<dyn Clock>,
+    pub metrics: Arc<Metrics>,
     pub store: Store,
     pub readers: ReadPool,
-    pub logs: Logs,
-    pub clock: Arc<dyn Clock>,
     pub proposer: Proposer,
-    /// Which attempts are out.
     pub dispatches: Arc<dyn Dispatches>,
-    /// How long history is kept, in milliseconds; 0 is not at all.
-    pub history_ms: u64,
-    pub sessions: Arc<Sessions>,
-    /// Who leads what.
-    pub router: Router,
-    pub auth: Auth,
-    /// Whose JSON Web Tokens are taken; `None` is nobody's.
-    pub tokens: Option<Tokens>,
-    /// Seals the secrets that are stored.
-    pub keyring: Arc<Keyring>,
-    /// What the cluster is to remember of who came in and what was done.
-    pub audit_buffer: AuditBuffer,
-    pub throttle: Throttle,
-    pub metrics: Arc<Metrics>,
-    pub limits: Limits,
-    /// Default for callbacks. It is copied into proposals, so nodes may have different values.
-    pub callback_retry: Retry,
-    pub quotas: Arc<Quotas>,
-    pub work: Arc<jobs::Work>,
-    /// What the operators of a namespace are to be told.
-    pub notices: Arc<Alerts>,
-    /// Signalled when this node has stored a step of a bulk change.
-    pub bulk_news: watch::Sender<()>,
-    /// No answer is larger, for its receiver has the same limit.
-    pub frame_bytes_max: usize,
-    /// What the node runs with, for people.
-    pub settings: Arc<[ShownSetting]>,
     pub cluster: Cluster,
-    /// Of this node's replicas.
-    pub digests: Arc<Marks>,
     pub control: Control,
+    pub digests: Arc<Marks>,
+    pub authenticator: Authenticator,
+    pub tokens: Option<Tokens>,
+    pub sessions: Arc<Sessions>,
+    pub keyring: Arc<Keyring>,
+    pub quotas: Arc<Quotas>,
+    pub jobs: Arc<JobTracker>,
+    pub logs: Logs,
+    pub alerts: Arc<Alerts>,
+}
+
+/// The composition root. Transports pass it to [`api`]; handlers see only its components.
+pub struct Service {
+    node: Arc<Node>,
+    login: Arc<LoginService>,
+    tasks: Arc<TaskService>,
+    jobs: Arc<JobService>,
+    workflows: Arc<WorkflowService>,
+    bulk: Arc<BulkService>,
+    admin: Arc<AdminService>,
+    alerts: Arc<Alerts>,
+}
+
+/// Selects the component that an [`operation::Operation`] needs.
+trait Provides<C> {
+    fn component(&self) -> &Arc<C>;
+}
+
+macro_rules! provides {
+    ($($component:ty => $($field:ident).+;)*) => {$(
+        impl Provides<$component> for Service {
+            fn component(&self) -> &Arc<$component> {
+                &self.$($field).+
+            }
+        }
+    )*};
+}
+
+provides! {
+    Node => node;
+    TaskService => tasks;
+    JobService => jobs;
+    WorkflowService => workflows;
+    BulkService => bulk;
+    AuditService => login.audit;
+    AdminService => admin;
 }
 
 impl Service {
-    /// The answer that a listener would send, for a caller in the same process: the simulation.
+    pub fn new(parts: ServiceParts) -> Arc<Self> {
+        let ServiceParts { authenticator, sessions, tokens, quotas, logs, control, digests, settings, .. } = parts;
+        Arc::new_cyclic(|this: &Weak<Self>| {
+            let node = Arc::new(Node {
+                directory: Directory::new(parts.store.clone()),
+                router: Router::new(parts.cluster.clone(), parts.proposer.slots().clone()),
+                dispatcher: this.clone(),
+                config: parts.config,
+                clock: parts.clock,
+                metrics: parts.metrics,
+                store: parts.store,
+                readers: parts.readers,
+                keyring: parts.keyring,
+                proposer: parts.proposer,
+                dispatches: parts.dispatches,
+                cluster: parts.cluster,
+            });
+            let audit = Arc::new(AuditService { node: node.clone(), buffer: Default::default() });
+            let login = Arc::new(LoginService { node: node.clone(), authenticator, sessions, tokens, audit });
+            let tasks = Arc::new(TaskService { node: node.clone(), quotas: quotas.clone() });
+            let jobs = Arc::new(JobService { node: node.clone(), quotas: quotas.clone(), tracker: parts.jobs, logs });
+            let bulk =
+                Arc::new(BulkService { node: node.clone(), is_open: login.is_open(), changed: Default::default() });
+            let (blueprints, throttle) = Default::default();
+            let workflows = Arc::new(WorkflowService { node: node.clone(), jobs: jobs.clone(), blueprints, throttle });
+            let throttle = workflows.throttle.clone();
+            let admin =
+                AdminService { node: node.clone(), login: login.clone(), quotas, throttle, control, digests, settings };
+            Self { node, login, tasks, jobs, workflows, bulk, admin: Arc::new(admin), alerts: parts.alerts }
+        })
+    }
+
+    /// Loads the key that encrypts stored secrets. Call before serving requests.
+    pub async fn load_sealing_key(&self) -> Result<(), SealingKeyError> {
+        sealing_key::begin(&self.node).await
+    }
+
+    /// Delivers tasks whose target is a queue or a workflow.
+    pub fn task_targets(self: &Arc<Self>) -> Arc<dyn Queues> {
+        targets::TaskJobs::new(self.workflows.clone(), self.clone())
+    }
+
+    /// Loops to run until shutdown. `removals` carries the audit entries of automatic deletions.
+    pub fn background_tasks(
+        &self,
+        limits: AuditLimits,
+        mut removals: mpsc::UnboundedReceiver<AuditRow>,
+    ) -> Vec<BoxFuture<'static, ()>> {
+        let audit = self.login.audit.clone();
+        let audit_removals = async move {
+            while let Some(entry) = removals.recv().await {
+                audit::note(&audit, entry).await;
+            }
+        };
+        let groups = self.node.cluster.groups();
+        vec![
+            groups.alarmed("job log rotation", jobs::logs::local::rotate(self.jobs.clone())),
+            groups.alarmed("sealing key rotation", sealing_key::run(self.node.clone())),
+            groups.alarmed("queue maintenance", jobs::maintenance::run(self.jobs.clone())),
+            groups.alarmed("alerting", alerts::run(self.node.clone(), self.alerts.clone())),
+            groups.alarmed("bulk runner", bulk::runner::run(self.bulk.clone())),
+            groups.alarmed("node liveness", admin::liveness::run(self.node.clone())),
+            groups.alarmed("audit reporting", audit::run(self.login.audit.clone(), limits)),
+            groups.alarmed("removal auditing", audit_removals),
+        ]
+    }
+
+    /// Handles a request without a transport, for the simulation.
     pub fn answer(self: Arc<Self>, session: Arc<Session>, request: Payload) -> BoxFuture<'static, Option<Payload>> {
         // Boxed, or the caller's crate would compile all operations once more.
         async move {
@@ -140,48 +223,46 @@ impl Service {
         .boxed()
     }
 
-    /// Which shard owns which slots.
-    pub fn slots(&self) -> Arc<Slots> {
-        self.proposer.slots().spread().slots.clone()
+    pub fn now_ms(&self) -> InstantMs {
+        self.node.clock.now_ms()
     }
 
-    /// That what was read just now of a slot is how it is: its shard owned it still.
-    fn still_owns(&self, group: GroupId, slot: Slot) -> Result<(), Problem> {
-        let is_led = self.router.is_alone() || self.router.may_serve(group, Access::Read);
-        if is_led && self.proposer.slots().owned(group)?.contains(slot) {
-            return Ok(());
-        }
-        let text = "what this is about is on its way to another shard".to_owned();
-        Err(Problem::overloaded(text, ON_ITS_WAY_RETRY))
+    pub fn frame_bytes_max(&self) -> usize {
+        self.node.config.frame_bytes_max
     }
 
-    /// The group that `tasks` new tasks go to: each in turn, of those that this node leads.
-    fn any_shard(&self, tasks: usize) -> GroupId {
-        match self.router.is_alone() {
-            true => self.proposer.any_shard(tasks),
-            false => self.router.shard_here(tasks).unwrap_or_else(|| self.proposer.any_shard(tasks)),
-        }
+    pub fn metrics(&self) -> &Arc<Metrics> {
+        &self.node.metrics
     }
 
-    /// The settings a message carries, each over the default that was there before it, as they are stored.
-    fn policy_over(
-        &self,
-        defaults: Option<&Policy>,
-        callback: Option<&CallbackConfig>,
-        retry: Option<&RetryPolicy>,
-        dlq: Option<&DlqPolicy>,
-    ) -> Result<Option<Policy>, Problem> {
-        let policy = policy_over(defaults, callback, retry, dlq)?;
-        Ok(policy.map(|policy| Policy { callback: self.keyring.seal(policy.callback), ..policy }))
+    pub fn router(&self) -> &Router {
+        &self.node.router
     }
 
-    /// What is long to read is read by those who do nothing else.
-    async fn read_page<T: Send + 'static>(
-        self: &Arc<Self>,
-        session: Arc<Session>,
-        page: impl FnOnce(&Service, &Session) -> Result<T, Problem> + Send + 'static,
-    ) -> Result<T, Problem> {
-        let service = self.clone();
-        self.readers.read(move || page(&service, &session)).await
+    pub fn directory(&self) -> &Directory {
+        &self.node.directory
+    }
+
+    pub fn login(&self) -> &LoginService {
+        &self.login
+    }
+
+    pub fn sessions(&self) -> &Sessions {
+        &self.login.sessions
+    }
+
+    /// Task and dead letter counts in the shards that this node leads, for metrics.
+    pub fn namespace_usage(&self) -> Vec<quotas::InNamespace> {
+        quotas::of_namespaces(&self.node, &self.tasks.quotas)
+    }
+
+    /// Reads a queue's settings from the local replica.
+    pub fn queue_settings(&self, namespace: NamespaceId, name: &QueueName) -> Result<Option<QueueSettings>, Problem> {
+        jobs::queues::settings(&self.node, namespace, name)
+    }
+
+    /// Reads a job from its leader, without the role check of [`api::call`].
+    pub async fn get_job(&self, session: &Arc<Session>, request: GetJobRequest) -> Result<Job, Problem> {
+        jobs::read::get(&self.jobs, session, request).await
     }
 }

@@ -12,11 +12,6 @@ use boomerang_wire::answers::{Answer, Refusal};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Detail;
 
-use crate::auth::authenticator::AuthError;
-use crate::auth::caller::NotAllowed;
-use crate::auth::jwt::TokenError;
-use crate::auth::sessions::SessionError;
-
 /// Why a request has no good answer, before it is put into the words of whoever asks.
 #[derive(Debug, Clone)]
 pub struct Problem {
@@ -48,7 +43,7 @@ impl Problem {
         Self::with_detail(Code::TooLate, text, Detail { occurrence, attempt, ..Default::default() })
     }
 
-    pub fn conflict(version: u64) -> Self {
+    pub(crate) fn conflict(version: u64) -> Self {
         let text = format!("the task has version {version}; nothing was changed");
         Self::with_detail(Code::Conflict, text, Detail { version, ..Default::default() })
     }
@@ -58,7 +53,7 @@ impl Problem {
     }
 
     /// With where to go instead, as far as that is known.
-    pub fn not_leader(text: impl Into<String>, detail: Detail) -> Self {
+    pub(crate) fn not_leader(text: impl Into<String>, detail: Detail) -> Self {
         Self::with_detail(Code::NotLeader, text, detail)
     }
 
@@ -105,51 +100,6 @@ impl From<Unplannable> for Problem {
             Unplannable::Store(error) => error.into(),
             Unplannable::Invalid(why) => why.into(),
         }
-    }
-}
-
-impl From<TokenError> for Problem {
-    fn from(error: TokenError) -> Self {
-        Self::unauthorized(error.to_string())
-    }
-}
-
-impl From<NotAllowed> for Problem {
-    fn from(error: NotAllowed) -> Self {
-        Self::unauthorized(error.to_string())
-    }
-}
-
-impl From<SessionError> for Problem {
-    fn from(error: SessionError) -> Self {
-        let code = match error {
-            SessionError::Missing => Code::Unauthorized,
-            SessionError::Unknown | SessionError::Expired => Code::SessionExpired,
-            SessionError::TooMany(_) | SessionError::TooManyOfClient(_) | SessionError::TooManyOfAddress(_) => {
-                Code::LimitReached
-            }
-        };
-        Self::new(code, error.to_string())
-    }
-}
-
-impl From<AuthError> for Problem {
-    fn from(error: AuthError) -> Self {
-        if let Some(wait) = error.again_after() {
-            return Self::overloaded(error.to_string(), wait);
-        }
-        let code = match error {
-            AuthError::WrongPassword
-            | AuthError::WrongKey
-            | AuthError::NotRegistered(_)
-            | AuthError::CertificateExpired
-            | AuthError::NoRole(_)
-            | AuthError::NoRoleIn(..) => Code::Unauthorized,
-            AuthError::PasswordTooLong(_) | AuthError::PasswordEmpty | AuthError::Invalid(_) => Code::InvalidRequest,
-            AuthError::Store(_) => Code::Failed,
-            AuthError::Busy | AuthError::NobodyToAsk | AuthError::TooManyFailures(_) => Code::Overloaded,
-        };
-        Self::new(code, error.to_string())
     }
 }
 

@@ -13,6 +13,7 @@ use boomerang_task::{
     Callback, ClientLimits, Delivery, Failure, FailureClass, Headers, Invalid, QueueName, Role, Roles, Tags, TaskId,
 };
 use boomerang_wire::convert::job_in_payload;
+use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
     CancelJobRequest, CancelWorkflowRunRequest, GetJobRequest, GetWorkflowRunRequest, Job, NewJob, PlaceRunRequest,
@@ -24,13 +25,13 @@ use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::state::from_leader;
 use crate::jobs::{queues, read, submit};
-use crate::operation::Operation;
+use crate::node::Node;
+use crate::operation::Dispatcher;
 use crate::problem::Problem;
-use crate::workflows::start;
+use crate::workflows::{WorkflowService, start};
 
 /// Requests that wait for the end of a job. They take places that workers need for polls, so other jobs are looked at after pauses.
 const WAITS_MAX: usize = 128;
@@ -41,8 +42,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const RECALLED_DELAY_MS: u64 = 3_600_000;
 
 /// The way from a node's attempts to the queues of the cluster.
-pub struct TaskJobs {
-    service: Arc<Service>,
+pub(crate) struct TaskJobs {
+    service: Arc<WorkflowService>,
+    /// Keeps the dispatcher alive for attempts that are still in flight during shutdown.
+    _dispatcher: Arc<dyn Dispatcher>,
     waits: Semaphore,
 }
 
@@ -68,8 +71,8 @@ impl Queues for TaskJobs {
 }
 
 impl TaskJobs {
-    pub fn new(service: Arc<Service>) -> Arc<Self> {
-        Arc::new(Self { service, waits: Semaphore::new(WAITS_MAX) })
+    pub fn new(service: Arc<WorkflowService>, dispatcher: Arc<dyn Dispatcher>) -> Arc<Self> {
+        Arc::new(Self { service, _dispatcher: dispatcher, waits: Semaphore::new(WAITS_MAX) })
     }
 
     async fn follow_job(
@@ -91,10 +94,10 @@ impl TaskJobs {
         }
         let job_id = self.submit(session, &queue, NewJob { delay_ms: 0, ..job }, task).boxed().await?;
         if origin.step.is_some() {
-            start::link(&self.service, task, &job_id).await;
+            start::link(&self.service.node, task, &job_id).await;
         }
         let look = |wait_ms| {
-            read::get(&self.service, session, GetJobRequest { job_id: job_id.clone(), all_runs: false, wait_ms })
+            read::get(&self.service.jobs, session, GetJobRequest { job_id: job_id.clone(), all_runs: false, wait_ms })
                 .boxed()
         };
         let job =
@@ -138,7 +141,7 @@ impl TaskJobs {
         }
         drop(request);
         if step.is_some() {
-            start::link(&self.service, task, &run_id).await;
+            start::link(&self.service.node, task, &run_id).await;
         }
         let look = |wait_ms| {
             crate::workflows::read::get(
@@ -159,11 +162,17 @@ impl TaskJobs {
     }
 
     /// Returns when the job or run is cancelled, has ended otherwise, or is gone.
-    async fn cancel<O: Operation>(&self, session: &Arc<Session>, id: TaskId, request: O) {
+    async fn cancel<O: Request>(&self, session: &Arc<Session>, id: TaskId, request: O) {
         let service = &self.service;
         let ask = || {
-            from_leader(service, session, service.slots().group_of(id.slot()), request.clone(), &service.work.asked)
-                .boxed()
+            from_leader(
+                &service.node,
+                session,
+                service.node.slots().group_of(id.slot()),
+                request.clone(),
+                &service.jobs.tracker.calls,
+            )
+            .boxed()
         };
         let _ = until_definite(ask).await;
     }
@@ -178,7 +187,8 @@ impl TaskJobs {
     ) -> Result<String, Problem> {
         let mut pause = PAUSE_MIN;
         loop {
-            let answers = submit::submit(&self.service, session, queue, vec![job.clone()], Some(task)).boxed().await;
+            let answers =
+                submit::submit(&self.service.jobs, session, queue, vec![job.clone()], Some(task)).boxed().await;
             let answer = answers.and_then(|mut answers| answers.pop().ok_or_else(|| Problem::maybe_done("no answer")));
             let problem = match answer.map(Problem::unless_done) {
                 Ok(Ok(submitted)) => return Ok(submitted.job_id),
@@ -242,7 +252,7 @@ fn longer(pause: Duration) -> Duration {
 
 /// Refuses a task whose job the queue would refuse, or whose payload no workflow would take.
 pub(crate) fn check(
-    service: &Service,
+    node: &Node,
     session: &Session,
     callback: &Callback,
     payload: Bytes,
@@ -254,8 +264,8 @@ pub(crate) fn check(
     }
     // With a key, as each attempt will have one.
     let (queue, job) = job_of(callback, payload, headers, tags, "key".to_owned())?;
-    let settings = queues::settings(service, session.caller.owner.namespace, &queue)?.unwrap_or_default();
-    submit::check(service, session, &settings, job).map(drop)
+    let settings = queues::settings(node, session.caller.owner.namespace, &queue)?.unwrap_or_default();
+    submit::check(node, session, &settings, job).map(drop)
 }
 
 fn job_of(

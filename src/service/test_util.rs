@@ -17,7 +17,7 @@ use boomerang_cluster::assembly::{Components, Foundation, NodeParts};
 use boomerang_cluster::verify::Marks;
 use boomerang_cluster::{Control, LeaderAt, NodeInfo};
 use boomerang_dispatch::DispatchSettings;
-use boomerang_dispatch::propose::{Ask, DiskState};
+use boomerang_dispatch::propose::{Ask, DiskState, Proposer};
 use boomerang_raft::dial::{Dial, Wire};
 use boomerang_raft::groups::Begin;
 use boomerang_raft::log_retention::LogRetention;
@@ -31,10 +31,11 @@ use boomerang_store::syncer::Rounds;
 use boomerang_store::writer::Writer;
 use boomerang_task::locks::Mutex;
 use boomerang_task::{
-    ClientId, ClientLimits, ClientNumber, Delivery, Failure, FailureClass, Grants, GroupId, InstantMs, Limits,
-    NamespaceId, Owner, Partition, Retry, Role, ShardId, Slot, SlotSet, Slots, TaskId,
+    ClientId, ClientLimits, ClientNumber, Delivery, Failure, FailureClass, Grants, GroupId, InstantMs, NamespaceId,
+    Owner, Partition, Role, ShardId, Slot, SlotSet, Slots, TaskId,
 };
 use boomerang_wire::convert::policy_over;
+use boomerang_wire::operations::Request;
 use boomerang_wire::peer::forward_response;
 use boomerang_wire::peer::requests_server::{Requests, RequestsServer};
 use boomerang_wire::problems::Code;
@@ -51,23 +52,20 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tonic::transport::Server;
 
-use crate::Service;
 use crate::alerts::Alerts;
-use crate::audit::AuditBuffer;
-use crate::auth::authenticator::{Auth, AuthError, Identity};
+use crate::auth::authenticator::{AuthError, Authenticator, Identity};
 use crate::auth::caller::Caller;
 use crate::auth::jwt::Tokens;
 use crate::auth::sessions::{Ending, Session, Sessions};
-use crate::jobs::Work;
+use crate::jobs::JobTracker;
 use crate::jobs::logs::LogSettings;
 use crate::jobs::logs::local::Logs;
 use crate::node::read_pool::ReadPool;
-use crate::node::router::Router;
-use crate::operation::Operation;
+use crate::node::{Config, Node};
 use crate::problem::Problem;
 use crate::quotas::Quotas;
 use crate::routing::forward::envelope;
-use crate::targets::TaskJobs;
+use crate::{Service, ServiceParts};
 
 pub const HERE: ShardId = ShardId(0);
 pub const ELSEWHERE: ShardId = ShardId(1);
@@ -239,6 +237,7 @@ impl Dial for ToOther {
 
 pub struct TestNode {
     pub service: Arc<Service>,
+    pub(crate) node: Arc<Node>,
     receivers: watch::Sender<Receivers>,
     attempts: watch::Receiver<u64>,
     applied: watch::Receiver<()>,
@@ -288,9 +287,18 @@ impl TestNode {
     pub async fn identity_of(&self, key: &str) -> Result<Identity, AuthError> {
         let handshake = proto::AuthHandshake { token: key.to_owned(), ..Default::default() };
         let nobody = |_| None::<std::future::Ready<_>>;
-        let now_ms = self.service.clock.now_ms();
-        let found = self.service.auth.identify(&handshake, None, [10, 0, 0, 1].into(), now_ms, nobody).await;
+        let now_ms = self.node.clock.now_ms();
+        let found =
+            self.service.login.authenticator.identify(&handshake, None, [10, 0, 0, 1].into(), now_ms, nobody).await;
         found.map(|(identity, _)| identity)
+    }
+
+    pub fn proposer(&self) -> &Proposer {
+        &self.node.proposer
+    }
+
+    pub fn spawn_bulk_runner(&self) {
+        tokio::spawn(crate::bulk::runner::run(self.service.bulk.clone()));
     }
 
     pub async fn start() -> Self {
@@ -324,7 +332,7 @@ impl TestNode {
         let ending = Ending { sessions: sessions.clone(), store: store.clone(), keyring: keyring.clone() };
         let ending: Arc<dyn Observer> = Arc::new(ending);
         let (quotas, notices) = (Quotas::new(store.clone()).unwrap(), Arc::new(Alerts::default()));
-        let work = Work::new();
+        let work = JobTracker::new();
         let foundation = Foundation::lay(NodeParts {
             cluster: "test".into(),
             node_id: 1,
@@ -354,37 +362,31 @@ impl TestNode {
         let folder = tempfile::tempdir().unwrap();
         let logs = Logs::open(folder.path(), LogSettings::default(), state.clone()).unwrap();
         let rooms = foundation.build(state, callbacks.clone(), Handle::current());
-        let service = Arc::new(Service {
+        let service = Service::new(ServiceParts {
+            config: Config::with_history(firing.history_ms),
             readers: ReadPool::new(Handle::current(), 1),
             logs,
             clock,
             proposer: rooms.proposer.clone(),
             dispatches: rooms.ledger.clone(),
-            history_ms: firing.history_ms,
             sessions,
-            router: Router::new(cluster.clone(), rooms.proposer.slots().clone()),
-            auth: Auth::new(store.clone(), tokio::runtime::Handle::current(), false),
-            audit_buffer: AuditBuffer::default(),
-            throttle: Default::default(),
+            authenticator: Authenticator::new(store.clone(), tokio::runtime::Handle::current(), false),
             keyring,
             tokens,
             metrics,
-            limits: Limits::default(),
-            callback_retry: Retry::CALLBACK,
             quotas,
-            work,
-            notices,
-            bulk_news: Default::default(),
-            frame_bytes_max: boomerang_wire::FRAME_BYTES_MAX,
+            jobs: work,
+            alerts: notices,
             settings: Arc::new([]),
             cluster,
             digests: Marks::new(store.clone()),
             control: Control::Alone,
             store,
         });
-        callbacks.set_queues(TaskJobs::new(service.clone()));
+        callbacks.set_queues(service.task_targets());
         let wires = Mutex::new(Some(wires));
         Self {
+            node: service.node.clone(),
             service,
             receivers,
             attempts,
@@ -401,20 +403,20 @@ impl TestNode {
 
     /// From here on this node leads the other shard, too.
     pub async fn with_all_shards(self) -> Self {
-        lead(self.service.cluster.groups(), GroupId::of_shard(ELSEWHERE)).await;
+        lead(self.node.cluster.groups(), GroupId::of_shard(ELSEWHERE)).await;
         self
     }
 
     /// From here on there is another node, and this one is not alone.
     pub fn with_another_node(self) -> Self {
-        self.service.cluster.set_node(NodeInfo::at(2, "nowhere"));
+        self.node.cluster.set_node(NodeInfo::at(2, "nowhere"));
         self
     }
 
     /// The other node leads shard 1, and says this, one after the other, to what it is asked on behalf of clients.
     pub fn with_leader_elsewhere(self, says: impl IntoIterator<Item = Says>) -> (Self, Other) {
         let rig = self.with_another_node();
-        rig.service.cluster.told(GroupId::of_shard(ELSEWHERE), LeaderAt { node_id: 2, term: 1 });
+        rig.node.cluster.told(GroupId::of_shard(ELSEWHERE), LeaderAt { node_id: 2, term: 1 });
         let other = Other { says: Arc::new(Mutex::new(says.into_iter().collect())), asked: Arc::default() };
         let wires = rig.wires.lock().take().expect("there is one other node");
         let wires = stream::unfold(wires, async |mut wires| {
@@ -429,7 +431,7 @@ impl TestNode {
     /// The name of a queue whose first partition this node leads.
     pub fn queue_here(&self) -> String {
         let slot = |name: &String| Partition::new(NamespaceId::DEFAULT, &name.parse().unwrap(), 0).slot;
-        let is_here = |name: &String| self.service.slots().group_of(slot(name)) == GroupId::of_shard(HERE);
+        let is_here = |name: &String| self.node.slots().group_of(slot(name)) == GroupId::of_shard(HERE);
         (0..100).map(|number| format!("queue-{number}")).find(is_here).expect("half of them are")
     }
 
@@ -439,7 +441,7 @@ impl TestNode {
 
     /// An administrator of one namespace, which is there.
     pub fn admin_of(&self, namespace: &str) -> Arc<Session> {
-        let namespace = self.service.auth.namespace(&namespace.parse().unwrap()).unwrap().expect("it was made");
+        let namespace = self.node.directory.namespace(&namespace.parse().unwrap()).unwrap().expect("it was made");
         session("keeper", &Grants::one(Role::Admin, namespace), namespace)
     }
 
@@ -450,7 +452,7 @@ impl TestNode {
 
     /// A client as it is registered.
     pub fn session_of(&self, name: &str) -> Arc<Session> {
-        let row = self.service.auth.client(&name.parse().unwrap()).unwrap().expect("it was registered");
+        let row = self.node.directory.client(&name.parse().unwrap()).unwrap().expect("it was registered");
         let owner = Owner { client: row.number, namespace: NamespaceId::DEFAULT };
         of_owner(name, owner, &row.grants)
     }
@@ -504,12 +506,12 @@ impl TestNode {
     }
 
     /// Asks as whoever is connected asks.
-    pub async fn ask<O: Operation>(&self, session: &Arc<Session>, request: O) -> Result<O::Answer, Problem> {
-        crate::api::asked(&self.service, session.clone(), request).await
+    pub async fn ask<O: Request>(&self, session: &Arc<Session>, request: O) -> Result<O::Answer, Problem> {
+        crate::api::call(&self.service, session.clone(), request).await
     }
 
     /// The code it is refused with.
-    pub async fn refusal<O: Operation<Answer: std::fmt::Debug>>(&self, session: &Arc<Session>, request: O) -> Problem {
+    pub async fn refusal<O: Request<Answer: std::fmt::Debug>>(&self, session: &Arc<Session>, request: O) -> Problem {
         self.ask(session, request).await.expect_err("it is to be refused")
     }
 
@@ -537,11 +539,11 @@ impl TestNode {
 
     /// Sets the time of the shard that is led here ahead of the clock, as if slots had come from a shard whose time is ahead.
     pub async fn carry_ahead(&self, by_ms: u64) {
-        let ahead_ms = self.service.clock.now_ms() + by_ms;
+        let ahead_ms = self.node.clock.now_ms() + by_ms;
         let since = boomerang_shard::Floors { now_ms: ahead_ms, armed_ms: ahead_ms, fence: 0 };
         let step = boomerang_shard::MoveStep::Take { slots: SlotSet::default(), since };
         let request = boomerang_shard::Request::Move(Box::new(boomerang_shard::Move { turn: 1, began_with: 2, step }));
-        self.service.proposer.ask(GroupId::of_shard(HERE), Ask::Plain(request)).await.unwrap();
+        self.node.proposer.ask(GroupId::of_shard(HERE), Ask::Plain(request)).await.unwrap();
     }
 
     /// What the metrics of firing are read from.

@@ -12,9 +12,9 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response as HttpResponse};
-use boomerang_service::operation::Operation;
 use boomerang_service::problem::Problem;
 use boomerang_wire::answers::Answer;
+use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::v1::boomerang_server::{Boomerang, BoomerangServer};
@@ -72,7 +72,7 @@ async fn known(State(rest): State<Rest>, request: extract::Request, next: Next) 
         let is_streamed = STREAMED.iter().any(|method| parts.uri.path().ends_with(method));
         let body = match is_streamed {
             true => body,
-            false => whole(body, rest.service.frame_bytes_max + PREFIX_BYTES)
+            false => whole(body, rest.service.frame_bytes_max() + PREFIX_BYTES)
                 .await
                 .map(Body::from)
                 .map_err(|failure| refused(failure, false))?,
@@ -360,7 +360,7 @@ serve_workflows! {
 
 /// Besides the operations: what there is, for `grpcurl` and its like.
 pub(crate) fn routes(rest: Rest) -> Router {
-    let bytes_max = rest.service.frame_bytes_max;
+    let bytes_max = rest.service.frame_bytes_max();
     let service = BoomerangServer::new(Grpc).max_decoding_message_size(bytes_max);
     let reflection =
         || tonic_reflection::server::Builder::configure().register_encoded_file_descriptor_set(proto::DESCRIPTION);

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use boomerang_service::operation::Operation;
+use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::proto;
 use data_encoding::HEXLOWER;
 use prost::Message;

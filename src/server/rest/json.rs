@@ -54,7 +54,7 @@ impl FromRequest<Rest> for Raw {
     type Rejection = Failure;
 
     async fn from_request(request: Request<Body>, rest: &Rest) -> Result<Self, Failure> {
-        whole(request.into_body(), rest.service.frame_bytes_max).await.map(Self)
+        whole(request.into_body(), rest.service.frame_bytes_max()).await.map(Self)
     }
 }
 

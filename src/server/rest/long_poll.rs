@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use boomerang_model::times::Span;
-use boomerang_service::operation::Operation;
+use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::operations::WAIT_MS_MAX;
 use boomerang_wire::proto::{
     GetJobRequest, GetJobResponse, GetWorkflowRunRequest, GetWorkflowRunResponse, PollRequest, PollResponse,

@@ -26,7 +26,7 @@ pub(super) fn handle<'a>(
     respond: impl FnOnce(Box<Payload>) + Send + 'static,
 ) -> Option<BoxFuture<'a, ()>> {
     let (session_id, payload) = (&envelope.session_id, envelope.payload.take());
-    let session = service.sessions.get(session_id, service.clock.now_ms());
+    let session = service.sessions().get(session_id, service.now_ms());
     let extended = match &payload {
         Some(Payload::AuthHandshake(handshake)) => handshake.protocol >= PROTOCOL,
         _ => session.as_ref().is_ok_and(|session| session.extended),
@@ -36,7 +36,7 @@ pub(super) fn handle<'a>(
         Some(Payload::RegistrationBatch(batch)) => batch.tasks.len(),
         _ => 0,
     };
-    let metrics = service.metrics.clone();
+    let metrics = service.metrics().clone();
     let respond = move |mut answer: Box<Payload>| {
         if tasks > 0 {
             metrics.refusals.inc_by(refused(&answer, tasks));
@@ -50,18 +50,20 @@ pub(super) fn handle<'a>(
         None => api::misunderstood(Problem::invalid("the envelope holds no request")),
         Some(Payload::AuthHandshake(handshake)) => {
             return Some(Box::pin(async move {
-                let answer = authenticate(service, handshake, from).await;
+                let answer = authenticate(service.login(), handshake, from).await;
                 respond(Box::new(Payload::AuthResponse(answer.unwrap_or_else(proto::AuthResponse::refusing))));
             }));
         }
         Some(Payload::SessionRefresh(_)) => {
-            let answer = refresh(service, session_id);
+            let refreshed =
+                |new_expires_at_ms| proto::SessionRefreshResponse { new_expires_at_ms, ..Default::default() };
+            let answer = service.login().refresh(session_id).map(refreshed);
             Payload::SessionRefreshResponse(answer.unwrap_or_else(proto::SessionRefreshResponse::refusing))
         }
         Some(mut payload) => match session {
             Ok(session) if extended => return api::answer(service, session, payload, gone, respond),
             Ok(session) => {
-                tcp::meant(&mut payload, service.clock.now_ms());
+                tcp::meant(&mut payload, service.now_ms());
                 let respond = tcp::in_time(&payload, respond);
                 return api::answer(service, session, payload, gone, respond);
             }
@@ -70,16 +72,6 @@ pub(super) fn handle<'a>(
     };
     respond(Box::new(answer));
     None
-}
-
-fn refresh(service: &Service, session_id: &str) -> Result<proto::SessionRefreshResponse, Problem> {
-    let now_ms = service.clock.now_ms();
-    let new_expires_at_ms = service.sessions.refresh(session_id, now_ms)?;
-    if let Some(key_id) = &service.sessions.get(session_id, now_ms)?.key_id {
-        // Connections stand for weeks.
-        service.audit_buffer.key_used(key_id, now_ms);
-    }
-    Ok(proto::SessionRefreshResponse { new_expires_at_ms, ..Default::default() })
 }
 
 /// How many of `tasks` registrations were refused, without those that belong elsewhere.

@@ -100,9 +100,9 @@ pub async fn serve(
     while let Some((stream, peer, guest)) = stop.run_until_cancelled(guests.accept(&listener)).await {
         let (service, tls, stop) = (service.clone(), tls.clone(), stop.clone());
         connections.spawn(async move {
-            service.metrics.connections.inc();
+            service.metrics().connections.inc();
             connection(stream, peer, guest, &service, settings, tls, stop).await;
-            service.metrics.connections.dec();
+            service.metrics().connections.dec();
         });
     }
     connections.close();
@@ -214,7 +214,7 @@ async fn read_loop(
     answers: mpsc::UnboundedSender<Answer>,
 ) {
     let peer = from.address;
-    let session = |id: &str| service.sessions.get(id, service.clock.now_ms()).ok();
+    let session = |id: &str| service.sessions().get(id, service.now_ms()).ok();
     let is_session = |id: &str| session(id).is_some();
     let mut frames = FramedRead::new(reader, Frames::new(settings.frame_bytes_max, is_session));
     let window = Arc::new(Semaphore::new(settings.requests_max));

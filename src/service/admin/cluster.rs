@@ -24,9 +24,10 @@ use boomerang_wire::proto::{ClusterRequest, ClusterResponse};
 
 use super::administer;
 use super::repair_clock::repair;
-use crate::Service;
+use crate::admin::AdminService;
 use crate::audit::{done_by, note};
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
@@ -35,86 +36,86 @@ const GROWS_BY_MAX: u16 = 8;
 /// Who has not said anything for longer does not answer.
 pub(crate) const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
-impl Operation for ClusterRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<AdminService> for ClusterRequest {
+    async fn here(self, service: &Arc<AdminService>, session: Arc<Session>, respond: Respond<Self>) {
         // Rare, and large: not a part of what each connection keeps.
         let answer = Box::pin(answer(service, &session, self)).await;
         respond(answer.map(|answer| ClusterResponse { answer, ..Default::default() }));
     }
 }
 
-fn is_there(service: &Service, group: GroupId) -> bool {
-    group == GroupId::CLUSTER || service.router.all_shards().any(|other| other == group)
+fn is_there(node: &Node, group: GroupId) -> bool {
+    group == GroupId::CLUSTER || node.router.all_shards().any(|other| other == group)
 }
 
-fn known_group(service: &Service, number: u32) -> Result<GroupId, Invalid> {
-    let group = u16::try_from(number).ok().map(GroupId).filter(|group| is_there(service, *group));
+fn known_group(node: &Node, number: u32) -> Result<GroupId, Invalid> {
+    let group = u16::try_from(number).ok().map(GroupId).filter(|group| is_there(node, *group));
     group.ok_or_else(|| Invalid::new(format!("group: there is no group {number}")))
 }
 
-async fn answer(service: &Service, session: &Session, request: ClusterRequest) -> Result<Option<Answer>, Problem> {
+async fn answer(service: &AdminService, session: &Session, request: ClusterRequest) -> Result<Option<Answer>, Problem> {
     match request.ask {
         None => Err(Invalid::new("ask: is missing").into()),
         Some(Ask::Nodes(_)) => Ok(Some(Answer::Nodes(nodes(service)))),
         Some(Ask::Groups(_)) => Ok(Some(Answer::Groups(groups(service)))),
         Some(Ask::Settings(_)) => Ok(Some(Answer::Settings(settings(service)))),
         Some(Ask::Verify(asked)) => {
-            let group = known_group(service, asked.group)?;
-            let verdict = verify(&service.cluster, &*service.digests, group).await;
+            let group = known_group(&service.node, asked.group)?;
+            let verdict = verify(&service.node.cluster, &*service.digests, group).await;
             Ok(Some(Answer::Verdict(shown_verdict(verdict))))
         }
         Some(Ask::RepairClock(asked)) => {
-            let group = known_group(service, asked.group)?;
-            Ok(Some(Answer::ClockRepair(repair(service, session, group, &asked).await?)))
+            let group = known_group(&service.node, asked.group)?;
+            Ok(Some(Answer::ClockRepair(repair(&service.login.audit, session, group, &asked).await?)))
         }
         Some(Ask::Move(asked)) => {
             let control = service.control.changeable()?;
             let shard = u16::try_from(asked.shard).ok().map(ShardId);
-            let shard = shard.filter(|shard| is_there(service, GroupId::of_shard(*shard)));
+            let shard = shard.filter(|shard| is_there(&service.node, GroupId::of_shard(*shard)));
             let shard = shard.ok_or_else(|| Invalid::new(format!("shard: there is no shard {}", asked.shard)))?;
             let group = GroupId::of_shard(shard);
-            if !has_settled(service, group) {
+            if !has_settled(&service.node, group) {
                 return Err(ControlError::Moving(group).into());
             }
             control.move_replica(group, asked.from_node, asked.to_node).await?;
             let how = format!("from node {} to node {}", asked.from_node, asked.to_node);
-            note(service, done_by(&session.caller, "replica.move", format!("shard {shard}"), how)).await;
+            note(&service.login.audit, done_by(&session.caller, "replica.move", format!("shard {shard}"), how)).await;
             Ok(None)
         }
         Some(Ask::Rebalance(asked)) => {
-            rebalance(service, session, asked.shards).await?;
+            rebalance(&service.node, session, asked.shards).await?;
             Ok(None)
         }
         Some(Ask::Drain(asked)) => {
             service.control.changeable()?.drain(asked.node_id).await?;
-            note(service, done_by(&session.caller, "node.drain", asked.node_id, "")).await;
+            note(&service.login.audit, done_by(&session.caller, "node.drain", asked.node_id, "")).await;
             Ok(None)
         }
         Some(Ask::Undrain(asked)) => {
             service.control.changeable()?.undrain(asked.node_id).await?;
-            note(service, done_by(&session.caller, "node.undrain", asked.node_id, "")).await;
+            note(&service.login.audit, done_by(&session.caller, "node.undrain", asked.node_id, "")).await;
             Ok(None)
         }
         Some(Ask::Forget(asked)) => {
             service.control.changeable()?.forget(asked.node_id).await?;
-            note(service, done_by(&session.caller, "node.forget", asked.node_id, "")).await;
+            note(&service.login.audit, done_by(&session.caller, "node.forget", asked.node_id, "")).await;
             Ok(None)
         }
     }
 }
 
-fn settings(service: &Service) -> proto::ClusterSettings {
+fn settings(service: &AdminService) -> proto::ClusterSettings {
     let shown = service.settings.iter().map(|setting| proto::Setting {
         name: setting.name.clone(),
         value: setting.value.clone(),
         given: setting.is_given,
     });
-    proto::ClusterSettings { node_id: service.cluster.node_id(), settings: shown.collect() }
+    proto::ClusterSettings { node_id: service.node.cluster.node_id(), settings: shown.collect() }
 }
 
 /// Slots move from here on, until each shard has as many as the others: see [`boomerang_cluster::rebalance`].
-async fn rebalance(service: &Service, session: &Session, shards: u32) -> Result<(), Problem> {
-    let owners = service.proposer.slots();
+async fn rebalance(node: &Node, session: &Session, shards: u32) -> Result<(), Problem> {
+    let owners = node.proposer.slots();
     let before = owners.spread().shards;
     let shards = u16::try_from(shards).ok().filter(|shards| (1..=SHARDS_MAX).contains(shards));
     let shards = shards.ok_or_else(|| Invalid::new(format!("shards: a cluster has 1 to {SHARDS_MAX}")))?;
@@ -129,7 +130,7 @@ async fn rebalance(service: &Service, session: &Session, shards: u32) -> Result<
         return Err(Invalid::new(text).into());
     }
     let act = Act::Spread(shards, owners.began_with());
-    administer(service, session, act, "cluster.rebalance", "", format!("from {before} to {shards} shards")).await
+    administer(node, session, act, "cluster.rebalance", "", format!("from {before} to {shards} shards")).await
 }
 
 fn shown_verdict(verdict: Verdict) -> proto::ClusterVerdict {
@@ -152,9 +153,9 @@ fn shown_verdict(verdict: Verdict) -> proto::ClusterVerdict {
 }
 
 /// This node, and the others as they were heard last.
-fn statuses(service: &Service) -> BTreeMap<u64, NodeStatus> {
-    let heard = service.cluster.statuses().into_iter().filter(|(_, heard)| heard.at.elapsed() <= ANSWERS_WITHIN);
-    let own = own_status(&service.cluster, &*service.clock);
+fn statuses(node: &Node) -> BTreeMap<u64, NodeStatus> {
+    let heard = node.cluster.statuses().into_iter().filter(|(_, heard)| heard.at.elapsed() <= ANSWERS_WITHIN);
+    let own = own_status(&node.cluster, &*node.clock);
     heard.map(|(node, heard)| (node, (*heard.status).clone())).chain([(own.node_id, own)]).collect()
 }
 
@@ -165,15 +166,15 @@ fn led(statuses: &BTreeMap<u64, NodeStatus>, group: GroupId) -> Option<&GroupSta
 }
 
 /// A row that its group has not followed is not changed by hand: who begins the group may hang on it.
-fn has_settled(service: &Service, group: GroupId) -> bool {
-    let table = service.cluster.table().borrow().clone();
-    let statuses = statuses(service);
+fn has_settled(node: &Node, group: GroupId) -> bool {
+    let table = node.cluster.table().borrow().clone();
+    let statuses = statuses(node);
     let leader = led(&statuses, group);
     table.get(&group).is_none_or(|row| leader.is_some_and(|leader| has_followed(leader, row)))
 }
 
-fn nodes(service: &Service) -> proto::ClusterNodes {
-    let (cluster, statuses) = (&service.cluster, statuses(service));
+fn nodes(service: &AdminService) -> proto::ClusterNodes {
+    let (cluster, statuses) = (&service.node.cluster, statuses(&service.node));
     let table = cluster.table().borrow().clone();
     let view = match &service.control {
         Control::Etcd(control) => Some(control.view()),
@@ -188,7 +189,7 @@ fn nodes(service: &Service) -> proto::ClusterNodes {
         let heard = cluster.status(id);
         let quiet_since = heard.as_ref().filter(|_| status.is_none()).map(|heard| {
             let quiet_ms = u64::try_from(heard.at.elapsed().as_millis()).unwrap_or(u64::MAX);
-            service.clock.now_ms().saturating_sub(quiet_ms)
+            service.node.clock.now_ms().saturating_sub(quiet_ms)
         });
         let away = view.as_ref().and_then(|view| view.away.get(&id)).map(|away| away.since_ms);
         proto::ClusterNode {
@@ -219,20 +220,20 @@ fn nodes(service: &Service) -> proto::ClusterNodes {
         .into(),
         controller: view.as_ref().and_then(|view| view.controller.as_ref()).map_or(0, |holder| holder.value.node_id),
         nodes: known.collect(),
-        format: service.store.formats().written().0.into(),
+        format: service.node.store.formats().written().0.into(),
     }
 }
 
-fn groups(service: &Service) -> proto::ClusterGroups {
-    let statuses = statuses(service);
-    let table = service.cluster.table().borrow().clone();
+fn groups(service: &AdminService) -> proto::ClusterGroups {
+    let statuses = statuses(&service.node);
+    let table = service.node.cluster.table().borrow().clone();
     let wanted = wanted_replicas(service);
     let shown = |(id, row): (&GroupId, &GroupRow)| group(*id, row, led(&statuses, *id), &statuses, wanted);
     proto::ClusterGroups { groups: table.iter().map(shown).collect() }
 }
 
 /// Voters that every group is to have.
-fn wanted_replicas(service: &Service) -> usize {
+fn wanted_replicas(service: &AdminService) -> usize {
     let Control::Etcd(control) = &service.control else { return 0 };
     let view = control.view();
     let may_hold = view.ids.keys().filter(|node| !view.drains.contains(node)).count();
@@ -359,17 +360,17 @@ mod tests {
     async fn what_its_group_has_not_followed_is_not_moved_by_hand() {
         let rig = TestNode::start().await;
         let group = GroupId::of_shard(HERE);
-        assert!(has_settled(&rig.service, group));
+        assert!(has_settled(&rig.node, group));
         let at = |replica, node_id| ReplicaAt { replica, node_id, voter: true };
         let row = |replicas| GroupRow { epoch: 2, replicas, next_replica: 3 };
-        rig.service.cluster.set_table([(group, row(vec![at(1, 1)]))].into());
+        rig.node.cluster.set_table([(group, row(vec![at(1, 1)]))].into());
         // Its first membership is in force from when it is committed on.
-        let mut metrics = rig.service.cluster.groups().get(group).unwrap().raft.metrics();
-        while !has_settled(&rig.service, group) {
+        let mut metrics = rig.node.cluster.groups().get(group).unwrap().raft.metrics();
+        while !has_settled(&rig.node, group) {
             metrics.changed().await.unwrap();
         }
-        rig.service.cluster.set_table([(group, row(vec![at(1, 1), at(2, 2)]))].into());
-        assert!(!has_settled(&rig.service, group), "a replica is on its way");
+        rig.node.cluster.set_table([(group, row(vec![at(1, 1), at(2, 2)]))].into());
+        assert!(!has_settled(&rig.node, group), "a replica is on its way");
         check("moving", &ControlError::Moving(group).into(), Code::Conflict, "g1 is on its way");
     }
 

@@ -8,9 +8,9 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{ApiKeyRequest, ApiKeyResponse};
 
 use super::{administer, unknown_key};
-use crate::Service;
 use crate::auth::authenticator::new_key;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
@@ -18,18 +18,18 @@ const LABEL_BYTES_MAX: usize = 128;
 /// That a client has at a time: they are read with it at each login.
 const KEYS_MAX: usize = 100;
 
-impl Operation for ApiKeyRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(create(service, &session, self).await);
+impl Operation<Node> for ApiKeyRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(create(node, &session, self).await);
     }
 }
 
-async fn create(service: &Service, session: &Session, request: ApiKeyRequest) -> Result<ApiKeyResponse, Problem> {
+async fn create(node: &Node, session: &Session, request: ApiKeyRequest) -> Result<ApiKeyResponse, Problem> {
     let ApiKeyRequest { client_id, label, valid_for_ms, replaces, overlap_ms } = request;
     if label.len() > LABEL_BYTES_MAX {
         return Err(Invalid::new(format!("label: more than {LABEL_BYTES_MAX} bytes")).into());
     }
-    let now_ms = service.clock.now_ms();
+    let now_ms = node.clock.now_ms();
     let new = new_key();
     let (client, label, replaces, note) = if replaces.is_empty() {
         if overlap_ms > 0 {
@@ -40,31 +40,31 @@ async fn create(service: &Service, session: &Session, request: ApiKeyRequest) ->
         if !client_id.is_empty() || !label.is_empty() {
             return Err(Invalid::new("replaces: the new key has the client and the label of the old one").into());
         }
-        let old = service.auth.key(&replaces)?.ok_or_else(|| unknown_key(&replaces))?;
+        let old = node.directory.key(&replaces)?.ok_or_else(|| unknown_key(&replaces))?;
         let note = format!("{} instead of {replaces}", new.key_id);
         (old.client, old.label, Some((replaces, now_ms.saturating_add(overlap_ms))), note)
     };
-    if keys_in_use(service, &client, now_ms)? >= KEYS_MAX {
+    if keys_in_use(node, &client, now_ms)? >= KEYS_MAX {
         let text = format!("client '{client}' has {KEYS_MAX} API keys; revoke one first");
         return Err(Problem::new(Code::LimitReached, text));
     }
     let expires_ms = (valid_for_ms > 0).then(|| now_ms.saturating_add(valid_for_ms));
     let key_id = new.key_id.clone();
     let put = PutApiKey { key_id, client: client.clone(), label, secret_hash: new.secret_hash, expires_ms, replaces };
-    administer(service, session, Act::PutApiKey(put), "key.create", client, note).await?;
+    administer(node, session, Act::PutApiKey(put), "key.create", client, note).await?;
     let expires_at_ms = expires_ms.unwrap_or_default();
     Ok(ApiKeyResponse { key_id: new.key_id, key: new.key, expires_at_ms, ..Default::default() })
 }
 
 /// Without those that have ended, which go with the next that is made.
-fn keys_in_use(service: &Service, client: &ClientId, now_ms: InstantMs) -> Result<usize, Problem> {
-    let known = service.auth.client(client)?.map(|row| row.api_keys).unwrap_or_default();
+fn keys_in_use(node: &Node, client: &ClientId, now_ms: InstantMs) -> Result<usize, Problem> {
+    let known = node.directory.client(client)?.map(|row| row.api_keys).unwrap_or_default();
     if known.len() < KEYS_MAX {
         return Ok(known.len());
     }
     let mut in_use = 0;
     for key_id in known {
-        in_use += usize::from(service.auth.key(&key_id)?.is_some_and(|key| key_ends(&key) > now_ms));
+        in_use += usize::from(node.directory.key(&key_id)?.is_some_and(|key| key_ends(&key) > now_ms));
     }
     Ok(in_use)
 }
@@ -137,7 +137,7 @@ mod tests {
         check("one more", &rig.refusal(&rig.admin(), key_for("orders")).await, Code::LimitReached, "revoke one");
         tokio::time::advance(std::time::Duration::from_millis(60_000)).await;
         rig.ask(&rig.admin(), key_for("orders")).await.unwrap();
-        let row = rig.service.auth.client(&"orders".parse().unwrap()).unwrap().unwrap();
+        let row = rig.node.directory.client(&"orders".parse().unwrap()).unwrap().unwrap();
         assert_eq!(row.api_keys.len(), 1, "those that have ended are gone");
     }
 

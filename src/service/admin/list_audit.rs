@@ -9,9 +9,10 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_wire::proto::{AuditEntry, ListAuditRequest, ListAuditResponse};
 
 use super::page_limit;
-use crate::Service;
 use crate::audit;
+use crate::audit::AuditService;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
@@ -19,11 +20,11 @@ use crate::problem::Problem;
 const LOOKED_AT_MAX: usize = 10_000;
 const ROWS_PER_READ: usize = 256;
 
-impl Operation for ListAuditRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<AuditService> for ListAuditRequest {
+    async fn here(self, service: &Arc<AuditService>, session: Arc<Session>, respond: Respond<Self>) {
         // Whoever looks sees what has happened by now, at this node.
         audit::tell(service, None).await;
-        respond(blocking::in_place(|| list(service, &session, &self)));
+        respond(blocking::in_place(|| list(&service.node, &session, &self)));
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -31,14 +32,14 @@ impl Operation for ListAuditRequest {
     }
 }
 
-fn list(service: &Service, session: &Session, request: &ListAuditRequest) -> Result<ListAuditResponse, Problem> {
+fn list(node: &Node, session: &Session, request: &ListAuditRequest) -> Result<ListAuditResponse, Problem> {
     let within = session.caller.administers_within();
     let limit = page_limit(request.limit);
     let mut before = if request.before == 0 { u64::MAX } else { request.before };
     let mut entries = Vec::new();
     let mut looked_at = 0;
     while looked_at < LOOKED_AT_MAX {
-        let rows = service.store.scan_state_back(&Key::audit(0), &Key::audit(before), ROWS_PER_READ)?;
+        let rows = node.store.scan_state_back(&Key::audit(0), &Key::audit(before), ROWS_PER_READ)?;
         let is_last = rows.len() < ROWS_PER_READ;
         for (key, value) in rows {
             if entries.len() == limit {
@@ -126,14 +127,14 @@ mod tests {
         rig.ask(&rig.admin(), shop()).await.unwrap();
         for round in 0..3 {
             for address in 0..5 {
-                let now_ms = rig.service.clock.now_ms() + u64::from(address);
-                rig.service.audit_buffer.login_refused([10, 0, round, address].into(), "\x1b[2J", now_ms);
+                let now_ms = rig.node.clock.now_ms() + u64::from(address);
+                rig.service.login.audit.buffer.login_refused([10, 0, round, address].into(), "\x1b[2J", now_ms);
             }
             // Those of this round are there when the next one is stored.
-            audit::tell(&rig.service, Some(limits)).await;
+            audit::tell(&rig.service.login.audit, Some(limits)).await;
             rig.ask(&rig.admin(), shop()).await.unwrap();
         }
-        audit::tell(&rig.service, Some(limits)).await;
+        audit::tell(&rig.service.login.audit, Some(limits)).await;
         let entries = rig.ask(&rig.admin(), ListAuditRequest::default()).await.unwrap().entries;
         let refused: Vec<_> = entries.iter().filter(|entry| entry.action == "login.refused").collect();
         assert_eq!((entries.len(), refused.len()), (4 + 2, 2));
@@ -151,7 +152,7 @@ mod tests {
         for name in ["a", "b", "c"] {
             rig.ask(&rig.admin(), NamespaceRequest { name: name.into(), ..Default::default() }).await.unwrap();
         }
-        store(&rig.service, Seen { forget_before: 3, ..Default::default() }).await.unwrap();
+        store(&rig.node, Seen { forget_before: 3, ..Default::default() }).await.unwrap();
         let left = rig.ask(&rig.admin(), ListAuditRequest::default()).await.unwrap().entries;
         assert_eq!(left.iter().map(|entry| entry.number).collect::<Vec<_>>(), [3]);
     }

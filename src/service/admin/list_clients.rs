@@ -10,14 +10,14 @@ use boomerang_wire::convert::{callback_shown, dead_letter_shown, retry_to};
 use boomerang_wire::proto::{ClientDetails, ClientLimits, ListClientsRequest, ListClientsResponse};
 
 use super::{names, page, page_limit, shown_grants};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation for ListClientsRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(blocking::in_place(|| list(service, &session, &self)));
+impl Operation<Node> for ListClientsRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(blocking::in_place(|| list(node, &session, &self)));
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -25,14 +25,14 @@ impl Operation for ListClientsRequest {
     }
 }
 
-fn list(service: &Service, session: &Session, request: &ListClientsRequest) -> Result<ListClientsResponse, Problem> {
-    let (names, within) = (names(service)?, session.caller.administers_within());
+fn list(node: &Node, session: &Session, request: &ListClientsRequest) -> Result<ListClientsResponse, Problem> {
+    let (names, within) = (names(node)?, session.caller.administers_within());
     let (first, until) = Key::client_range();
     let from = if request.next_token.is_empty() { first } else { Key::client(&request.next_token).join(&[0]) };
-    let (clients, last) = page(service, (from, until), page_limit(request.limit), |key, value| {
+    let (clients, last) = page(node, (from, until), page_limit(request.limit), |key, value| {
         let row: ClientRow = codec::decode(value)?;
         let is_seen = within.is_none_or(|namespace| !row.grants.roles_in(namespace).is_empty());
-        is_seen.then(|| Ok(shown(service, name(key)?, &row, shown_grants(&row.grants, &names, within)))).transpose()
+        is_seen.then(|| Ok(shown(node, name(key)?, &row, shown_grants(&row.grants, &names, within)))).transpose()
     })?;
     let next_token = last.map(|key| name(&key)).transpose()?.unwrap_or_default();
     Ok(ListClientsResponse { clients, next_token, ..Default::default() })
@@ -45,7 +45,7 @@ fn name(key: &[u8]) -> Result<String, StoreError> {
     }
 }
 
-fn shown(service: &Service, client_id: String, row: &ClientRow, roles: Vec<String>) -> ClientDetails {
+fn shown(node: &Node, client_id: String, row: &ClientRow, roles: Vec<String>) -> ClientDetails {
     let ClientRow { number, password_hash: _, grants: _, policy, limits, since_ms, api_keys } = row;
     ClientDetails {
         client_id,
@@ -59,7 +59,7 @@ fn shown(service: &Service, client_id: String, row: &ClientRow, roles: Vec<Strin
             interval_min_ms: limits.interval_min_ms.unwrap_or_default(),
         }),
         callback: policy.as_ref().map(|policy| callback_shown(&policy.callback)),
-        retry: policy.as_ref().map(|policy| retry_to(&policy.effective_retry(service.callback_retry))),
+        retry: policy.as_ref().map(|policy| retry_to(&policy.effective_retry(node.config.callback_retry))),
         dlq: policy.as_ref().and_then(|policy| policy.dead_letter.as_deref()).map(dead_letter_shown),
     }
 }

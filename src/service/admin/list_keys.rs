@@ -10,14 +10,14 @@ use boomerang_task::ClientId;
 use boomerang_wire::proto::{ApiKeyDetails, ListApiKeysRequest, ListApiKeysResponse};
 
 use super::{client_within, page, page_limit};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation for ListApiKeysRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(blocking::in_place(|| list(service, &session, &self)));
+impl Operation<Node> for ListApiKeysRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(blocking::in_place(|| list(node, &session, &self)));
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -25,12 +25,12 @@ impl Operation for ListApiKeysRequest {
     }
 }
 
-fn list(service: &Service, session: &Session, request: &ListApiKeysRequest) -> Result<ListApiKeysResponse, Problem> {
+fn list(node: &Node, session: &Session, request: &ListApiKeysRequest) -> Result<ListApiKeysResponse, Problem> {
     if !request.client_id.is_empty() {
         let client: ClientId = request.client_id.parse()?;
-        let row = client_within(service, session, &client)?;
+        let row = client_within(node, session, &client)?;
         let keys = row.api_keys.into_iter().map(|key_id| {
-            let row = service.auth.key(&key_id)?;
+            let row = node.directory.key(&key_id)?;
             let row = row.ok_or_else(|| StoreError::damaged("a client", "it has an API key that is not there"))?;
             Ok(shown(key_id, row))
         });
@@ -39,11 +39,11 @@ fn list(service: &Service, session: &Session, request: &ListApiKeysRequest) -> R
     let (first, until) = Key::api_key_range();
     let from = if request.next_token.is_empty() { first } else { Key::api_key(&request.next_token).join(&[0]) };
     let within = session.caller.administers_within();
-    let (keys, last) = page(service, (from, until), page_limit(request.limit), |key, value| {
+    let (keys, last) = page(node, (from, until), page_limit(request.limit), |key, value| {
         let row: ApiKeyRow = codec::decode(value)?;
         let is_seen = match within {
             Some(namespace) => {
-                let client = service.auth.client(&row.client)?;
+                let client = node.directory.client(&row.client)?;
                 client.is_some_and(|client| client.grants.are_within(namespace))
             }
             None => true,
@@ -91,7 +91,7 @@ mod tests {
         let key = rig.ask(&rig.admin(), of("a")).await.unwrap().keys.remove(0);
         assert_eq!((key.label.as_str(), key.used_at_ms, key.expires_at_ms), ("of a", 0, 0));
         let seen = Seen { keys: vec![(key.key_id.clone(), 77), ("revoked".into(), 78)], ..Default::default() };
-        store(&rig.service, seen).await.unwrap();
+        store(&rig.node, seen).await.unwrap();
         assert_eq!(rig.ask(&rig.admin(), of("a")).await.unwrap().keys[0].used_at_ms, 77);
         let first = rig.ask(&rig.admin(), ListApiKeysRequest { limit: 1, ..Default::default() }).await.unwrap();
         let next = ListApiKeysRequest { next_token: first.next_token, ..Default::default() };

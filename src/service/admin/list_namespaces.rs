@@ -7,14 +7,14 @@ use boomerang_task::{Role, Roles};
 use boomerang_wire::convert::{callback_shown, retry_to};
 use boomerang_wire::proto::{ListNamespacesRequest, ListNamespacesResponse, NamespaceDetails, Notices};
 
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation for ListNamespacesRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(blocking::in_place(|| list(service, &session)));
+impl Operation<Node> for ListNamespacesRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(blocking::in_place(|| list(node, &session)));
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -22,16 +22,16 @@ impl Operation for ListNamespacesRequest {
     }
 }
 
-fn list(service: &Service, session: &Session) -> Result<ListNamespacesResponse, Problem> {
+fn list(node: &Node, session: &Session) -> Result<ListNamespacesResponse, Problem> {
     let caller = &session.caller;
     // Somebody who is not registered has its roles from a token, which is not kept: it sees where it works.
-    let row = service.auth.client(&caller.client)?.filter(|row| row.number == caller.owner.client);
+    let row = node.directory.client(&caller.client)?.filter(|row| row.number == caller.owner.client);
     let roles_in = |namespace| match &row {
         Some(row) => row.grants.roles_in(namespace),
         None if namespace == caller.owner.namespace => caller.roles,
         None => caller.everywhere,
     };
-    let shown = service.auth.namespaces()?.into_iter().filter_map(|(name, row)| {
+    let shown = node.directory.namespaces()?.into_iter().filter_map(|(name, row)| {
         let roles: Roles = roles_in(row.id);
         (!roles.is_empty()).then(|| NamespaceDetails {
             name: name.to_string(),

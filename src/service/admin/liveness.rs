@@ -11,7 +11,7 @@ use boomerang_base::events::What;
 use boomerang_task::{GroupId, ShardId};
 
 use super::cluster::ANSWERS_WITHIN;
-use crate::Service;
+use crate::node::Node;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
@@ -38,29 +38,29 @@ impl Told {
 }
 
 /// For as long as the node runs.
-pub async fn run(service: Arc<Service>) {
+pub(crate) async fn run(node: Arc<Node>) {
     let mut told = Told::default();
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        let (nodes, leader) = look(&service);
+        let (nodes, leader) = look(&node);
         for (node_id, what) in told.update(nodes, leader) {
-            service.metrics.events.tell_of_node(service.clock.now_ms(), what, node_id);
+            node.metrics.events.tell_of_node(node.clock.now_ms(), what, node_id);
         }
     }
 }
 
 /// The state of each node that was ever heard, and who leads shard 0.
-fn look(service: &Service) -> (Vec<(u64, What)>, Leader) {
+fn look(node: &Node) -> (Vec<(u64, What)>, Leader) {
     let group = GroupId::of_shard(ShardId(0));
     let (mut nodes, mut leader) = (Vec::new(), Leader::Nobody);
-    for (node_id, heard) in service.cluster.statuses() {
+    for (node_id, heard) in node.cluster.statuses() {
         let is_up = heard.at.elapsed() <= ANSWERS_WITHIN;
         nodes.push((node_id, if is_up { What::NodeUp } else { What::NodeDown }));
         if is_up && heard.status.groups.iter().any(|held| held.leads && held.group == u32::from(group.0)) {
             leader = Leader::Another;
         }
     }
-    if service.router.leads(group).is_some() {
+    if node.router.leads(group).is_some() {
         leader = Leader::ThisNode;
     }
     (nodes, leader)

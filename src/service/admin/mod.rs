@@ -1,4 +1,6 @@
-//! What the operations of administrators share: what they do is stored with an entry in the audit log, or not at all.
+//! Administration of clients, API keys, namespaces, quotas and the cluster.
+//!
+//! [`administer`] commits a change and its audit entry atomically.
 
 pub(crate) mod cluster;
 mod create_key;
@@ -6,7 +8,7 @@ mod list_audit;
 mod list_clients;
 mod list_keys;
 mod list_namespaces;
-pub mod liveness;
+pub(crate) mod liveness;
 mod log_out;
 mod put_namespace;
 mod put_quota;
@@ -20,7 +22,11 @@ mod upgrade;
 mod usage;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use boomerang_base::flags::ShownSetting;
+use boomerang_cluster::Control;
+use boomerang_cluster::verify::Marks;
 use boomerang_dispatch::propose::Ask;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -29,10 +35,13 @@ use boomerang_shard::{Act, Administer, CalendarAct, PutApiKey, PutClient, Reply,
 use boomerang_task::{ClientId, Grants, GroupId, NamespaceId, NamespaceName, Place, RoleIn, Roles};
 use boomerang_wire::problems::Code;
 
-use crate::Service;
 use crate::audit::done_by;
 use crate::auth::sessions::Session;
+use crate::auth::throttle::Throttle;
+use crate::login::LoginService;
+use crate::node::Node;
 use crate::problem::Problem;
+use crate::quotas::Quotas;
 
 const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1_000;
@@ -41,9 +50,22 @@ const ROWS_PER_READ: usize = 256;
 /// Rows looked at for one page.
 const LOOKED_AT_MAX: usize = 10_000;
 
+/// Dependencies of client and cluster administration.
+pub(crate) struct AdminService {
+    pub node: Arc<Node>,
+    pub login: Arc<LoginService>,
+    pub quotas: Arc<Quotas>,
+    pub throttle: Arc<Throttle>,
+    pub control: Control,
+    /// Digests of this node's replicas.
+    pub digests: Arc<Marks>,
+    /// The effective settings, for display.
+    pub settings: Arc<[ShownSetting]>,
+}
+
 /// Has group 0 do something, and note it: `action` for programs, what it is done to, and what people want to know besides.
 pub(crate) async fn administer(
-    service: &Service,
+    node: &Node,
     session: &Session,
     act: Act,
     action: &str,
@@ -69,7 +91,7 @@ pub(crate) async fn administer(
     let entry = done_by(&session.caller, action, subject, note);
     let within = session.caller.administers_within();
     let request = Request::Administer(Box::new(Administer { act, entry, within }));
-    match service.proposer.ask(GroupId::CLUSTER, Ask::Plain(request)).await? {
+    match node.proposer.ask(GroupId::CLUSTER, Ask::Plain(request)).await? {
         Reply::NotFound => Err(unknown),
         Reply::OutOfReach => Err(beyond()),
         _ => Ok(()),
@@ -77,8 +99,8 @@ pub(crate) async fn administer(
 }
 
 /// What is stored of a client that somebody wants to deal with.
-pub(crate) fn client_within(service: &Service, session: &Session, client: &ClientId) -> Result<ClientRow, Problem> {
-    let row = service.auth.client(client)?.ok_or_else(|| unknown_client(client))?;
+pub(crate) fn client_within(node: &Node, session: &Session, client: &ClientId) -> Result<ClientRow, Problem> {
+    let row = node.directory.client(client)?.ok_or_else(|| unknown_client(client))?;
     match session.caller.administers_within() {
         Some(namespace) if !row.grants.are_within(namespace) => Err(beyond()),
         _ => Ok(row),
@@ -99,13 +121,13 @@ pub(crate) fn unknown_key(key_id: &str) -> Problem {
 }
 
 /// The grants that are written like this; where it is not said, a role is had in the namespace of the session.
-pub(crate) fn grants_from(service: &Service, session: &Session, roles: &[String]) -> Result<Grants, Problem> {
+pub(crate) fn grants_from(node: &Node, session: &Session, roles: &[String]) -> Result<Grants, Problem> {
     let mut grants = Grants::default();
     for text in roles {
         let RoleIn { role, place } = text.parse()?;
         let namespace = match place {
             Place::Here => Some(session.caller.owner.namespace),
-            Place::In(name) => Some(service.auth.namespace(&name)?.ok_or_else(|| unknown_namespace(&name))?),
+            Place::In(name) => Some(node.directory.namespace(&name)?.ok_or_else(|| unknown_namespace(&name))?),
             Place::Everywhere => None,
         };
         grants.add(role, namespace);
@@ -134,8 +156,8 @@ pub(crate) fn shown_grants(
 }
 
 /// What the namespaces are called.
-pub(crate) fn names(service: &Service) -> Result<BTreeMap<NamespaceId, NamespaceName>, StoreError> {
-    Ok(service.auth.namespaces()?.into_iter().map(|(name, row)| (row.id, name)).collect())
+pub(crate) fn names(node: &Node) -> Result<BTreeMap<NamespaceId, NamespaceName>, StoreError> {
+    Ok(node.directory.namespaces()?.into_iter().map(|(name, row)| (row.id, name)).collect())
 }
 
 /// How many a page shows, by what was asked for; 0 leaves it to the node.
@@ -147,7 +169,7 @@ pub(crate) fn page_limit(limit: u32) -> usize {
 /// The rows between two keys that `take` makes something of, up to `limit`; and the last key that was looked at, if there may
 /// be more behind it.
 pub(crate) fn page<T>(
-    service: &Service,
+    node: &Node,
     (mut from, until): (Key, Key),
     limit: usize,
     mut take: impl FnMut(&[u8], &[u8]) -> Result<Option<T>, StoreError>,
@@ -155,7 +177,7 @@ pub(crate) fn page<T>(
     let (mut taken, mut looked_at) = (Vec::new(), 0);
     loop {
         // An empty range is the wrong way round behind the last key.
-        let rows = if from < until { service.store.scan_state(&from, &until, ROWS_PER_READ)? } else { Vec::new() };
+        let rows = if from < until { node.store.scan_state(&from, &until, ROWS_PER_READ)? } else { Vec::new() };
         let is_last = rows.len() < ROWS_PER_READ;
         let count = rows.len();
         for (n, (key, value)) in rows.into_iter().enumerate() {

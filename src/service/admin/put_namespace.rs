@@ -10,8 +10,8 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::{NamespaceRequest, NamespaceResponse};
 
 use super::administer;
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
@@ -19,43 +19,43 @@ const NOTE_BYTES_MAX: usize = 256;
 /// All of them fit into one answer.
 const NAMESPACES_MAX: usize = 1_000;
 
-impl Operation for NamespaceRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(put(service, &session, self).await);
+impl Operation<Node> for NamespaceRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(put(node, &session, self).await);
     }
 }
 
-async fn put(service: &Service, session: &Session, request: NamespaceRequest) -> Result<NamespaceResponse, Problem> {
+async fn put(node: &Node, session: &Session, request: NamespaceRequest) -> Result<NamespaceResponse, Problem> {
     let NamespaceRequest { name, note, notices } = request;
     let name: NamespaceName = name.parse()?;
     if note.len() > NOTE_BYTES_MAX {
         return Err(Invalid::new(format!("note: more than {NOTE_BYTES_MAX} bytes")).into());
     }
-    let known = service.auth.namespaces()?;
+    let known = node.directory.namespaces()?;
     if known.len() >= NAMESPACES_MAX && !known.contains_key(&name) {
         let text =
             format!("there are {NAMESPACES_MAX} namespaces, and none can be removed; labels tell tasks apart as well");
         return Err(Problem::new(Code::LimitReached, text));
     }
     // What is wrong with them is found before anything is stored.
-    let notices = notices.map(|notices| told(service, &notices)).transpose()?;
+    let notices = notices.map(|notices| told(node, &notices)).transpose()?;
     let act = Act::PutNamespace(name.clone(), note.clone());
-    administer(service, session, act, "namespace.put", &name, note).await?;
+    administer(node, session, act, "namespace.put", &name, note).await?;
     if let Some(policy) = notices {
         let note = match &policy {
             Some(policy) => format!("to {}", url_shown(&policy.callback)),
             None => "to nobody".to_owned(),
         };
         let act = Act::PutNotices(name.clone(), policy);
-        administer(service, session, act, "namespace.notices", name, note).await?;
+        administer(node, session, act, "namespace.notices", name, note).await?;
     }
     Ok(NamespaceResponse::default())
 }
 
 /// Where operators are told of dead letters and missed occurrences, from now on; `None` is nowhere.
-fn told(service: &Service, notices: &proto::Notices) -> Result<Option<Policy>, Problem> {
-    let policy = service.policy_over(None, notices.callback.as_ref(), notices.retry.as_ref(), None)?;
-    Ok(policy.map(|policy| Policy { retry: policy.effective_retry(service.callback_retry), ..policy }))
+fn told(node: &Node, notices: &proto::Notices) -> Result<Option<Policy>, Problem> {
+    let policy = node.policy_over(None, notices.callback.as_ref(), notices.retry.as_ref(), None)?;
+    Ok(policy.map(|policy| Policy { retry: policy.effective_retry(node.config.callback_retry), ..policy }))
 }
 
 #[cfg(test)]
@@ -96,7 +96,7 @@ mod tests {
         let rig = TestNode::start().await;
         rig.ask(&rig.admin(), named("shop", "")).await.unwrap();
         rig.ask(&rig.admin(), named("other", "")).await.unwrap();
-        let number = |name: &str| rig.service.auth.namespace(&name.parse().unwrap()).unwrap();
+        let number = |name: &str| rig.node.directory.namespace(&name.parse().unwrap()).unwrap();
         let shop = number("shop");
         rig.ask(&rig.admin(), named("shop", "what is sold")).await.unwrap();
         assert_eq!(number("shop"), shop);

@@ -9,18 +9,18 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::{QuotaRequest, QuotaResponse};
 
 use super::{administer, client_within};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation for QuotaRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(put(service, &session, self).await);
+impl Operation<Node> for QuotaRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(put(node, &session, self).await);
     }
 }
 
-async fn put(service: &Service, session: &Session, request: QuotaRequest) -> Result<QuotaResponse, Problem> {
+async fn put(node: &Node, session: &Session, request: QuotaRequest) -> Result<QuotaResponse, Problem> {
     let QuotaRequest { client_id, namespace, quota } = request;
     let quota = quota.ok_or_else(|| Invalid::new("quota: is missing; an empty one is no limit"))?;
     let quota = quota_from(quota);
@@ -28,7 +28,7 @@ async fn put(service: &Service, session: &Session, request: QuotaRequest) -> Res
         "" => session.caller.owner.namespace,
         name => {
             let name: NamespaceName = name.parse()?;
-            let row = service.auth.namespaces()?.remove(&name);
+            let row = node.directory.namespaces()?.remove(&name);
             let row = row.ok_or_else(|| Problem::new(Code::NotFound, format!("namespace '{name}' is not known")))?;
             if session.caller.administers_within().is_some_and(|within| within != row.id) {
                 session.caller.check(Right::Steer)?;
@@ -44,12 +44,12 @@ async fn put(service: &Service, session: &Session, request: QuotaRequest) -> Res
         }
         name => {
             let client: ClientId = name.parse()?;
-            Owner { client: client_within(service, session, &client)?.number, namespace }
+            Owner { client: client_within(node, session, &client)?.number, namespace }
         }
     };
     let who = if client_id.is_empty() { "all clients" } else { &client_id };
     let note = format!("in namespace {}: {}", namespace.0, shown(&quota));
-    administer(service, session, Act::PutQuota(of, quota), "quota.put", who, note).await?;
+    administer(node, session, Act::PutQuota(of, quota), "quota.put", who, note).await?;
     Ok(QuotaResponse::default())
 }
 

@@ -7,19 +7,19 @@ use boomerang_task::{ClientId, ClientLimits, Grants, Role};
 use boomerang_wire::proto::{ClientRegistrationRequest, ClientRegistrationResponse};
 
 use super::{administer, grants_from, names, shown_grants};
-use crate::Service;
+use crate::admin::AdminService;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation for ClientRegistrationRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<AdminService> for ClientRegistrationRequest {
+    async fn here(self, service: &Arc<AdminService>, session: Arc<Session>, respond: Respond<Self>) {
         respond(register(service, &session, self).await);
     }
 }
 
 async fn register(
-    service: &Service,
+    service: &AdminService,
     session: &Session,
     request: ClientRegistrationRequest,
 ) -> Result<ClientRegistrationResponse, Problem> {
@@ -29,25 +29,26 @@ async fn register(
         ([], true) => Grants::administrator(),
         ([], false) => Grants::one(Role::Producer, session.caller.owner.namespace),
         (_, true) => return Err(Problem::invalid("is_admin: is the role 'admin@*'; name it among the others")),
-        (roles, false) => grants_from(service, session, roles)?,
+        (roles, false) => grants_from(&service.node, session, roles)?,
     };
     if within.is_some_and(|namespace| !grants.are_within(namespace)) {
         return Err(Problem::unauthorized(
             "roles: those in other namespaces are given by an administrator of all namespaces",
         ));
     }
-    let policy = service.policy_over(None, request.callback.as_ref(), request.retry.as_ref(), request.dlq.as_ref())?;
+    let policy =
+        service.node.policy_over(None, request.callback.as_ref(), request.retry.as_ref(), request.dlq.as_ref())?;
     let limits = request.limits.unwrap_or_default();
     let limits = ClientLimits {
         delay_max_ms: (limits.delay_max_ms > 0).then_some(limits.delay_max_ms),
         payload_bytes_max: (limits.payload_bytes_max > 0).then_some(limits.payload_bytes_max),
         interval_min_ms: (limits.interval_min_ms > 0).then_some(limits.interval_min_ms),
     };
-    let password_hash = service.auth.hash(request.password).await?;
-    let note = shown_grants(&grants, &names(service)?, None).join(", ");
+    let password_hash = service.login.authenticator.hash(request.password).await?;
+    let note = shown_grants(&grants, &names(&service.node)?, None).join(", ");
     let put = PutClient { client: client.clone(), password_hash, grants, policy, limits, first: None };
     // Whoever is in with an old password or old roles comes in again with the new ones: see `sessions`.
-    administer(service, session, Act::PutClient(put), "client.register", client, note).await?;
+    administer(&service.node, session, Act::PutClient(put), "client.register", client, note).await?;
     Ok(ClientRegistrationResponse::default())
 }
 
@@ -67,7 +68,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_administrator_makes_and_changes_clients() {
         let rig = TestNode::start().await;
-        let orders_row = || rig.service.auth.client(&"orders".parse().unwrap()).unwrap();
+        let orders_row = || rig.node.directory.client(&"orders".parse().unwrap()).unwrap();
         check("a client", &rig.refusal(&rig.client(), orders()).await, Code::Unauthorized, "not an administrator");
         assert_eq!(orders_row(), None);
         rig.ask(&rig.admin(), orders()).await.unwrap();
@@ -86,7 +87,7 @@ mod tests {
             ClientRegistrationRequest { roles, ..orders() }
         };
         rig.ask(&shop, with(&["operator"])).await.unwrap();
-        let row = || rig.service.auth.client(&"orders".parse().unwrap()).unwrap().unwrap();
+        let row = || rig.node.directory.client(&"orders".parse().unwrap()).unwrap().unwrap();
         assert_eq!(row().grants, Grants::one(Role::Operator, shop.caller.owner.namespace));
         for roles in [&["viewer@default"][..], &["viewer", "viewer@*"]] {
             check("beyond", &rig.refusal(&shop, with(roles)).await, Code::Unauthorized, "all namespaces");

@@ -18,23 +18,23 @@ use boomerang_wire::proto::{CancellationBatch, ClientDeregistrationRequest, Clie
 use boomerang_wire::routing::CANCELLATIONS_MAX;
 
 use super::{administer, client_within};
-use crate::Service;
-use crate::api::asked;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, PartRead, Respond};
 use crate::problem::Problem;
+use crate::routing::erased::call;
 use crate::routing::pages;
 use crate::routing::pages::{InParts, gather, read_all};
 use crate::scan::{Lane, Part, Place, Range, Room, Scan};
 
-impl Operation for ClientDeregistrationRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<Node> for ClientDeregistrationRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         // Rare, and large: not a part of what each connection keeps.
-        respond(Box::pin(remove(service, &session, self)).await);
+        respond(Box::pin(remove(node, &session, self)).await);
     }
 
-    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        pages::encoded(service, session, self, groups)
+    fn part(self, node: &Arc<Node>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(node, session, self, groups)
     }
 }
 
@@ -43,7 +43,7 @@ impl Operation for ClientDeregistrationRequest {
 impl InParts for ClientDeregistrationRequest {
     type Item = ();
 
-    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<()>, Problem> {
+    fn read(&self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<()>, Problem> {
         let client: ClientNumber = self.client_id.parse()?;
         let place = |namespace: u32| namespace.to_be_bytes().to_vec();
         let (from, until) = match session.caller.administers_within() {
@@ -54,8 +54,8 @@ impl InParts for ClientDeregistrationRequest {
             let prefix = Key::by_client_everywhere_prefix(group, client);
             Lane { group, prefix, from: from.clone(), until: until.clone() }
         });
-        let (lanes, owners) = (lanes.collect(), Some(service.proposer.slots().as_ref()));
-        let mut scan = Scan::new(&service.store, Range { lanes, from: Place::new(), owners, with_values: false })?;
+        let (lanes, owners) = (lanes.collect(), Some(node.proposer.slots().as_ref()));
+        let mut scan = Scan::new(&node.store, Range { lanes, from: Place::new(), owners, with_values: false })?;
         let mut part = Part::default();
         while part.items.len() < CANCELLATIONS_MAX {
             let Some((_, place, _)) = scan.next()? else { return Ok(Part { more_behind: None, ..part }) };
@@ -65,13 +65,13 @@ impl InParts for ClientDeregistrationRequest {
         Ok(part)
     }
 
-    fn room(&self, _: &Service) -> Room {
+    fn room(&self, _: &Node) -> Room {
         Room { items: CANCELLATIONS_MAX, bytes: usize::MAX }
     }
 }
 
 async fn remove(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: ClientDeregistrationRequest,
 ) -> Result<ClientDeregistrationResponse, Problem> {
@@ -81,15 +81,15 @@ async fn remove(
     }
     let tasks =
         Tasks::try_from(request.tasks).map_err(|_| Problem::invalid("tasks: is none of ASK, KEEP and CANCEL"))?;
-    let row = client_within(service, session, &client)?;
+    let row = client_within(node, session, &client)?;
     let number = row.number;
     if tasks == Tasks::Cancel && row.grants != Grants::default() {
-        bar(service, session, client.clone(), row).await?;
+        bar(node, session, client.clone(), row).await?;
     }
     let of_number = ClientDeregistrationRequest { client_id: number.to_string(), ..Default::default() };
-    let found = match service.router.is_alone() {
-        true => read_all(service, session.clone(), of_number).await?,
-        false => gather(service, session, &of_number).await?,
+    let found = match node.router.is_alone() {
+        true => read_all(node, session.clone(), of_number).await?,
+        false => gather(node, session, &of_number).await?,
     };
     let (count, more) = (found.items.len() as u64, found.more_behind.is_some());
     let note = match tasks {
@@ -102,29 +102,29 @@ async fn remove(
         Tasks::Keep => format!("{count}{} tasks kept, of client {number}", if more { " and more" } else { "" }),
         Tasks::Cancel => {
             let found = found.items.iter().map(|(place, ())| task_at(place)).collect::<Result<_, _>>()?;
-            cancel(service, &client, number, found).await?;
+            cancel(node, &client, number, found).await?;
             format!("{count} tasks cancelled")
         }
     };
     let answer = ClientDeregistrationResponse { tasks: count, more, client_number: number.0, ..Default::default() };
     if !(more && tasks == Tasks::Cancel) {
-        administer(service, session, Act::RemoveClient(client.clone(), number), "client.remove", client, note).await?;
+        administer(node, session, Act::RemoveClient(client.clone(), number), "client.remove", client, note).await?;
     }
     Ok(answer)
 }
 
 /// It keeps its name, and may do nothing any more.
-async fn bar(service: &Service, session: &Session, client: ClientId, row: ClientRow) -> Result<(), Problem> {
+async fn bar(node: &Node, session: &Session, client: ClientId, row: ClientRow) -> Result<(), Problem> {
     let ClientRow { password_hash, policy, limits, .. } = row;
     let put =
         PutClient { client: client.clone(), password_hash, grants: Grants::default(), policy, limits, first: None };
     let note = "no role any more; its tasks are being cancelled";
-    administer(service, session, Act::PutClient(put), "client.register", client, note).await
+    administer(node, session, Act::PutClient(put), "client.register", client, note).await
 }
 
 /// As if the client did it.
 async fn cancel(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     client: &ClientId,
     number: ClientNumber,
     tasks: Vec<(NamespaceId, TaskId)>,
@@ -136,7 +136,7 @@ async fn cancel(
     for (namespace, task_ids) in by_namespace {
         let owner = Owner { client: number, namespace };
         let session = Session::of_client(client.clone(), owner, Roles::ALL, ClientLimits::default());
-        for one in asked(service, Arc::new(session), CancellationBatch { task_ids }).await?.responses {
+        for one in call(node, Arc::new(session), CancellationBatch { task_ids }).await?.responses {
             match Problem::unless_done(one) {
                 // It has ended by itself, or does so with the attempt that is out.
                 Err(Problem { code: Code::NotFound | Code::TooLate, .. }) | Ok(_) => {}
@@ -239,11 +239,11 @@ mod tests {
         let id = rig.ask(&rig.session_of("orders"), in_an_hour()).await.unwrap().task_id;
         let number = rig.session_of("orders").caller.owner.client;
         let mut places = vec![(NamespaceId::DEFAULT, id.parse().unwrap())];
-        cancel(&rig.service, &"orders".parse().unwrap(), number, places.clone()).await.unwrap();
-        cancel(&rig.service, &"orders".parse().unwrap(), number, places.clone()).await.expect("they have ended");
+        cancel(&rig.node, &"orders".parse().unwrap(), number, places.clone()).await.unwrap();
+        cancel(&rig.node, &"orders".parse().unwrap(), number, places.clone()).await.expect("they have ended");
         let rig = rig.with_another_node();
         places.push((NamespaceId::DEFAULT, nobodys(ELSEWHERE).parse().unwrap()));
-        let problem = cancel(&rig.service, &"orders".parse().unwrap(), number, places).await.unwrap_err();
+        let problem = cancel(&rig.node, &"orders".parse().unwrap(), number, places).await.unwrap_err();
         check("nobody leads its shard", &problem, Code::NotLeader, "is still there");
     }
 

@@ -15,10 +15,10 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{ClockRepair, RepairClock};
 use futures::future::try_join_all;
 
-use crate::Service;
-use crate::audit::{done_by, note};
+use crate::audit::{AuditService, done_by, note};
 use crate::auth::sessions::Session;
 use crate::jobs::maintenance::set_jobs_back;
+use crate::node::Node;
 use crate::problem::Problem;
 
 /// Clocks of one cluster may differ by less.
@@ -28,13 +28,13 @@ const NAMED_MAX: usize = 1_000;
 
 /// This node leads the group, so that others have confirmed its clock.
 pub(crate) async fn repair(
-    service: &Service,
+    service: &AuditService,
     session: &Session,
     group: GroupId,
     asked: &RepairClock,
 ) -> Result<ClockRepair, Problem> {
-    let meta: ShardMetaRow = get_row(&service.store, &Key::shard_meta(group))?.unwrap_or_default();
-    let now_ms = service.clock.now_ms();
+    let meta: ShardMetaRow = get_row(&service.node.store, &Key::shard_meta(group))?.unwrap_or_default();
+    let now_ms = service.node.clock.now_ms();
     let ahead_ms = meta.now_ms.saturating_sub(now_ms);
     let mut found = ClockRepair { group: group.0.into(), ahead_ms, ..Default::default() };
     if asked.dry_run {
@@ -42,49 +42,49 @@ pub(crate) async fn repair(
     }
     if ahead_ms < AHEAD_MS_MIN {
         // An earlier repair may have been cut short.
-        return replan(service, group).await.map(|()| found);
+        return replan(&service.node, group).await.map(|()| found);
     }
-    let before = standing(service, group)?;
+    let before = standing(&service.node, group)?;
     // Twice: what is paused or resumed meanwhile may be met in neither place. What comes from now on need not be named: nobody dispatches
     // what is not due by this node's clock as long as it leads.
     for _ in 0..2 {
-        let soon_ms = service.clock.now_ms() + ARM_AHEAD_MS;
+        let soon_ms = service.node.clock.now_ms() + ARM_AHEAD_MS;
         let armed = (Key::timeline_from(group, soon_ms), Key::timeline_from(group, meta.armed_ms.saturating_add(1)));
         let paused = (Key::timeline_from(group, NEVER), Key::timeline_end(group));
         for (from, until) in [armed, paused] {
             let mut until = Some(until);
             while let Some(upto) = until.take() {
-                let (store, from) = (service.store.clone(), from.clone());
+                let (store, from) = (service.node.store.clone(), from.clone());
                 let read = blocking::aside(move || may_be_out(&store, group, meta.armed_ms, &from, &upto)).await;
                 let Named { tasks, last } = read.expect("reading does not panic")?;
                 until = last.map(|(due_ms, id)| Key::timeline(group, due_ms, id));
                 found.may_be_out += tasks.len() as u64;
                 if !tasks.is_empty() {
-                    set_back(service, group, SetBack { may_be_out: tasks, to: None }).await?;
+                    set_back(&service.node, group, SetBack { may_be_out: tasks, to: None }).await?;
                 }
             }
         }
     }
     // Whoever led meanwhile may have dispatched by another clock, and what has come meanwhile by another shard's.
-    if standing(service, group)? != before {
+    if standing(&service.node, group)? != before {
         let text = "another node led, or slots came, while this was under way; the time was not set back: ask again";
         return Err(Problem::new(Code::Conflict, text));
     }
-    let now_ms = service.clock.now_ms();
+    let now_ms = service.node.clock.now_ms();
     let to = Some(ClockOfShard { now_ms, armed_ms: now_ms + ARM_AHEAD_MS });
-    set_back(service, group, SetBack { may_be_out: Vec::new(), to }).await?;
+    set_back(&service.node, group, SetBack { may_be_out: Vec::new(), to }).await?;
     found.repaired = true;
     note(service, done_by(&session.caller, "clock.repair", group, format!("{ahead_ms} ms back"))).await;
-    set_jobs_back(service, group).await?;
-    replan(service, group).await?;
+    set_jobs_back(&service.node, group).await?;
+    replan(&service.node, group).await?;
     Ok(found)
 }
 
 /// Has the timetables that the wrong clock has carried ahead go on from now.
-async fn replan(service: &Service, group: GroupId) -> Result<(), Problem> {
-    let (mut next, now_ms) = (Some(Key::timeline_end(group)), service.clock.now_ms());
+async fn replan(node: &Node, group: GroupId) -> Result<(), Problem> {
+    let (mut next, now_ms) = (Some(Key::timeline_end(group)), node.clock.now_ms());
     while let Some(until) = next {
-        let store = service.store.clone();
+        let store = node.store.clone();
         let read = blocking::aside(move || {
             named(&store, &Key::timeline_from(group, now_ms), &until, |id, row| {
                 let found = if row.recurring { read_task(&store, group, id)? } else { None };
@@ -93,24 +93,24 @@ async fn replan(service: &Service, group: GroupId) -> Result<(), Problem> {
         });
         let Named { tasks, last } = read.await.expect("reading does not panic")?;
         next = last.map(|(due_ms, id)| Key::timeline(group, due_ms, id));
-        try_join_all(tasks.into_iter().map(|id| service.proposer.ask(group, Ask::Plain(Request::Replan(id))))).await?;
+        try_join_all(tasks.into_iter().map(|id| node.proposer.ask(group, Ask::Plain(Request::Replan(id))))).await?;
     }
     Ok(())
 }
 
 /// The term that this node leads the group in, and the number of the last move of slots; refused while some are on their way.
-fn standing(service: &Service, group: GroupId) -> Result<(Option<u64>, u64), Problem> {
-    let slots: Option<SlotsRow> = get_row(&service.store, &Key::slots())?;
+fn standing(node: &Node, group: GroupId) -> Result<(Option<u64>, u64), Problem> {
+    let slots: Option<SlotsRow> = get_row(&node.store, &Key::slots())?;
     if slots.as_ref().is_some_and(|row| row.moving.is_some()) {
         let text = "slots are on their way from one shard to another, and the time goes with them: come again when they are there";
         return Err(Problem::new(Code::Conflict, text));
     }
-    let term = service.cluster.groups().get(group).and_then(|group| group.leads(Duration::ZERO));
+    let term = node.cluster.groups().get(group).and_then(|group| group.leads(Duration::ZERO));
     Ok((term, slots.map_or(0, |row| row.turn)))
 }
 
-async fn set_back(service: &Service, group: GroupId, to: SetBack) -> Result<(), Problem> {
-    service.proposer.ask(group, Ask::Plain(Request::SetBack(to))).await?;
+async fn set_back(node: &Node, group: GroupId, to: SetBack) -> Result<(), Problem> {
+    node.proposer.ask(group, Ask::Plain(Request::SetBack(to))).await?;
     Ok(())
 }
 
@@ -198,10 +198,10 @@ mod tests {
         assert_eq!((found.repaired, found.may_be_out), (true, NAMED_MAX as u64 + 7), "all that were armed: {found:?}");
         let found = repaired(&rig, false).await;
         assert_eq!((found.repaired, found.ahead_ms), (false, 0));
-        let now_ms = rig.service.clock.now_ms();
+        let now_ms = rig.node.clock.now_ms();
         rig.ask(&rig.client(), Task { delay_ms: 2_000, ..in_an_hour() }).await.unwrap();
         rig.attempted(1).await;
-        assert!(rig.service.clock.now_ms() < now_ms + 10_000, "it fires when it is due");
+        assert!(rig.node.clock.now_ms() < now_ms + 10_000, "it fires when it is due");
     }
 
     #[tokio::test(start_paused = true)]
@@ -211,12 +211,12 @@ mod tests {
             let timetable = Some(timetable_to(&Timetable::cron("0 * * * *")).into());
             let first = rig.ask(&rig.client(), Task { timetable, delay_ms: 0, ..in_an_hour() }).await.unwrap();
             let id: TaskId = first.task_id.parse().unwrap();
-            let read = || read_task(&rig.service.store, GROUP, id).unwrap().unwrap();
+            let read = || read_task(&rig.node.store, GROUP, id).unwrap().unwrap();
             let ((task, at), due_ms) = (read(), first.scheduled_time_ms + due_in_hours * HOUR_MS);
             let next = Some(Next::At { due_ms, spread_ms: 0, missed_ms: due_ms, wall: 0 });
             let plan = Plan { done_ms: due_ms - HOUR_MS, ..Standing::of(&task, &at).unwrap().plan_to(next, None) };
             let review = Review { plans: vec![(id, plan, None)], progress: Default::default() };
-            rig.service.proposer.ask(GROUP, Ask::Plain(Request::Review(Box::new(review)))).await.unwrap();
+            rig.node.proposer.ask(GROUP, Ask::Plain(Request::Review(Box::new(review)))).await.unwrap();
             rig.carry_ahead(6 * HOUR_MS).await;
             assert_eq!(read().1.due_ms, due_ms);
             assert!(repaired(&rig, false).await.repaired);

@@ -6,25 +6,25 @@ use boomerang_shard::Act;
 use boomerang_wire::proto::{ApiKeyRevocation, ApiKeyRevocationResponse};
 
 use super::{administer, unknown_key};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation for ApiKeyRevocation {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(revoke(service, &session, self).await);
+impl Operation<Node> for ApiKeyRevocation {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(revoke(node, &session, self).await);
     }
 }
 
 async fn revoke(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: ApiKeyRevocation,
 ) -> Result<ApiKeyRevocationResponse, Problem> {
     let key_id = request.key_id;
-    let client = service.auth.key(&key_id)?.ok_or_else(|| unknown_key(&key_id))?.client;
-    administer(service, session, Act::RemoveApiKey(key_id.clone()), "key.revoke", client, key_id).await?;
+    let client = node.directory.key(&key_id)?.ok_or_else(|| unknown_key(&key_id))?.client;
+    administer(node, session, Act::RemoveApiKey(key_id.clone()), "key.revoke", client, key_id).await?;
     Ok(ApiKeyRevocationResponse::default())
 }
 

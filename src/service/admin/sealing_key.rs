@@ -14,9 +14,9 @@ use boomerang_schema::sealing::{KeyName, SealingError};
 use boomerang_shard::{Act, Administer, Request};
 use boomerang_task::GroupId;
 
-use crate::Service;
 use crate::audit::done_by_node;
 use crate::auth::authenticator::random_bytes;
+use crate::node::Node;
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
@@ -29,51 +29,51 @@ pub enum SealingKeyError {
 }
 
 /// Before anybody is let in: this node must be able to open what there is.
-pub async fn begin(service: &Service) -> Result<(), SealingKeyError> {
-    if let Some(key) = stored(service)?.sealing {
-        service.keyring.learn(&key)?;
+pub(crate) async fn begin(node: &Node) -> Result<(), SealingKeyError> {
+    if let Some(key) = stored(node)?.sealing {
+        node.keyring.learn(&key)?;
     }
-    renew(service).await
+    renew(node).await
 }
 
 /// As long as the node runs.
-pub async fn run(service: Arc<Service>) {
-    if service.keyring.names().is_empty() {
+pub(crate) async fn run(node: Arc<Node>) {
+    if node.keyring.names().is_empty() {
         return;
     }
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        if let Err(error) = renew(&service).await {
+        if let Err(error) = renew(&node).await {
             tracing::error!(%error, "the key that webhook secrets are sealed with stays as it is");
         }
     }
 }
 
-fn stored(service: &Service) -> Result<AccessMetaRow, StoreError> {
-    Ok(get_row(&service.store, &Key::access_meta())?.unwrap_or_default())
+fn stored(node: &Node) -> Result<AccessMetaRow, StoreError> {
+    Ok(get_row(&node.store, &Key::access_meta())?.unwrap_or_default())
 }
 
-async fn renew(service: &Service) -> Result<(), SealingKeyError> {
-    let leads = service.router.is_alone() || service.router.leads(GroupId::CLUSTER).is_some();
-    let Some(newest) = service.keyring.names().first().copied().filter(|_| leads) else { return Ok(()) };
-    let known = stored(service)?.sealing;
+async fn renew(node: &Node) -> Result<(), SealingKeyError> {
+    let leads = node.router.is_alone() || node.router.leads(GroupId::CLUSTER).is_some();
+    let Some(newest) = node.keyring.names().first().copied().filter(|_| leads) else { return Ok(()) };
+    let known = stored(node)?.sealing;
     let random = || random_bytes(32).try_into().expect("as many as were asked for");
-    let Some(wrapped) = service.keyring.wrap_anew(known.as_ref(), random)? else { return Ok(()) };
-    if !all_have(service, newest) {
+    let Some(wrapped) = node.keyring.wrap_anew(known.as_ref(), random)? else { return Ok(()) };
+    if !all_have(node, newest) {
         tracing::info!(key = %newest, "not every node has this key of --secrets-key-file yet; it is not used until then");
         return Ok(());
     }
     let act = Act::PutSealing(wrapped, known.map(|key| key.by));
     let entry = done_by_node("sealing.key", newest, "webhook secrets are sealed");
     let request = Request::Administer(Box::new(Administer { act, entry, within: None }));
-    if let Err(refused) = service.proposer.ask(GroupId::CLUSTER, Ask::Plain(request)).await {
+    if let Err(refused) = node.proposer.ask(GroupId::CLUSTER, Ask::Plain(request)).await {
         tracing::warn!(%refused, "the key that webhook secrets are sealed with could not be stored; trying again");
     }
     Ok(())
 }
 
-fn all_have(service: &Service, key: KeyName) -> bool {
-    let (cluster, key) = (&service.cluster, key.to_string());
+fn all_have(node: &Node, key: KeyName) -> bool {
+    let (cluster, key) = (&node.cluster, key.to_string());
     let others = cluster.nodes().into_iter().filter(|node| node.node_id != cluster.node_id());
     others
         .into_iter()

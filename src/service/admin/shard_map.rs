@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use boomerang_wire::proto::ShardMapRequest;
 
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 
-impl Operation for ShardMapRequest {
-    async fn here(self, service: &Arc<Service>, _: Arc<Session>, respond: Respond<Self>) {
-        respond(Ok(service.router.map()));
+impl Operation<Node> for ShardMapRequest {
+    async fn here(self, node: &Arc<Node>, _: Arc<Session>, respond: Respond<Self>) {
+        respond(Ok(node.router.map()));
     }
 }
 

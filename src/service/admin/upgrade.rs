@@ -9,27 +9,27 @@ use boomerang_wire::proto::{UpgradeRequest, UpgradeResponse};
 
 use super::administer;
 use super::cluster::ANSWERS_WITHIN;
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation for UpgradeRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(upgrade(service, &session, self).await);
+impl Operation<Node> for UpgradeRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(upgrade(node, &session, self).await);
     }
 }
 
-async fn upgrade(service: &Service, session: &Session, request: UpgradeRequest) -> Result<UpgradeResponse, Problem> {
-    let written = service.store.formats().written();
-    let known = format_known_by_all(&service.cluster, &request.lost_nodes, ANSWERS_WITHIN).map_err(|node| {
+async fn upgrade(node: &Node, session: &Session, request: UpgradeRequest) -> Result<UpgradeResponse, Problem> {
+    let written = node.store.formats().written();
+    let known = format_known_by_all(&node.cluster, &request.lost_nodes, ANSWERS_WITHIN).map_err(|node| {
         let text = format!("node {node} does not answer, and may be of an older release; nothing was changed. If it is lost for good, say so");
         Problem::new(Code::Conflict, text)
     })?;
     let to = written.max(known);
     if to > written && !request.dry_run {
         let note = format!("from format {} to {}", written.0, to.0);
-        administer(service, session, Act::Upgrade(to), "cluster.upgrade", "", note).await?;
+        administer(node, session, Act::Upgrade(to), "cluster.upgrade", "", note).await?;
     }
     Ok(UpgradeResponse { from_format: written.0.into(), to_format: to.0.into(), ..Default::default() })
 }
@@ -50,14 +50,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_cluster_is_upgraded_once_all_its_nodes_know_the_format() {
         let rig = TestNode::start_with_formats(Formats::new(Format::NEXT, Format::OLDEST, None)).await;
-        let written = || rig.service.store.formats().written();
+        let written = || rig.node.store.formats().written();
         let formats = |answer: UpgradeResponse| (answer.from_format, answer.to_format);
         let request = |dry_run| UpgradeRequest { dry_run, ..Default::default() };
         check("a client", &rig.refusal(&rig.client(), request(false)).await, Code::Unauthorized, "administrator");
         let (old, new) = (Format::OLDEST.0.into(), Format::NEXT.0.into());
         assert_eq!(formats(rig.ask(&rig.admin(), request(true)).await.unwrap()), (old, new));
         assert_eq!(written(), Format::OLDEST, "it was only asked what would happen");
-        let cluster = &rig.service.cluster;
+        let cluster = &rig.node.cluster;
         let away = ReplicaAt { replica: 2, node_id: 2, voter: true };
         let row = GroupRow { epoch: 1, replicas: vec![away], next_replica: 3 };
         cluster.set_table([(GroupId(1), row)].into());
@@ -79,7 +79,7 @@ mod tests {
         let node = TestNode::start_with_formats(Formats::new(Format::NEXT, Format::NEWEST, None)).await;
         let propose = |value| {
             let step = BulkStep::Advance(BulkProgress { test_field: TestField { value }, ..Default::default() });
-            node.service.proposer.ask(GroupId::CLUSTER, Ask::Plain(Request::Bulk(Owner::default(), 1, Box::new(step))))
+            node.proposer().ask(GroupId::CLUSTER, Ask::Plain(Request::Bulk(Owner::default(), 1, Box::new(step))))
         };
         let (unset, set) = tokio::join!(propose(0), propose(1));
         unset.expect("other requests of the batch are not affected");

@@ -11,20 +11,20 @@ use boomerang_wire::proto::{Usage, UsageRequest, UsageResponse};
 
 use super::page;
 use super::put_quota::quota_to;
-use crate::Service;
+use crate::admin::AdminService;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::quotas::load;
 use crate::quotas::messages::Load;
-use crate::tasks::whose;
 
 const CLIENTS_MAX: usize = 1_000;
 /// All nodes look at so many in each of their shards before anybody else has a turn.
 const COUNTED_AT_ONCE: usize = 64;
 
-impl Operation for UsageRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<AdminService> for UsageRequest {
+    async fn here(self, service: &Arc<AdminService>, session: Arc<Session>, respond: Respond<Self>) {
         let service = service.clone();
         // All nodes are asked, and what this connection asks for next does not wait for them.
         tokio::spawn(async move { respond(usage(&service, &session, self).await) });
@@ -36,12 +36,13 @@ impl Operation for UsageRequest {
 }
 
 async fn usage(
-    service: &Arc<Service>,
+    service: &Arc<AdminService>,
     session: &Arc<Session>,
     request: UsageRequest,
 ) -> Result<UsageResponse, Problem> {
     let caller = &session.caller;
-    let of = match (request.client_id.as_str(), whose(service, session, &request.client_id, Right::See)?) {
+    let of = match (request.client_id.as_str(), service.node.directory.scope(session, &request.client_id, Right::See)?)
+    {
         ("", _) | (_, Reach::Namespace(_)) => (caller.client.to_string(), caller.owner),
         (name, Reach::Own(owner)) => (name.to_owned(), owner),
     };
@@ -54,14 +55,15 @@ async fn usage(
         asked.push((String::new(), Owner::everybody_in(namespace)));
         if request.each {
             // It takes as long as a page of a list, and waits for its turn as those do.
-            let read = move |service: &Service, _: &Session| clients_in(service, namespace);
-            asked.extend(service.read_page(session.clone(), read).await?);
+            let admin = service.clone();
+            let read = move |_: &Node, _: &Session| clients_in(&admin, namespace);
+            asked.extend(service.node.read_page(session.clone(), read).await?);
         }
     }
     let owners: Vec<Owner> = asked.iter().map(|(_, of)| *of).collect();
     let mut found = Vec::with_capacity(owners.len());
     for some in owners.chunks(COUNTED_AT_ONCE) {
-        found.extend(load::of_cluster(service, some).await.stored);
+        found.extend(load::of_cluster(&service.node, &service.quotas, some).await.stored);
     }
     let mut shown = asked.into_iter().zip(found).map(|((client_id, of), load)| {
         let Load { amount, dead_letters, dead_letter_bytes } = load;
@@ -80,9 +82,9 @@ async fn usage(
 }
 
 /// Those who are registered and have a role there, and those with a quota, by name.
-fn clients_in(service: &Service, namespace: NamespaceId) -> Result<BTreeMap<String, Owner>, Problem> {
+fn clients_in(service: &AdminService, namespace: NamespaceId) -> Result<BTreeMap<String, Owner>, Problem> {
     let (mut found, mut names) = (BTreeMap::new(), BTreeMap::new());
-    page(service, Key::client_range(), CLIENTS_MAX, |key, value| {
+    page(&service.node, Key::client_range(), CLIENTS_MAX, |key, value| {
         let row: ClientRow = codec::decode(value)?;
         if let Some((_, Parsed::Client(name))) = parse_state(key) {
             names.insert(row.number, name.clone());
@@ -118,7 +120,7 @@ mod tests {
         assert_eq!((own.client.unwrap().tasks, own.namespace), (1, None));
         let refusal = rig.refusal(&rig.client(), of("stranger")).await;
         check("another's", &refusal, Code::Unauthorized, "registered itself");
-        let crowd = rig.service.readers.crowd();
+        let crowd = rig.node.readers.crowd();
         let each = UsageRequest { each: true, ..UsageRequest::default() };
         check("busy", &rig.refusal(&rig.admin(), each.clone()).await, Code::Overloaded, "wait");
         drop(crowd);

@@ -7,23 +7,22 @@
 //! again (see [`super::failures`]). A password that was right is remembered, so that it is checked once and not with each
 //! connection: after a failover all clients come at once. An API key is 256 random bits; one fast hash protects it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::certs::contents::Certified;
+use boomerang_schema::StoreError;
 use boomerang_schema::codec::stored;
-use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{AccessMetaRow, ApiKeyRow, ClientRow, NamespaceRow};
-use boomerang_schema::{StoreError, codec};
+use boomerang_schema::rows::{AccessMetaRow, ApiKeyRow, ClientRow};
 use boomerang_shard::key_ends;
 use boomerang_store::Store;
 use boomerang_task::locks::Mutex;
-use boomerang_task::{
-    ClientId, ClientLimits, ClientNumber, Grants, InstantMs, Invalid, NamespaceId, NamespaceName, Policy,
-};
+use boomerang_task::{ClientId, ClientLimits, ClientNumber, Grants, InstantMs, Invalid, NamespaceName, Policy};
+use boomerang_wire::problems::Code;
 use boomerang_wire::proto::AuthHandshake;
 use data_encoding::HEXLOWER;
 use hmac::{Hmac, KeyInit, Mac};
@@ -33,13 +32,14 @@ use sha2::{Digest, Sha256};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
+use super::directory::Directory;
 use super::failures::Failures;
 use super::fingerprint::Fingerprint;
 use super::passwords::{Busy, Passwords};
 use super::tickets;
 use crate::auth::source_network;
+use crate::problem::Problem;
 
-const NAMESPACES_PER_READ: usize = 256;
 /// Questions to the leader of group 0 at a time.
 const QUESTIONS_MAX: usize = 16;
 /// What is told to those who find no room among them.
@@ -53,7 +53,7 @@ const KEY_ID_BYTES: usize = 8;
 const KEY_SECRET_BYTES: usize = 32;
 const KEY_TAIL_BYTES: usize = 4;
 /// Whose word is taken for a name where every name is welcome: nobody's.
-const OPEN: &str = "";
+pub(super) const OPEN: &str = "";
 
 #[derive(Debug, thiserror::Error)]
 pub enum AuthError {
@@ -168,7 +168,8 @@ impl AuthError {
 }
 
 /// Lets clients in.
-pub struct Auth {
+pub struct Authenticator {
+    directory: Directory,
     store: Store,
     passwords: Passwords,
     /// Questions to the leader of group 0 that are under way.
@@ -263,9 +264,10 @@ pub struct NewKey {
     pub secret_hash: [u8; 32],
 }
 
-impl Auth {
+impl Authenticator {
     pub fn new(store: Store, threads: Handle, open: bool) -> Self {
         Self {
+            directory: Directory::new(store.clone()),
             store,
             passwords: Passwords::new(threads),
             questions: Semaphore::new(QUESTIONS_MAX),
@@ -281,21 +283,16 @@ impl Auth {
         self.open
     }
 
-    /// What is stored about a client now.
-    pub fn client(&self, client: &ClientId) -> Result<Option<ClientRow>, StoreError> {
-        get_row(&self.store, &Key::client(client.as_str()))
-    }
-
     /// What this node knows of somebody.
     pub fn stored(&self, who: &Who) -> Result<Option<Stored>, StoreError> {
         let (client, key) = match who {
             Who::Client(client) => (client.clone(), None),
             Who::Key(key_id) => {
-                let Some(row) = self.key(key_id)? else { return Ok(None) };
+                let Some(row) = self.directory.key(key_id)? else { return Ok(None) };
                 (row.client.clone(), Some(row))
             }
         };
-        Ok(self.client(&client)?.map(|row| Stored { client, row, key }))
+        Ok(self.directory.client(&client)?.map(|row| Stored { client, row, key }))
     }
 
     /// Checks a secret that is no client's own, unless this address has been wrong too often.
@@ -532,38 +529,6 @@ impl Auth {
         Ok(if has_one { None } else { tickets::issue(&secret, client, *fingerprint, now_ms) })
     }
 
-    /// All namespaces: what they are called, and what is stored of them.
-    pub fn namespaces(&self) -> Result<BTreeMap<NamespaceName, NamespaceRow>, StoreError> {
-        let default = NamespaceRow { id: NamespaceId::DEFAULT, note: String::new(), since_ms: 0, notices: None };
-        let mut found = BTreeMap::from([(NamespaceName::default(), default)]);
-        let (mut from, until) = Key::namespace_range();
-        loop {
-            let rows = self.store.scan_state(&from, &until, NAMESPACES_PER_READ)?;
-            for (key, value) in &rows {
-                let Some((_, Parsed::Namespace(name))) = parse_state(key) else {
-                    return Err(StoreError::damaged("a namespace", "its key is not one"));
-                };
-                let name = name.parse().map_err(|_| StoreError::damaged("a namespace", "its name is none"))?;
-                found.insert(name, codec::decode(value)?);
-            }
-            match rows.last() {
-                Some((last, _)) if rows.len() == NAMESPACES_PER_READ => {
-                    from = Key::from_stored(last.clone()).join(&[0])
-                }
-                _ => return Ok(found),
-            }
-        }
-    }
-
-    /// A namespace that somebody names.
-    pub fn namespace(&self, name: &NamespaceName) -> Result<Option<NamespaceId>, StoreError> {
-        if name.as_str() == NamespaceName::DEFAULT {
-            return Ok(Some(NamespaceId::DEFAULT));
-        }
-        let row: Option<NamespaceRow> = get_row(&self.store, &Key::namespace(name))?;
-        Ok(row.map(|row| row.id))
-    }
-
     /// Whether somebody is who it claims to be, by what is stored about it.
     async fn check(
         &self,
@@ -584,17 +549,6 @@ impl Auth {
             }
             _ => Err(AuthError::WrongPassword),
         }
-    }
-
-    /// The number of whoever is called that. Where every name is welcome, somebody need not be registered to have tasks.
-    pub fn number(&self, client: &ClientId) -> Result<ClientNumber, StoreError> {
-        let row = self.client(client)?;
-        Ok(row.map_or_else(|| ClientNumber::of_unregistered(OPEN, client), |row| row.number))
-    }
-
-    /// What is stored about an API key now.
-    pub fn key(&self, key_id: &str) -> Result<Option<ApiKeyRow>, StoreError> {
-        get_row(&self.store, &Key::api_key(key_id))
     }
 
     pub fn knows_admin(&self) -> Result<bool, StoreError> {
@@ -678,6 +632,26 @@ pub fn random_bytes(bytes: usize) -> Vec<u8> {
     random
 }
 
+impl From<AuthError> for Problem {
+    fn from(error: AuthError) -> Self {
+        if let Some(wait) = error.again_after() {
+            return Self::overloaded(error.to_string(), wait);
+        }
+        let code = match error {
+            AuthError::WrongPassword
+            | AuthError::WrongKey
+            | AuthError::NotRegistered(_)
+            | AuthError::CertificateExpired
+            | AuthError::NoRole(_)
+            | AuthError::NoRoleIn(..) => Code::Unauthorized,
+            AuthError::PasswordTooLong(_) | AuthError::PasswordEmpty | AuthError::Invalid(_) => Code::InvalidRequest,
+            AuthError::Store(_) => Code::Failed,
+            AuthError::Busy | AuthError::NobodyToAsk | AuthError::TooManyFailures(_) => Code::Overloaded,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::future::ready;
@@ -717,7 +691,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_without_group_0_hashes_a_right_password_once_and_asks_the_leader_each_time() {
-        let auth = Auth::new(MemoryDisk::default().open(), Handle::current(), false);
+        let auth = Authenticator::new(MemoryDisk::default().open(), Handle::current(), false);
         let stored = async |password: &str| {
             let row = ClientRow {
                 number: ClientNumber(7),
@@ -749,7 +723,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_login_that_nobody_could_look_at_is_no_failure() {
-        let auth = Auth::new(MemoryDisk::default().open(), Handle::current(), false);
+        let auth = Authenticator::new(MemoryDisk::default().open(), Handle::current(), false);
         let handshake = AuthHandshake { token: new_key().key, ..Default::default() };
         for tries in 0..100 {
             let nobody = |_| Some(ready(Err(AuthError::NobodyToAsk)));

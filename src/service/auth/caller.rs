@@ -9,6 +9,8 @@ use boomerang_faults::Fault;
 use boomerang_task::{ClientId, Extent, Grants, NamespaceId, Owner, Reach, Right, Role, Roles};
 use serde::{Deserialize, Serialize};
 
+use crate::problem::Problem;
+
 /// No role of somebody gives the right; the text says who has it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -65,6 +67,12 @@ impl Caller {
     /// The namespace outside of which it may not say who may do what; `None` may do so everywhere.
     pub fn administers_within(&self) -> Option<NamespaceId> {
         (!self.everywhere.has(Role::Admin)).then_some(self.owner.namespace)
+    }
+}
+
+impl From<NotAllowed> for Problem {
+    fn from(error: NotAllowed) -> Self {
+        Self::unauthorized(error.to_string())
     }
 }
 

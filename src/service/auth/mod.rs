@@ -1,16 +1,12 @@
-//! Who somebody is, and until when.
+//! Credentials, sessions and permissions, checked against local state only. [`crate::login`]
+//! builds the login flows on them.
 //!
-//! - [`handshake`]: how somebody gets in; [`auth`]: by what; [`passwords`]: how those are checked; [`tickets`]: who has been
-//!   in before
-//! - [`caller`]: what somebody may do; [`sessions`]: who is in; [`fingerprint`]: whether it has changed since
-//! - [`failures`]: how often somebody may be wrong; [`audit_buffer`]: what of all that the cluster remembers
-//! - [`logins`]: who is in by a cookie, on every node; [`oidc`]: how an identity provider vouches for somebody
-//! - [`sealing_key`]: by what webhook secrets are sealed; [`throttle`]: how often a client may write to group 0
-//! - [`tokens`]: JSON Web Tokens; [`key_set`]: by which keys they are checked; [`key_source`]: where those are; [`flags`]: the
-//!   settings for all that
+//! [`authenticator`] verifies passwords, API keys and certificates, and [`jwt`] verifies tokens.
+//! [`sessions`] tracks authenticated callers, and [`caller`] checks their permissions.
 
 pub mod authenticator;
 pub mod caller;
+pub mod directory;
 mod failures;
 pub(crate) mod fingerprint;
 pub mod flags;
@@ -31,6 +27,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use boomerang_base::certs::contents::Certified;
 
+use crate::problem::Problem;
+
 /// Where a handshake comes from.
 #[derive(Debug, Clone)]
 pub struct Origin {
@@ -47,5 +45,11 @@ pub fn source_network(ip: IpAddr) -> IpAddr {
             IpAddr::from([a, b, c, d, 0, 0, 0, 0])
         }
         v4 => v4,
+    }
+}
+
+impl From<jwt::TokenError> for Problem {
+    fn from(error: jwt::TokenError) -> Self {
+        Self::unauthorized(error.to_string())
     }
 }

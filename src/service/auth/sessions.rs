@@ -20,11 +20,13 @@ use boomerang_shard::{Effect, key_ends};
 use boomerang_store::Store;
 use boomerang_task::locks::RwLock;
 use boomerang_task::{ClientId, ClientLimits, ClientNumber, Grants, GroupId, InstantMs, Owner, Policy, Roles};
+use boomerang_wire::problems::Code;
 
 use super::authenticator::random_hex;
 use super::caller::Caller;
 use super::fingerprint::Fingerprint;
 use crate::auth::source_network;
+use crate::problem::Problem;
 
 const SWEEP_AGAIN_AFTER_MS: u64 = 1_000;
 /// 128 bits: not to be guessed.
@@ -372,6 +374,19 @@ impl Observer for Ending {
             self.sessions.end_all();
             self.learn_key();
         }
+    }
+}
+
+impl From<SessionError> for Problem {
+    fn from(error: SessionError) -> Self {
+        let code = match error {
+            SessionError::Missing => Code::Unauthorized,
+            SessionError::Unknown | SessionError::Expired => Code::SessionExpired,
+            SessionError::TooMany(_) | SessionError::TooManyOfClient(_) | SessionError::TooManyOfAddress(_) => {
+                Code::LimitReached
+            }
+        };
+        Self::new(code, error.to_string())
     }
 }
 

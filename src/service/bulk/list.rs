@@ -7,14 +7,14 @@ use boomerang_wire::proto::{ListBulkRequest, ListBulkResponse};
 use data_encoding::HEXLOWER;
 
 use super::{named, of_owner, owners_page, shown};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation for ListBulkRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(list(service, &session, &self));
+impl Operation<Node> for ListBulkRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(list(node, &session, &self));
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -22,16 +22,16 @@ impl Operation for ListBulkRequest {
     }
 }
 
-fn list(service: &Service, session: &Session, request: &ListBulkRequest) -> Result<ListBulkResponse, Problem> {
+fn list(node: &Node, session: &Session, request: &ListBulkRequest) -> Result<ListBulkResponse, Problem> {
     if !request.id.is_empty() {
-        let (owner, change) = named(service, session, &request.id, Right::See)?;
+        let (owner, change) = named(node, session, &request.id, Right::See)?;
         return Ok(ListBulkResponse { changes: vec![shown(owner, change)], ..Default::default() });
     }
     let behind = HEXLOWER.decode(request.next_token.as_bytes());
     let behind = behind.map_err(|_| Problem::invalid("next_token: is not one that an earlier page answered with"))?;
     let (rows, more) = match session.caller.reach(Right::See) {
-        Reach::Own(owner) => (vec![(owner, of_owner(service, owner)?)], None),
-        reach => owners_page(service, Some(behind), |owner| reach.holds(owner))?,
+        Reach::Own(owner) => (vec![(owner, of_owner(node, owner)?)], None),
+        reach => owners_page(node, Some(behind), |owner| reach.holds(owner))?,
     };
     let changes = rows.into_iter().flat_map(|(owner, row)| row.0.into_iter().map(move |change| shown(owner, change)));
     let next_token = HEXLOWER.encode(&more.unwrap_or_default());

@@ -1,9 +1,11 @@
-//! What the operations on bulk changes share: how one is named, found, stored and shown.
+//! Bulk changes to all tasks that match a filter. Group 0 stores them, and [`runner`] applies them.
 
 mod list;
 pub mod runner;
 mod start;
 mod stop;
+
+use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_dispatch::propose::Ask;
@@ -16,10 +18,11 @@ use boomerang_task::{ClientNumber, GroupId, Owner, Right};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::bulk_change::{Action, State};
+use tokio::sync::watch;
 
-use crate::Service;
 use crate::admin::page;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::tasks::trigger::TRIGGER_KEY_TTL_MS;
 
@@ -28,12 +31,21 @@ pub(crate) const RUNNING_MS_MAX: u64 = TRIGGER_KEY_TTL_MS / 2;
 /// Owners whose changes are on one page.
 const OWNERS_PER_PAGE: usize = 32;
 
+/// Connects bulk operations to the [`runner`].
+pub(crate) struct BulkService {
+    pub node: Arc<Node>,
+    /// Authentication is disabled, so stored roles do not apply.
+    pub is_open: bool,
+    /// Signalled when this node has stored a step of a bulk change.
+    pub changed: watch::Sender<()>,
+}
+
 /// A page of changes by owner, and the key behind which the next page begins.
 pub(crate) type OwnersPage = (Vec<(Owner, BulkRow)>, Option<Vec<u8>>);
 
 /// The changes of the owners that are wanted, from behind a key on.
 pub(crate) fn owners_page(
-    service: &Service,
+    node: &Node,
     behind: Option<Vec<u8>>,
     is_wanted: impl Fn(Owner) -> bool,
 ) -> Result<OwnersPage, StoreError> {
@@ -43,22 +55,22 @@ pub(crate) fn owners_page(
         Some((_, Parsed::Bulk(owner))) if is_wanted(owner) => Ok(Some((owner, codec::decode(value)?))),
         _ => Ok(None),
     };
-    blocking::in_place(|| page(service, (from, until), OWNERS_PER_PAGE, take))
+    blocking::in_place(|| page(node, (from, until), OWNERS_PER_PAGE, take))
 }
 
-pub(crate) async fn store(service: &Service, owner: Owner, number: u64, step: BulkStep) -> Result<Reply, Problem> {
+pub(crate) async fn store(service: &BulkService, owner: Owner, number: u64, step: BulkStep) -> Result<Reply, Problem> {
     let reply =
-        service.proposer.ask(GroupId::CLUSTER, Ask::Plain(Request::Bulk(owner, number, Box::new(step)))).await?;
-    service.bulk_news.send_replace(());
+        service.node.proposer.ask(GroupId::CLUSTER, Ask::Plain(Request::Bulk(owner, number, Box::new(step)))).await?;
+    service.changed.send_replace(());
     Ok(reply)
 }
 
-pub(crate) fn of_owner(service: &Service, owner: Owner) -> Result<BulkRow, StoreError> {
-    Ok(blocking::in_place(|| get_row(&service.store, &Key::bulk(owner)))?.unwrap_or_default())
+pub(crate) fn of_owner(node: &Node, owner: Owner) -> Result<BulkRow, StoreError> {
+    Ok(blocking::in_place(|| get_row(&node.store, &Key::bulk(owner)))?.unwrap_or_default())
 }
 
-pub(crate) fn read(service: &Service, owner: Owner, number: u64) -> Result<BulkChange, Problem> {
-    let found = of_owner(service, owner)?.0.into_iter().find(|change| change.number == number);
+pub(crate) fn read(node: &Node, owner: Owner, number: u64) -> Result<BulkChange, Problem> {
+    let found = of_owner(node, owner)?.0.into_iter().find(|change| change.number == number);
     found.ok_or_else(|| not_found(owner, number))
 }
 
@@ -72,12 +84,7 @@ fn not_found(owner: Owner, number: u64) -> Problem {
 }
 
 /// The change with this id and its owner, if the right of the caller reaches that far.
-pub(crate) fn named(
-    service: &Service,
-    session: &Session,
-    id: &str,
-    right: Right,
-) -> Result<(Owner, BulkChange), Problem> {
+pub(crate) fn named(node: &Node, session: &Session, id: &str, right: Right) -> Result<(Owner, BulkChange), Problem> {
     let hex = |digits| u64::from_str_radix(digits, 16).ok();
     let parts = id.split_once('-').and_then(|(client, number)| hex(client).zip(hex(number)));
     let (client, number) = parts.ok_or_else(|| Problem::invalid("id: is not that of a bulk change"))?;
@@ -85,7 +92,7 @@ pub(crate) fn named(
     if !session.caller.reach(right).holds(owner) {
         return Err(not_found(owner, number));
     }
-    Ok((owner, read(service, owner, number)?))
+    Ok((owner, read(node, owner, number)?))
 }
 
 pub(crate) fn shown(owner: Owner, change: BulkChange) -> proto::BulkChange {

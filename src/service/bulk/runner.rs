@@ -13,6 +13,7 @@ use boomerang_base::blocking;
 use boomerang_schema::rows::{BulkAction, BulkChange, BulkProgress, BulkRow, BulkState};
 use boomerang_shard::BulkStep;
 use boomerang_task::{ClientLimits, GroupId, InstantMs, Owner, Right};
+use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
     CancellationBatch, ListTasksRequest, PauseTaskRequest, TaskDetails, TaskState, TriggerTaskRequest,
@@ -23,9 +24,10 @@ use prost::Message;
 
 use super::{RUNNING_MS_MAX, owners_page, read, store};
 use crate::auth::sessions::Session;
-use crate::operation::Operation;
+use crate::bulk::BulkService;
+use crate::node::Node;
 use crate::problem::Problem;
-use crate::{Service, api};
+use crate::routing::erased::call;
 
 const TASKS_PER_STEP: u32 = 1_000;
 /// Requests under way at a time, of the actions that have no batch.
@@ -36,8 +38,8 @@ const LOOK_EVERY_MS: u64 = 500;
 const KEPT_MS: u64 = 24 * 3_600_000;
 
 /// For as long as the node runs.
-pub async fn run(service: Arc<Service>) {
-    let mut news = service.bulk_news.subscribe();
+pub(crate) async fn run(service: Arc<BulkService>) {
+    let mut news = service.changed.subscribe();
     loop {
         if let Err(problem) = Box::pin(round(&service)).await {
             tracing::debug!(why = problem.text, "bulk changes are held up");
@@ -48,19 +50,19 @@ pub async fn run(service: Arc<Service>) {
 }
 
 /// One step for each client.
-async fn round(service: &Arc<Service>) -> Result<(), Problem> {
-    let Some(term) = service.router.leads(GroupId::CLUSTER) else { return Ok(()) };
+async fn round(service: &Arc<BulkService>) -> Result<(), Problem> {
+    let Some(term) = service.node.router.leads(GroupId::CLUSTER) else { return Ok(()) };
     let mut behind = None;
-    while service.router.is_alone() || service.router.can_serve(GroupId::CLUSTER, Access::Read).await {
-        let (rows, more) = owners_page(service, behind, |_| true)?;
+    while service.node.router.is_alone() || service.node.router.can_serve(GroupId::CLUSTER, Access::Read).await {
+        let (rows, more) = owners_page(&service.node, behind, |_| true)?;
         for (owner, BulkRow(changes)) in rows {
-            let idle_ms = |change: &BulkChange| service.clock.now_ms().abs_diff(change.updated_ms);
+            let idle_ms = |change: &BulkChange| service.node.clock.now_ms().abs_diff(change.updated_ms);
             if let Some(old) = changes.iter().find(|change| !change.is_running() && idle_ms(change) > KEPT_MS) {
                 store(service, owner, old.number, BulkStep::Forget).await?;
             }
             let Some(first) = changes.iter().find(|change| change.is_running()) else { continue };
             // It may have been stopped while others had their turns.
-            let change = read(service, owner, first.number)?;
+            let change = read(&service.node, owner, first.number)?;
             if change.is_running() && (change.progress.problem.is_empty() || idle_ms(&change) >= LOOK_EVERY_MS) {
                 let progress = step(service, term, owner, &change).await;
                 store(service, owner, change.number, BulkStep::Advance(progress)).await?;
@@ -73,12 +75,12 @@ async fn round(service: &Arc<Service>) -> Result<(), Problem> {
 }
 
 /// Deals with the next page, and returns where the change stands then.
-async fn step(service: &Arc<Service>, term: u64, owner: Owner, change: &BulkChange) -> BulkProgress {
+async fn step(service: &BulkService, term: u64, owner: Owner, change: &BulkChange) -> BulkProgress {
     let mut progress =
         BulkProgress { steps: change.progress.steps + 1, problem: String::new(), ..change.progress.clone() };
     let page = async {
         let session = session(service, owner, change)?;
-        Step { service, term, session, change }.page(&mut progress).await
+        Step { node: &service.node, term, session, change }.page(&mut progress).await
     };
     match page.await {
         Ok(next) if next.is_empty() && needs_second_pass(change) => {
@@ -104,10 +106,11 @@ fn is_transient(problem: &Problem) -> bool {
 }
 
 /// The client that started the change, with the roles that it has now.
-fn session(service: &Service, owner: Owner, change: &BulkChange) -> Result<Arc<Session>, Problem> {
+fn session(service: &BulkService, owner: Owner, change: &BulkChange) -> Result<Arc<Session>, Problem> {
     let mut roles = change.roles;
-    if owner.client.is_registered() && !service.auth.is_open() {
-        let row = blocking::in_place(|| service.auth.client(&change.client))?.filter(|row| row.number == owner.client);
+    if owner.client.is_registered() && !service.is_open {
+        let row = blocking::in_place(|| service.node.directory.client(&change.client))?
+            .filter(|row| row.number == owner.client);
         roles = row.map(|row| row.grants.roles_in(owner.namespace)).unwrap_or_default();
     }
     let session = Session::of_client(change.client.clone(), owner, roles, ClientLimits::default());
@@ -116,7 +119,7 @@ fn session(service: &Service, owner: Owner, change: &BulkChange) -> Result<Arc<S
 }
 
 struct Step<'a> {
-    service: &'a Arc<Service>,
+    node: &'a Arc<Node>,
     /// Term of group 0 in which the change was read.
     term: u64,
     session: Arc<Session>,
@@ -124,18 +127,18 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
-    async fn ask<O: Operation>(&self, request: O) -> Result<O::Answer, Problem> {
+    async fn ask<O: Request>(&self, request: O) -> Result<O::Answer, Problem> {
         // The next leader may have gone on to a later change, which this one must not undo.
-        if self.service.router.leads(GroupId::CLUSTER) != Some(self.term) {
-            return Err(self.service.router.not_leader(GroupId::CLUSTER));
+        if self.node.router.leads(GroupId::CLUSTER) != Some(self.term) {
+            return Err(self.node.router.not_leader(GroupId::CLUSTER));
         }
-        api::asked(self.service, self.session.clone(), request).await
+        call(self.node, self.session.clone(), request).await
     }
 
     /// Counts what it does in `progress`, also when some tasks are refused. Returns the next cursor, empty after the last page.
     async fn page(&self, progress: &mut BulkProgress) -> Result<String, Problem> {
         let BulkChange { order, started_ms, .. } = self.change;
-        if self.service.clock.now_ms() > started_ms + RUNNING_MS_MAX {
+        if self.node.clock.now_ms() > started_ms + RUNNING_MS_MAX {
             return Err(Problem::new(
                 Code::Failed,
                 format!("it has not ended within {} hours", RUNNING_MS_MAX / 3_600_000),
@@ -153,7 +156,7 @@ impl Step<'_> {
                 ..filter
             })
             .await?;
-        let now_ms = self.service.clock.now_ms();
+        let now_ms = self.node.clock.now_ms();
         let ids: Vec<String> =
             page.tasks.into_iter().filter(|task| self.is_needed(task, now_ms)).map(|task| task.task_id).collect();
         if order.dry_run || ids.is_empty() {
@@ -247,7 +250,7 @@ mod tests {
     /// Takes a round after the pause between two, and returns all changes.
     async fn after_a_round(rig: &TestNode) -> Vec<proto::BulkChange> {
         tokio::time::sleep(Duration::from_millis(LOOK_EVERY_MS)).await;
-        Box::pin(round(&rig.service)).await.unwrap();
+        Box::pin(round(&rig.service.bulk)).await.unwrap();
         rig.ask(&rig.admin(), ListBulkRequest::default()).await.unwrap().changes
     }
 
@@ -296,9 +299,9 @@ mod tests {
     async fn copies_after_a_lost_step() -> usize {
         let (rig, shop) = with_tasks(10).await;
         rig.ask(&shop, of_all(Action::Trigger)).await.unwrap();
-        let (owner, BulkRow(changes)) = owners_page(&rig.service, None, |_| true).unwrap().0.remove(0);
-        let term = rig.service.router.leads(GroupId::CLUSTER).unwrap();
-        Box::pin(step(&rig.service, term, owner, &changes[0])).await;
+        let (owner, BulkRow(changes)) = owners_page(&rig.node, None, |_| true).unwrap().0.remove(0);
+        let term = rig.node.router.leads(GroupId::CLUSTER).unwrap();
+        Box::pin(step(&rig.service.bulk, term, owner, &changes[0])).await;
         assert_eq!(after_a_round(&rig).await[0].state(), State::Done);
         let copies = ListTasksRequest { is_recurring: Some(false), ..Default::default() };
         rig.ask(&shop, copies).await.unwrap().tasks.len()

@@ -7,19 +7,22 @@ use boomerang_task::Right;
 use boomerang_wire::proto::{StopBulkRequest, StopBulkResponse};
 
 use super::{named, read, shown, store};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::bulk::BulkService;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation for StopBulkRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<BulkService> for StopBulkRequest {
+    async fn here(self, service: &Arc<BulkService>, session: Arc<Session>, respond: Respond<Self>) {
         respond(Box::pin(stop(service, &session, &self.id)).await);
     }
 }
 
-async fn stop(service: &Service, session: &Session, id: &str) -> Result<StopBulkResponse, Problem> {
-    let (owner, change) = named(service, session, id, Right::Change)?;
+async fn stop(service: &BulkService, session: &Session, id: &str) -> Result<StopBulkResponse, Problem> {
+    let (owner, change) = named(&service.node, session, id, Right::Change)?;
     store(service, owner, change.number, BulkStep::Stop).await?;
-    Ok(StopBulkResponse { change: Some(shown(owner, read(service, owner, change.number)?)), ..Default::default() })
+    Ok(StopBulkResponse {
+        change: Some(shown(owner, read(&service.node, owner, change.number)?)),
+        ..Default::default()
+    })
 }

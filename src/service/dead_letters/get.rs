@@ -10,15 +10,15 @@ use boomerang_task::Right;
 use boomerang_wire::proto::{GetDeadLetterRequest, GetDeadLetterResponse};
 
 use super::{group_of, not_found, shown};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation for GetDeadLetterRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<Node> for GetDeadLetterRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         // It may have to be read from disk.
-        respond(blocking::in_place(|| get(service, &session, &self)));
+        respond(blocking::in_place(|| get(node, &session, &self)));
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -26,13 +26,13 @@ impl Operation for GetDeadLetterRequest {
     }
 }
 
-fn get(service: &Service, session: &Session, request: &GetDeadLetterRequest) -> Result<GetDeadLetterResponse, Problem> {
-    let (id, group) = group_of(service, &request.dead_letter_id)?;
-    let row: Option<DeadLetterRow> = get_row(&service.store, &Key::dead_letter(group, id))?;
+fn get(node: &Node, session: &Session, request: &GetDeadLetterRequest) -> Result<GetDeadLetterResponse, Problem> {
+    let (id, group) = group_of(node, &request.dead_letter_id)?;
+    let row: Option<DeadLetterRow> = get_row(&node.store, &Key::dead_letter(group, id))?;
     // Another client's is not found rather than forbidden.
     let row = row.filter(|row| session.caller.reach(Right::See).holds(row.owner));
-    let dead_letter = row.map(|row| shown(service, group, id, row)).transpose();
-    service.still_owns(group, id.task.slot())?;
+    let dead_letter = row.map(|row| shown(node, group, id, row)).transpose();
+    node.still_owns(group, id.task.slot())?;
     let dead_letter = dead_letter?.flatten().ok_or_else(|| not_found(id))?;
     Ok(GetDeadLetterResponse { dead_letter: Some(dead_letter), ..Default::default() })
 }

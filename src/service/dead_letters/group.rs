@@ -10,8 +10,8 @@ use boomerang_wire::proto::{DeadLetterGroup, GroupDeadLettersRequest, GroupDeadL
 use prost::Message;
 
 use super::{Filter, scan};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, PartRead, Respond};
 use crate::problem::Problem;
 use crate::routing::pages;
@@ -22,13 +22,13 @@ const SHOWN_MAX: usize = 100;
 /// Groups that a node holds while it counts.
 const HELD_MAX: usize = 1_000;
 
-impl Operation for GroupDeadLettersRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        Box::pin(pages::summed(service, session, self, respond, sum)).await;
+impl Operation<Node> for GroupDeadLettersRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        Box::pin(pages::summed(node, session, self, respond, sum)).await;
     }
 
-    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        pages::encoded(service, session, self, groups)
+    fn part(self, node: &Arc<Node>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(node, session, self, groups)
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -39,14 +39,14 @@ impl Operation for GroupDeadLettersRequest {
 impl InParts for GroupDeadLettersRequest {
     type Item = GroupDeadLettersResponse;
 
-    fn room(&self, _: &Service) -> Room {
+    fn room(&self, _: &Node) -> Room {
         Room::ANY
     }
 
-    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<Self::Item>, Problem> {
-        let filter = Filter::new(service, session, self.filter.as_ref(), Right::See)?;
+    fn read(&self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<Self::Item>, Problem> {
+        let filter = Filter::new(node, session, self.filter.as_ref(), Right::See)?;
         let (mut found, mut count) = (Groups::default(), 0);
-        let more_behind = scan(service, &filter, "", groups, usize::MAX, |_, _, id, row| {
+        let more_behind = scan(node, &filter, "", groups, usize::MAX, |_, _, id, row| {
             count += 1;
             found.add(DeadLetterGroup {
                 callback: url_shown(&row.policy.callback),
@@ -58,7 +58,7 @@ impl InParts for GroupDeadLettersRequest {
             });
             Ok(found.0.len() < HELD_MAX)
         })?;
-        Ok(sum_of(groups, found.largest(service, count, more_behind.is_none())))
+        Ok(sum_of(groups, found.largest(node, count, more_behind.is_none())))
     }
 }
 
@@ -77,22 +77,22 @@ impl Groups {
         known.or_insert(more);
     }
 
-    fn largest(self, service: &Service, count: u64, complete: bool) -> GroupDeadLettersResponse {
+    fn largest(self, node: &Node, count: u64, complete: bool) -> GroupDeadLettersResponse {
         let mut groups: Vec<_> = self.0.into_values().collect();
         groups.sort_by_key(|group| Reverse(group.count));
         let (all, mut bytes) = (groups.len(), 0);
         groups.truncate(SHOWN_MAX);
         groups.retain(|group| {
             bytes += ITEM_BYTES + group.encoded_len();
-            bytes <= page_bytes(service)
+            bytes <= page_bytes(node)
         });
         GroupDeadLettersResponse { complete: complete && groups.len() == all, groups, count, ..Default::default() }
     }
 }
 
-fn sum(service: &Service, parts: Vec<GroupDeadLettersResponse>) -> GroupDeadLettersResponse {
+fn sum(node: &Node, parts: Vec<GroupDeadLettersResponse>) -> GroupDeadLettersResponse {
     let (count, complete) = (parts.iter().map(|part| part.count).sum(), parts.iter().all(|part| part.complete));
     let mut all = Groups::default();
     parts.into_iter().flat_map(|part| part.groups).for_each(|group| all.add(group));
-    all.largest(service, count, complete)
+    all.largest(node, count, complete)
 }

@@ -7,8 +7,8 @@ use boomerang_wire::proto::{DeadLetter, ListDeadLettersRequest, ListDeadLettersR
 use prost::Message;
 
 use super::{Filter, limit, next_token, scan, shown};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, PartRead, Respond};
 use crate::problem::Problem;
 use crate::routing::leader::in_the_background;
@@ -16,21 +16,21 @@ use crate::routing::pages;
 use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
 use crate::scan::{Part, Room};
 
-impl Operation for ListDeadLettersRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let service = service.clone();
+impl Operation<Node> for ListDeadLettersRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let node = node.clone();
         // What this connection asks for next does not wait for it.
-        tokio::spawn(async move { respond(read_all(&service, session, self).await.map(answer)) });
+        tokio::spawn(async move { respond(read_all(&node, session, self).await.map(answer)) });
     }
 
-    async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let other = service.clone();
+    async fn among_nodes(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let other = node.clone();
         let work = async move { gather(&other, &session, &self).await.map(answer) };
-        in_the_background(service, respond, work).await;
+        in_the_background(node, respond, work).await;
     }
 
-    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        pages::encoded(service, session, self, groups)
+    fn part(self, node: &Arc<Node>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(node, session, self, groups)
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -41,13 +41,13 @@ impl Operation for ListDeadLettersRequest {
 impl InParts for ListDeadLettersRequest {
     type Item = DeadLetter;
 
-    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<DeadLetter>, Problem> {
-        let filter = Filter::new(service, session, self.filter.as_ref(), Right::See)?;
-        let room = self.room(service);
+    fn read(&self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<DeadLetter>, Problem> {
+        let filter = Filter::new(node, session, self.filter.as_ref(), Right::See)?;
+        let room = self.room(node);
         let mut bytes = 0;
         let mut items = Vec::new();
-        let more_behind = scan(service, &filter, &self.next_token, groups, room.items, |group, place, id, row| {
-            let Some(shown) = shown(service, group, id, row)? else { return Ok(true) };
+        let more_behind = scan(node, &filter, &self.next_token, groups, room.items, |group, place, id, row| {
+            let Some(shown) = shown(node, group, id, row)? else { return Ok(true) };
             bytes += ITEM_BYTES + shown.encoded_len();
             let fits = bytes <= room.bytes || items.is_empty();
             if fits {
@@ -58,8 +58,8 @@ impl InParts for ListDeadLettersRequest {
         Ok(Part { items, more_behind, ..Part::default() })
     }
 
-    fn room(&self, service: &Service) -> Room {
-        Room { items: limit(self.limit), bytes: page_bytes(service) }
+    fn room(&self, node: &Node) -> Room {
+        Room { items: limit(self.limit), bytes: page_bytes(node) }
     }
 }
 

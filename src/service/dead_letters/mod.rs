@@ -1,8 +1,7 @@
-//! What the operations on dead letters share: what a filter finds, what a request chooses, how one is shown.
+//! Lists, replays and purges dead letters, oldest first, using one index per client.
 //!
-//! The oldest come first; each client's are indexed apart, so that nobody looks at those of others. Replaying and purging by
-//! a filter goes page by page as well: each request deals with some, and answers with a cursor to go on from, so that a
-//! client can show how far it is and stop in between.
+//! A replay or purge by filter handles one page per request and returns a cursor, so the client
+//! can show progress or stop.
 
 mod get;
 mod group;
@@ -27,13 +26,12 @@ use futures::StreamExt;
 use futures::future::join_all;
 use tokio::sync::Semaphore;
 
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::leader::seek;
 use crate::routing::pages::{InParts, gather, read_all};
 use crate::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
-use crate::tasks::whose;
 
 /// Of the index of dead letters, in cursors.
 const INDEX: char = 'd';
@@ -70,7 +68,7 @@ pub(crate) trait Changes: InParts<Item = ()> {
     fn one(&self, id: DeadLetterId) -> Self;
 
     /// What the leader of its shard is asked for.
-    fn ask(&self, service: &Service, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem>;
+    fn ask(&self, node: &Node, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem>;
 }
 
 /// What a request to replay or to purge names.
@@ -93,9 +91,9 @@ impl<'a> Choice<'a> {
 
     /// What dies while this goes on is not part of it: a receiver that fails at once would keep it busy for ever. The
     /// cursor carries the bound, and behind it where to go on.
-    fn bound(self, service: &Service) -> Result<(InstantMs, &'a str), Problem> {
+    fn bound(self, node: &Node) -> Result<(InstantMs, &'a str), Problem> {
         match self.next_token {
-            "" => Ok((service.clock.now_ms() + 1, "")),
+            "" => Ok((node.clock.now_ms() + 1, "")),
             token => {
                 let parts = token.split_once('-').and_then(|(bound, rest)| Some((bound.parse().ok()?, rest)));
                 Ok(parts.ok_or_else(foreign_token)?)
@@ -104,7 +102,7 @@ impl<'a> Choice<'a> {
     }
 
     /// Those that are named one by one; `None` when there is a filter instead.
-    fn named(self, service: &Service) -> Result<Option<Chosen>, Problem> {
+    fn named(self, node: &Node) -> Result<Option<Chosen>, Problem> {
         let count = self.ids.len();
         if count == 0 {
             return Ok(None);
@@ -112,17 +110,17 @@ impl<'a> Choice<'a> {
         if count > LETTERS_MAX as usize {
             return Err(Invalid::new(format!("dead_letter_ids: {count} of them, the limit is {LETTERS_MAX}")).into());
         }
-        let letters = self.ids.iter().map(|id| group_of(service, id).map(|(id, _)| id)).collect::<Result<_, _>>()?;
+        let letters = self.ids.iter().map(|id| group_of(node, id).map(|(id, _)| id)).collect::<Result<_, _>>()?;
         Ok(Some(Chosen { letters, next_token: String::new() }))
     }
 
     /// Some shards' part of what a filter chooses: only the places.
-    pub fn part(self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<()>, Problem> {
-        let mut filter = Filter::new(service, session, self.filter, Right::Change)?;
-        let (bound_ms, next_token) = self.bound(service)?;
+    pub fn part(self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<()>, Problem> {
+        let mut filter = Filter::new(node, session, self.filter, Right::Change)?;
+        let (bound_ms, next_token) = self.bound(node)?;
         filter.until_ms = filter.until_ms.min(bound_ms);
         let mut items = Vec::new();
-        let more_behind = scan(service, &filter, next_token, groups, self.room().items, |_, place, _, _| {
+        let more_behind = scan(node, &filter, next_token, groups, self.room().items, |_, place, _, _| {
             items.push((place.clone(), ()));
             Ok(true)
         })?;
@@ -147,33 +145,33 @@ impl Chosen {
 
 /// The dead letters that `request` names, or those on this node that its filter chooses next.
 pub(crate) async fn choose_here<C: Changes>(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: &C,
 ) -> Result<Chosen, Problem> {
-    if let Some(chosen) = request.choice().named(service)? {
+    if let Some(chosen) = request.choice().named(node)? {
         return Ok(chosen);
     }
-    let (bound_ms, from) = request.choice().bound(service)?;
+    let (bound_ms, from) = request.choice().bound(node)?;
     let request = request.going_on(format!("{bound_ms}-{from}"));
-    Chosen::by_filter(bound_ms, read_all(service, session.clone(), request).await?)
+    Chosen::by_filter(bound_ms, read_all(node, session.clone(), request).await?)
 }
 
 /// Does to each what `request` asks for, all at once, on this node. What was done before one of them was refused is done.
 /// Returns the replies, and the cursor to go on from.
 pub(crate) async fn change_here<C: Changes>(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: C,
 ) -> Result<(Vec<(DeadLetterId, Reply)>, String), Problem> {
-    let chosen = choose_here(service, session, &request).await?;
+    let chosen = choose_here(node, session, &request).await?;
     let reach = session.caller.reach(Right::Change);
     let room = Semaphore::new(PAYLOADS_AT_ONCE_BYTES);
     let asked = chosen.letters.iter().map(async |letter| -> Result<_, Problem> {
-        let ask = request.ask(service, *letter, reach)?;
+        let ask = request.ask(node, *letter, reach)?;
         let bytes = u32::try_from(ask.payload_bytes().min(PAYLOADS_AT_ONCE_BYTES)).expect("a few MiB");
         let _room = room.acquire_many(bytes).await.expect("the semaphore is never closed");
-        Ok((*letter, service.proposer.ask(service.slots().group_of(letter.task.slot()), ask).await?))
+        Ok((*letter, node.proposer.ask(node.slots().group_of(letter.task.slot()), ask).await?))
     });
     let replies = join_all(asked).await.into_iter().collect::<Result<_, _>>()?;
     Ok((replies, chosen.next_token))
@@ -181,22 +179,22 @@ pub(crate) async fn change_here<C: Changes>(
 
 /// The same in a cluster, each by its leader. The bound is the same for all nodes, by this one's clock.
 pub(crate) async fn change_among_nodes<C: Changes>(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: C,
 ) -> Result<(Vec<C::Answer>, String), Problem> {
-    let chosen = match request.choice().named(service)? {
+    let chosen = match request.choice().named(node)? {
         Some(chosen) => chosen,
         None => {
-            let (bound_ms, from) = request.choice().bound(service)?;
+            let (bound_ms, from) = request.choice().bound(node)?;
             let request = request.going_on(format!("{bound_ms}-{from}"));
-            Chosen::by_filter(bound_ms, gather(service, session, &request).await?)?
+            Chosen::by_filter(bound_ms, gather(node, session, &request).await?)?
         }
     };
     let asked = chosen.letters.iter().map(|letter| {
-        let group = service.slots().group_of(letter.task.slot());
-        let (service, session, request) = (service.clone(), session.clone(), request.one(*letter));
-        async move { seek(&service, &session, request, group, Access::Write).await }
+        let group = node.slots().group_of(letter.task.slot());
+        let (node, session, request) = (node.clone(), session.clone(), request.one(*letter));
+        async move { seek(&node, &session, request, group, Access::Write).await }
     });
     // Collected first: a stream over borrowed closures is not `Send`.
     let asked: Vec<_> = asked.collect();
@@ -208,7 +206,7 @@ pub(crate) async fn change_among_nodes<C: Changes>(
 /// Shows what the filter takes, up to `limit`, with the group that holds it, until one is not taken any more. Returns behind
 /// which place to go on; nothing at the end.
 pub(crate) fn scan(
-    service: &Service,
+    node: &Node,
     filter: &Filter,
     next_token: &str,
     groups: &[GroupId],
@@ -228,8 +226,8 @@ pub(crate) fn scan(
         Lane { group, prefix, from: Place::new(), until: until.clone() }
     });
     // Payloads are read when it is their turn.
-    let (lanes, owners) = (lanes.collect(), Some(service.proposer.slots().as_ref()));
-    let mut scan = Scan::new(&service.store, Range { lanes, from, owners, with_values: false })?;
+    let (lanes, owners) = (lanes.collect(), Some(node.proposer.slots().as_ref()));
+    let mut scan = Scan::new(&node.store, Range { lanes, from, owners, with_values: false })?;
     let mut taken = 0;
     let mut last: Option<Place> = None;
     for _ in 0..LOOKED_AT_MAX {
@@ -239,7 +237,7 @@ pub(crate) fn scan(
         let Some((group, place, _)) = scan.next()? else { return Ok(None) };
         let id = id_at(&place)?;
         // It may have been replayed since its place was read.
-        let row: Option<DeadLetterRow> = get_row(&service.store, &Key::dead_letter(group, id))?;
+        let row: Option<DeadLetterRow> = get_row(&node.store, &Key::dead_letter(group, id))?;
         if let Some(row) = row.filter(|row| filter.takes(id, row)) {
             if !take(group, &place, id, row)? {
                 break;
@@ -274,7 +272,7 @@ pub(crate) struct Filter {
 impl Filter {
     /// What somebody chooses, to look at it or to change it.
     pub fn new(
-        service: &Service,
+        node: &Node,
         session: &Session,
         message: Option<&DeadLetterFilter>,
         right: Right,
@@ -282,7 +280,7 @@ impl Filter {
         let empty = DeadLetterFilter::default();
         let message = message.unwrap_or(&empty);
         Ok(Self {
-            reach: whose(service, session, &message.client_id, right)?,
+            reach: node.directory.scope(session, &message.client_id, right)?,
             from_ms: message.died_after_ms,
             until_ms: if message.died_before_ms == 0 { InstantMs::MAX } else { message.died_before_ms },
             task: (!message.task_id.is_empty()).then(|| message.task_id.parse()).transpose()?,
@@ -304,13 +302,13 @@ impl Filter {
 
 /// A dead letter that was just read; `None` when it is gone by now.
 pub(crate) fn shown(
-    service: &Service,
+    node: &Node,
     group: GroupId,
     id: DeadLetterId,
     row: DeadLetterRow,
 ) -> Result<Option<DeadLetter>, StoreError> {
-    let again = || get_row(&service.store, &Key::dead_letter(group, id));
-    let whole = with_payload(&service.store, group, row, |row| &row.payload, again)?;
+    let again = || get_row(&node.store, &Key::dead_letter(group, id));
+    let whole = with_payload(&node.store, group, row, |row| &row.payload, again)?;
     let Some((row, payload)) = whole else { return Ok(None) };
     let DeadLetterRow {
         owner,
@@ -353,9 +351,9 @@ pub(crate) fn shown(
     }))
 }
 
-pub(crate) fn group_of(service: &Service, id: &str) -> Result<(DeadLetterId, GroupId), Problem> {
+pub(crate) fn group_of(node: &Node, id: &str) -> Result<(DeadLetterId, GroupId), Problem> {
     let id: DeadLetterId = id.parse()?;
-    Ok((id, service.slots().group_of(id.task.slot())))
+    Ok((id, node.slots().group_of(id.task.slot())))
 }
 
 pub(crate) fn not_found(id: DeadLetterId) -> Problem {

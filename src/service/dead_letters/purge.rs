@@ -8,8 +8,8 @@ use boomerang_task::{DeadLetterId, GroupId, Reach};
 use boomerang_wire::proto::{PurgeDeadLettersRequest, PurgeDeadLettersResponse};
 
 use super::{Changes, Choice, change_among_nodes, change_here};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, PartRead, Respond};
 use crate::problem::Problem;
 use crate::routing::leader::in_the_background;
@@ -17,38 +17,38 @@ use crate::routing::pages;
 use crate::routing::pages::InParts;
 use crate::scan::{Part, Room};
 
-impl Operation for PurgeDeadLettersRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let done = change_here(service, &session, self).await;
+impl Operation<Node> for PurgeDeadLettersRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let done = change_here(node, &session, self).await;
         respond(done.map(|(replies, next_token)| {
             let purged = replies.iter().filter(|(_, reply)| *reply == Reply::Stored).count() as u64;
             PurgeDeadLettersResponse { purged, next_token, ..Default::default() }
         }));
     }
 
-    async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let other = service.clone();
+    async fn among_nodes(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let other = node.clone();
         let work = async move {
             let (answers, next_token) = change_among_nodes(&other, &session, self).await?;
             let purged = answers.iter().map(|answer| answer.purged).sum();
             Ok(PurgeDeadLettersResponse { purged, next_token, ..Default::default() })
         };
-        in_the_background(service, respond, work).await;
+        in_the_background(node, respond, work).await;
     }
 
-    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        pages::encoded(service, session, self, groups)
+    fn part(self, node: &Arc<Node>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(node, session, self, groups)
     }
 }
 
 impl InParts for PurgeDeadLettersRequest {
     type Item = ();
 
-    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<()>, Problem> {
-        self.choice().part(service, session, groups)
+    fn read(&self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<()>, Problem> {
+        self.choice().part(node, session, groups)
     }
 
-    fn room(&self, _: &Service) -> Room {
+    fn room(&self, _: &Node) -> Room {
         self.choice().room()
     }
 }
@@ -67,7 +67,7 @@ impl Changes for PurgeDeadLettersRequest {
         Self { dead_letter_ids: vec![id.to_string()], ..Default::default() }
     }
 
-    fn ask(&self, _: &Service, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem> {
+    fn ask(&self, _: &Node, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem> {
         Ok(Ask::Plain(Request::Purge(Purge { letter, reach })))
     }
 }

@@ -16,18 +16,20 @@ use boomerang_wire::proto::{ReplayDeadLettersRequest, ReplayDeadLettersResponse,
 
 use super::{Changes, Choice, change_among_nodes, change_here, choose_here, group_of};
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Attended, Operation, PartRead, Respond};
 use crate::problem::Problem;
+use crate::quotas;
 use crate::routing::leader::in_the_background;
 use crate::routing::pages;
 use crate::routing::pages::InParts;
 use crate::scan::{Part, Room};
-use crate::{Service, quotas};
+use crate::tasks::TaskService;
 
-impl Operation for ReplayDeadLettersRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<TaskService> for ReplayDeadLettersRequest {
+    async fn here(self, service: &Arc<TaskService>, session: Arc<Session>, respond: Respond<Self>) {
         if self.dry_run {
-            return respond(Box::pin(dry_run(service, &session, &self)).await);
+            return respond(Box::pin(dry_run(&service.node, &session, &self)).await);
         }
         let _room = match Box::pin(room_for_edit(service, &session, &self)).await {
             Ok(room) => room,
@@ -40,30 +42,30 @@ impl Operation for ReplayDeadLettersRequest {
             };
             Replayed { dead_letter_id: id.to_string(), task_id }
         };
-        let done = change_here(service, &session, self).await;
+        let done = change_here(&service.node, &session, self).await;
         respond(done.map(|(replies, next_token)| {
             let replayed = replies.into_iter().map(replayed).collect();
             ReplayDeadLettersResponse { replayed, next_token, ..Default::default() }
         }));
     }
 
-    async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+    async fn among_nodes(self, service: &Arc<TaskService>, session: Arc<Session>, respond: Respond<Self>) {
         let other = service.clone();
         let work = async move {
-            let (answers, next_token) = change_among_nodes(&other, &session, self).await?;
+            let (answers, next_token) = change_among_nodes(&other.node, &session, self).await?;
             let replayed = answers.into_iter().flat_map(|answer| answer.replayed).collect();
             Ok(ReplayDeadLettersResponse { replayed, next_token, ..Default::default() })
         };
-        in_the_background(service, respond, work).await;
+        in_the_background(&service.node, respond, work).await;
     }
 
-    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        pages::encoded(service, session, self, groups)
+    fn part(self, service: &Arc<TaskService>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(&service.node, session, self, groups)
     }
 
     /// Rejects invalid options before the request is routed or split by shard.
-    fn attended(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
-        match check_options(service, session, &self) {
+    fn attended(self, service: &Arc<TaskService>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
+        match check_options(&service.node, session, &self) {
             Ok(()) => Err(self),
             Err(problem) => Ok(Box::pin(std::future::ready(Err(problem)))),
         }
@@ -74,32 +76,32 @@ impl Operation for ReplayDeadLettersRequest {
     }
 }
 
-fn check_options(service: &Service, session: &Session, request: &ReplayDeadLettersRequest) -> Result<(), Problem> {
+fn check_options(node: &Node, session: &Session, request: &ReplayDeadLettersRequest) -> Result<(), Problem> {
     if let Some(payload) = &request.payload {
         if request.dead_letter_ids.len() != 1 {
             return Err(Problem::invalid("payload: goes with exactly one id"));
         }
-        service.limits.with(session.limits).check_payload(payload.len())?;
+        node.config.limits.with(session.limits).check_payload(payload.len())?;
     }
     Ok(())
 }
 
 /// A dead letter, if it is there and the session may replay it.
-fn within_reach(service: &Service, session: &Session, id: DeadLetterId) -> Result<Option<DeadLetterRow>, Problem> {
-    let key = Key::dead_letter(service.slots().group_of(id.task.slot()), id);
-    let row: Option<DeadLetterRow> = blocking::in_place(|| get_row(&service.store, &key))?;
+fn within_reach(node: &Node, session: &Session, id: DeadLetterId) -> Result<Option<DeadLetterRow>, Problem> {
+    let key = Key::dead_letter(node.slots().group_of(id.task.slot()), id);
+    let row: Option<DeadLetterRow> = blocking::in_place(|| get_row(&node.store, &key))?;
     Ok(row.filter(|row| session.caller.reach(Right::Change).holds(row.owner)))
 }
 
 async fn dry_run(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: &ReplayDeadLettersRequest,
 ) -> Result<ReplayDeadLettersResponse, Problem> {
-    let chosen = choose_here(service, session, request).await?;
+    let chosen = choose_here(node, session, request).await?;
     let mut replayed = Vec::new();
     for id in chosen.letters {
-        if within_reach(service, session, id)?.is_some() {
+        if within_reach(node, session, id)?.is_some() {
             replayed.push(Replayed { dead_letter_id: id.to_string(), task_id: String::new() });
         }
     }
@@ -107,28 +109,28 @@ async fn dry_run(
 }
 
 async fn room_for_edit(
-    service: &Service,
+    service: &TaskService,
     session: &Session,
     request: &ReplayDeadLettersRequest,
 ) -> Result<Option<quotas::Room>, Problem> {
     let (Some(payload), [id]) = (&request.payload, request.dead_letter_ids.as_slice()) else { return Ok(None) };
-    let Some(row) = within_reach(service, session, group_of(service, id)?.0)? else { return Ok(None) };
+    let Some(row) = within_reach(&service.node, session, group_of(&service.node, id)?.0)? else { return Ok(None) };
     row.policy.check_payload(payload.len())?;
     let more = payload.len().saturating_sub(row.payload.size());
     if more == 0 || service.quotas.are_none() {
         return Ok(None);
     }
-    Ok(Some(service.quotas.room(service, row.owner, 0, more).await.whole()?))
+    Ok(Some(service.quotas.room(&service.node, row.owner, 0, more).await.whole()?))
 }
 
 impl InParts for ReplayDeadLettersRequest {
     type Item = ();
 
-    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<()>, Problem> {
-        self.choice().part(service, session, groups)
+    fn read(&self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<()>, Problem> {
+        self.choice().part(node, session, groups)
     }
 
-    fn room(&self, _: &Service) -> Room {
+    fn room(&self, _: &Node) -> Room {
         self.choice().room()
     }
 }
@@ -147,9 +149,9 @@ impl Changes for ReplayDeadLettersRequest {
         Self { dead_letter_ids: vec![id.to_string()], dry_run: self.dry_run, ..Default::default() }
     }
 
-    fn ask(&self, service: &Service, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem> {
-        let key = Key::dead_letter(service.slots().group_of(letter.task.slot()), letter);
-        let row = blocking::in_place(|| service.store.get_state(&key))?;
+    fn ask(&self, node: &Node, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem> {
+        let key = Key::dead_letter(node.slots().group_of(letter.task.slot()), letter);
+        let row = blocking::in_place(|| node.store.get_state(&key))?;
         let payload_bytes = row.map_or(0, |row| row.len()) + self.payload.as_ref().map_or(0, |edited| edited.len());
         Ok(Ask::Replay { letter, reach, payload_bytes, edited: self.payload.clone() })
     }
@@ -225,7 +227,7 @@ mod tests {
         let rig = TestNode::start().await;
         let letter = rig.bury().await.parse().unwrap();
         let reach = rig.admin().caller.reach(Right::Change);
-        let ask = replay(&[]).ask(&rig.service, letter, reach).unwrap();
+        let ask = replay(&[]).ask(&rig.node, letter, reach).unwrap();
         assert!(ask.payload_bytes() >= in_an_hour().payload.len(), "{} bytes", ask.payload_bytes());
     }
 

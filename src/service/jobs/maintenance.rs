@@ -21,7 +21,8 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::state::{behind, change, read, scan};
 use super::{pointers, queues, read};
-use crate::Service;
+use crate::jobs::JobService;
+use crate::node::Node;
 use crate::problem::Problem;
 
 /// A lease is ended at most so much too late.
@@ -36,16 +37,16 @@ const MISSED_BEATS: u64 = 3;
 const DEAD_KEPT_MS: u64 = 3_600_000;
 
 /// Runs as long as the node does.
-pub async fn run(service: Arc<Service>) {
-    let deadlines = in_each_shard(&service, DEADLINES_EVERY, |group| meet_deadlines(&service, group));
-    let trimming = in_each_shard(&service, TRIM_EVERY, |group| trim(&service, group));
-    let checks = in_each_shard(&service, TRIM_EVERY, |group| Box::pin(pointers::check_due(&service, group)));
+pub(crate) async fn run(service: Arc<JobService>) {
+    let deadlines = in_each_shard(&service.node, DEADLINES_EVERY, |group| meet_deadlines(&service, group));
+    let trimming = in_each_shard(&service.node, TRIM_EVERY, |group| trim(&service.node, group));
+    let checks = in_each_shard(&service.node, TRIM_EVERY, |group| Box::pin(pointers::check_due(&service, group)));
     tokio::join!(deadlines, trimming, checks, watch_workers(&service));
 }
 
 /// Does a chore again and again in each shard that this node leads. A shard that is stuck holds up no other.
 async fn in_each_shard<F: Future<Output = Result<(), Problem>>>(
-    service: &Service,
+    node: &Node,
     every: Duration,
     chore: impl Fn(GroupId) -> F,
 ) {
@@ -55,8 +56,8 @@ async fn in_each_shard<F: Future<Output = Result<(), Problem>>>(
     loop {
         tokio::select! {
             _ = ticks.tick() => {
-                for group in service.router.owners() {
-                    if service.router.leads(group).is_some() && busy.insert(group) {
+                for group in node.router.owners() {
+                    if node.router.leads(group).is_some() && busy.insert(group) {
                         let chore = chore(group);
                         running.push(async move { (group, chore.await) });
                     }
@@ -72,22 +73,22 @@ async fn in_each_shard<F: Future<Output = Result<(), Problem>>>(
     }
 }
 
-async fn meet_deadlines(service: &Service, group: GroupId) -> Result<(), Problem> {
-    let now_ms = service.clock.now_ms();
+async fn meet_deadlines(service: &JobService, group: GroupId) -> Result<(), Problem> {
+    let now_ms = service.node.clock.now_ms();
     let until_ms = now_ms + LOOK_AHEAD_MS;
     // Raised before the rows are read: a deadline that is set meanwhile lowers it again.
-    let from_ms = match service.work.deadlines.lock().entry(group).or_default() {
+    let from_ms = match service.tracker.deadlines.lock().entry(group).or_default() {
         first if *first > now_ms => return Ok(()),
         first => std::mem::replace(first, until_ms),
     };
-    let next = meet_between(service, group, from_ms..until_ms, now_ms).await;
-    service.work.note_deadline(group, *next.as_ref().unwrap_or(&from_ms));
+    let next = meet_between(&service.node, group, from_ms..until_ms, now_ms).await;
+    service.tracker.note_deadline(group, *next.as_ref().unwrap_or(&from_ms));
     next.map(drop)
 }
 
 /// Returns the instant before which none is left.
 async fn meet_between(
-    service: &Service,
+    node: &Node,
     group: GroupId,
     span: std::ops::Range<InstantMs>,
     now_ms: InstantMs,
@@ -95,8 +96,8 @@ async fn meet_between(
     let at = |at_ms| Key::work_range(group, WorkPrefix::Deadlines(at_ms)).0;
     let (mut range, mut next_ms) = ((at(span.start), at(span.end)), span.end);
     loop {
-        let rows = blocking::in_place(|| scan::<()>(&service.store, &range, ROWS_AT_ONCE))?;
-        let owned = service.proposer.slots().owned(group)?;
+        let rows = blocking::in_place(|| scan::<()>(&node.store, &range, ROWS_AT_ONCE))?;
+        let owned = node.proposer.slots().owned(group)?;
         let (mut due, mut is_all) = (Vec::new(), rows.len() < ROWS_AT_ONCE);
         for (key, ()) in rows {
             let WorkKey::Deadline(at_ms, id) = key else { continue };
@@ -106,14 +107,14 @@ async fn meet_between(
             }
             range.0 = behind(group, &key);
             if owned.contains(id.slot()) {
-                due.push(async move { (at_ms, id, change(service, group, WorkRequest::Deadline(id)).await) });
+                due.push(async move { (at_ms, id, change(node, group, WorkRequest::Deadline(id)).await) });
             }
         }
         for (at_ms, id, reply) in join_all(due).await {
             match reply? {
                 WorkReply::Job { job, .. } => {
-                    service.metrics.job_leases_expired.inc();
-                    read::tell(service, id, &job);
+                    node.metrics.job_leases_expired.inc();
+                    read::tell(node, id, &job);
                 }
                 // It may still be there, if the lease is from another leader.
                 _ => next_ms = next_ms.min(at_ms),
@@ -126,29 +127,29 @@ async fn meet_between(
 }
 
 /// After the time of a shard was set back: brings its leases and pauses back from the future.
-pub(crate) async fn set_jobs_back(service: &Service, group: GroupId) -> Result<(), Problem> {
+pub(crate) async fn set_jobs_back(node: &Node, group: GroupId) -> Result<(), Problem> {
     let mut range = Key::work_range(group, WorkPrefix::Jobs);
     loop {
-        let rows = blocking::in_place(|| scan::<JobRow>(&service.store, &range, ROWS_AT_ONCE))?;
+        let rows = blocking::in_place(|| scan::<JobRow>(&node.store, &range, ROWS_AT_ONCE))?;
         let Some((last, _)) = rows.last() else { return Ok(()) };
         range.0 = behind(group, last);
-        let now_ms = service.clock.now_ms();
+        let now_ms = node.clock.now_ms();
         let open = rows.iter().filter(|(_, job)| !job.state.has_ended());
         let ids: Vec<_> = open
             .filter_map(|(key, job)| key.job().filter(|id| job.last_run.is_some() || id.made_at() > now_ms))
             .collect();
-        for reply in join_all(ids.into_iter().map(|id| change(service, group, WorkRequest::SetBack(id)))).await {
+        for reply in join_all(ids.into_iter().map(|id| change(node, group, WorkRequest::SetBack(id)))).await {
             reply?;
         }
     }
 }
 
-async fn trim(service: &Service, group: GroupId) -> Result<(), Problem> {
-    let (mut full, began) = (blocking::in_place(|| to_be_trimmed(service, group))?, Instant::now());
+async fn trim(node: &Node, group: GroupId) -> Result<(), Problem> {
+    let (mut full, began) = (blocking::in_place(|| to_be_trimmed(node, group))?, Instant::now());
     while !full.is_empty() && began.elapsed() < TRIM_EVERY {
         for (of, retention) in std::mem::take(&mut full) {
             // A few have always come of age while the last ones were removed; they wait for the next time.
-            if matches!(change(service, group, WorkRequest::Trim(of, retention)).await?, WorkReply::Changed(100..)) {
+            if matches!(change(node, group, WorkRequest::Trim(of, retention)).await?, WorkReply::Changed(100..)) {
                 full.insert(of, retention);
             }
         }
@@ -156,19 +157,19 @@ async fn trim(service: &Service, group: GroupId) -> Result<(), Problem> {
     Ok(())
 }
 
-fn to_be_trimmed(service: &Service, group: GroupId) -> Result<HashMap<Partition, Retention>, Problem> {
-    let (mut found, owned) = (HashMap::new(), service.proposer.slots().owned(group)?);
+fn to_be_trimmed(node: &Node, group: GroupId) -> Result<HashMap<Partition, Retention>, Problem> {
+    let (mut found, owned) = (HashMap::new(), node.proposer.slots().owned(group)?);
     for (key, row) in
-        scan::<PartitionRow>(&service.store, &Key::work_range(group, WorkPrefix::Partitions(None)), usize::MAX)?
+        scan::<PartitionRow>(&node.store, &Key::work_range(group, WorkPrefix::Partitions(None)), usize::MAX)?
     {
         if let WorkKey::Partition(of) = key
             && !row.ended.is_empty()
             && owned.contains(of.slot)
-            && let Some(settings) = queues::settings(service, of.namespace, &row.queue)?
+            && let Some(settings) = queues::settings(node, of.namespace, &row.queue)?
         {
             let retention = Retention { keep_ms: settings.keep_ms, keep_bytes: settings.share(settings.keep_bytes) };
-            let oldest = read(&service.store, group, &WorkKey::Ended(of, row.ended.start))?;
-            if oldest.is_none_or(|oldest| retention.removes(&oldest, row.ended_bytes, service.clock.now_ms())) {
+            let oldest = read(&node.store, group, &WorkKey::Ended(of, row.ended.start))?;
+            if oldest.is_none_or(|oldest| retention.removes(&oldest, row.ended_bytes, node.clock.now_ms())) {
                 found.insert(of, retention);
             }
         }
@@ -176,17 +177,20 @@ fn to_be_trimmed(service: &Service, group: GroupId) -> Result<HashMap<Partition,
     Ok(found)
 }
 
-async fn watch_workers(service: &Service) {
+async fn watch_workers(service: &JobService) {
     let mut leads_since = None;
     loop {
         tokio::time::sleep(WORKERS_EVERY).await;
-        service.work.pollers.forget_old();
-        service.work.awaited.lock().retain(|_, ended| !ended.is_closed());
-        service.work.matchers.lock().retain(|_, matcher| !matcher.is_closed());
-        leads_since =
-            service.router.leads(GroupId::CLUSTER).map(|_| leads_since.unwrap_or_else(|| service.clock.now_ms()));
+        service.tracker.pollers.forget_old();
+        service.tracker.awaited.lock().retain(|_, ended| !ended.is_closed());
+        service.tracker.matchers.lock().retain(|_, matcher| !matcher.is_closed());
+        leads_since = service
+            .node
+            .router
+            .leads(GroupId::CLUSTER)
+            .map(|_| leads_since.unwrap_or_else(|| service.node.clock.now_ms()));
         if let Some(since_ms) = leads_since
-            && let Err(problem) = find_silent(service, since_ms).await
+            && let Err(problem) = find_silent(&service.node, since_ms).await
         {
             tracing::debug!(why = problem.text, "the upkeep of workers is put off");
         }
@@ -194,10 +198,10 @@ async fn watch_workers(service: &Service) {
 }
 
 /// Beats are missed only from `leads_since_ms` on: before that, there may have been nobody to hear them.
-async fn find_silent(service: &Service, leads_since_ms: InstantMs) -> Result<(), Problem> {
-    let (mut range, now_ms) = (Key::work_range(GroupId::CLUSTER, WorkPrefix::Workers(None)), service.clock.now_ms());
+async fn find_silent(node: &Node, leads_since_ms: InstantMs) -> Result<(), Problem> {
+    let (mut range, now_ms) = (Key::work_range(GroupId::CLUSTER, WorkPrefix::Workers(None)), node.clock.now_ms());
     loop {
-        let rows = scan::<WorkerRow>(&service.store, &range, ROWS_AT_ONCE)?;
+        let rows = scan::<WorkerRow>(&node.store, &range, ROWS_AT_ONCE)?;
         let Some((last, _)) = rows.last() else { return Ok(()) };
         range.0 = behind(GroupId::CLUSTER, last);
         let mut steps = Vec::new();
@@ -211,7 +215,7 @@ async fn find_silent(service: &Service, leads_since_ms: InstantMs) -> Result<(),
                 ),
             };
             if at_ms < now_ms {
-                steps.push(give_up(service, Owner { client: worker.client_number, namespace }, id, step));
+                steps.push(give_up(node, Owner { client: worker.client_number, namespace }, id, step));
             }
         }
         join_all(steps).await.into_iter().collect::<Result<(), _>>()?;
@@ -219,13 +223,13 @@ async fn find_silent(service: &Service, leads_since_ms: InstantMs) -> Result<(),
     }
 }
 
-async fn give_up(service: &Service, owner: Owner, id: WorkerId, step: WorkerStep) -> Result<(), Problem> {
+async fn give_up(node: &Node, owner: Owner, id: WorkerId, step: WorkerStep) -> Result<(), Problem> {
     let was_alive = step != WorkerStep::Forget;
-    if change(service, GroupId::CLUSTER, WorkRequest::Worker(owner, id.clone(), step)).await? == WorkReply::Changed(1)
+    if change(node, GroupId::CLUSTER, WorkRequest::Worker(owner, id.clone(), step)).await? == WorkReply::Changed(1)
         && was_alive
     {
         tracing::info!(worker = %id, "a worker has missed three beats, and is taken for dead");
-        service.metrics.events.tell_of_worker(service.clock.now_ms(), What::WorkerDead, owner, id);
+        node.metrics.events.tell_of_worker(node.clock.now_ms(), What::WorkerDead, owner, id);
     }
     Ok(())
 }

@@ -30,8 +30,9 @@ use super::ready::{Ready, Source, Taker};
 use super::state::{change, read, scan};
 use super::workers::{self, resources_from};
 use super::{WAIT_SLICE, millis, read};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::{JobService, JobTracker};
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
 
@@ -66,7 +67,8 @@ pub(super) struct Poll {
 
 /// The partition that a matcher is for.
 struct Home {
-    service: Arc<Service>,
+    node: Arc<Node>,
+    tracker: Arc<JobTracker>,
     group: GroupId,
     partition: Partition,
     queue: Queue,
@@ -86,7 +88,7 @@ struct Matcher {
 
 /// Claims jobs of a partition that this node leads, or peeks.
 pub(crate) async fn claim(
-    service: &Arc<Service>,
+    service: &Arc<JobService>,
     session: &Session,
     queue: Queue,
     (group, number): (GroupId, u8),
@@ -102,24 +104,22 @@ pub(crate) async fn claim(
     let poll = Poll { holder: session.caller.owner, taker, slots: asked.slots as usize, came, until, answer };
     let partition = queue.partition(number);
     {
-        let mut matchers = service.work.matchers.lock();
+        let mut matchers = service.tracker.matchers.lock();
         if matchers.get(&(group, partition)).is_none_or(mpsc::UnboundedSender::is_closed) {
             // It hears what is applied from now on, and reads the state afterwards, so it misses nothing.
             let (sender, messages) = mpsc::unbounded_channel();
             matchers.insert((group, partition), sender);
-            service
-                .work
-                .threads
-                .spawn(run(Home { service: service.clone(), group, partition, queue, number }, messages));
+            let (node, tracker) = (service.node.clone(), service.tracker.clone());
+            service.tracker.threads.spawn(run(Home { node, tracker, group, partition, queue, number }, messages));
         }
         let _ = matchers[&(group, partition)].send(Message::Poll(Box::new(poll)));
     }
     // A matcher that ends has claimed nothing for the polls that it leaves unanswered.
-    answered.await.unwrap_or_else(|_| Err(service.router.not_leader(group)))
+    answered.await.unwrap_or_else(|_| Err(service.node.router.not_leader(group)))
 }
 
 async fn run(home: Home, messages: mpsc::UnboundedReceiver<Message>) {
-    let _alarm = home.service.cluster.groups().alarm("who matches polls and jobs");
+    let _alarm = home.node.cluster.groups().alarm("who matches polls and jobs");
     let queue = home.queue.name.clone();
     if let Err(problem) = serve(home, messages).await {
         tracing::debug!(%queue, why = problem.text, "a partition is no longer served");
@@ -127,9 +127,9 @@ async fn run(home: Home, messages: mpsc::UnboundedReceiver<Message>) {
 }
 
 async fn serve(home: Home, mut messages: mpsc::UnboundedReceiver<Message>) -> Result<(), Problem> {
-    let (service, group, started) = (home.service.clone(), home.group, Instant::now());
-    service.still_owns(group, home.partition.slot)?;
-    let mut changes = service.work.registry_changes(home.partition.namespace);
+    let (node, group, started) = (home.node.clone(), home.group, Instant::now());
+    node.still_owns(group, home.partition.slot)?;
+    let mut changes = home.tracker.registry_changes(home.partition.namespace);
     changes.mark_changed();
     let ready = blocking::in_place(|| home.load())?;
     let claims = TokenBucket { full_at: started };
@@ -151,7 +151,7 @@ async fn serve(home: Home, mut messages: mpsc::UnboundedReceiver<Message>) -> Re
                 }
             }
         }
-        if messages.is_closed() || !service.router.may_serve(group, Access::Read) {
+        if messages.is_closed() || !node.router.may_serve(group, Access::Read) {
             break;
         }
         if !matcher.polls.is_empty() && !changes.has_changed().unwrap_or(false) {
@@ -163,8 +163,8 @@ async fn serve(home: Home, mut messages: mpsc::UnboundedReceiver<Message>) -> Re
 
 impl Matcher {
     fn read_settings(&mut self) -> Result<(), Problem> {
-        let Home { service, queue, .. } = &mut self.home;
-        *queue = Queue::existing(service, queue.namespace, &queue.name)?;
+        let Home { node, queue, .. } = &mut self.home;
+        *queue = Queue::existing(node, queue.namespace, &queue.name)?;
         self.claims.full_at = self.claims.full_at.min(Instant::now() + self.rate().interval);
         Ok(())
     }
@@ -182,14 +182,14 @@ impl Matcher {
     fn next_round(&self) -> Instant {
         let now = Instant::now();
         let Some(timeout) = self.polls.iter().map(|poll| poll.until).min() else { return now + LOOK_EVERY };
-        let due = self.ready.next_due().map(|due_ms| now + self.home.service.clock.until(due_ms).min(LOOK_EVERY));
+        let due = self.ready.next_due().map(|due_ms| now + self.home.node.clock.until(due_ms).min(LOOK_EVERY));
         let rate = Some(self.claims.full_at).filter(|at| *at > now);
         let peeks = Some(self.next_peeks.1).filter(|_| self.next_peeks.0 > 1);
         [due, rate, peeks].into_iter().flatten().fold(timeout.min(now + LOOK_EVERY), Instant::min)
     }
 
     async fn round(&mut self) -> Result<(), Problem> {
-        self.ready.begin(self.home.service.clock.now_ms(), self.home.queue.settings.concurrency_per_key);
+        self.ready.begin(self.home.node.clock.now_ms(), self.home.queue.settings.concurrency_per_key);
         let chosen =
             if self.ready.lanes() > MANY_LANES { blocking::in_place(|| self.choose())? } else { self.choose()? };
         if chosen.is_empty() {
@@ -197,7 +197,7 @@ impl Matcher {
         }
         // The work of a job stays the same until the job has ended.
         let ids = chosen.iter().flat_map(|(_, jobs)| jobs).copied();
-        let mut works = read::work_of(&self.home.service, self.home.group, ids)?.into_iter();
+        let mut works = read::work_of(&self.home.node, self.home.group, ids)?.into_iter();
         let claims = chosen.into_iter().map(|(poll, jobs)| {
             let jobs = jobs.into_iter().zip(&mut works).filter_map(|(id, work)| Some((id, work?))).collect();
             let reserved = self.ready.is_reserved(&poll.taker.worker);
@@ -257,11 +257,11 @@ impl Matcher {
         }
         // It may have been drained, or taken for dead, while it waited.
         let worker =
-            workers::registered(&self.home.service.store, self.home.partition.namespace, &self.polls[at].taker.worker)?;
+            workers::registered(&self.home.node.store, self.home.partition.namespace, &self.polls[at].taker.worker)?;
         if workers::state(worker.as_ref()) != worker::State::Active {
             return Ok(jobs);
         }
-        let mut room = page_bytes(&self.home.service) as u64;
+        let mut room = page_bytes(&self.home.node) as u64;
         while jobs.len() < self.polls[at].slots && self.may_claim(now) {
             let taker = &mut self.polls[at].taker;
             let found = self.ready.find(taker, &self.home)?;
@@ -300,7 +300,7 @@ type Unfit = HashSet<(Resources, Resources)>;
 impl Home {
     fn load(&self) -> Result<Ready, StoreError> {
         let lanes =
-            scan(&self.service.store, &Key::work_range(self.group, WorkPrefix::Lanes(self.partition)), usize::MAX)?;
+            scan(&self.node.store, &Key::work_range(self.group, WorkPrefix::Lanes(self.partition)), usize::MAX)?;
         let lanes = lanes
             .into_iter()
             .filter_map(|(key, row)| if let WorkKey::Lane(_, id) = key { Some((id, row)) } else { None });
@@ -319,19 +319,19 @@ impl Home {
     }
 
     async fn leases(&self, poll: &Poll, works: Vec<(TaskId, proto::Work)>) -> Result<Vec<proto::Lease>, Problem> {
-        let Self { service, group, partition, queue, number } = self;
+        let Self { node, group, partition, queue, number, .. } = self;
         // The entry is stamped after this moment, in whole milliseconds.
         let waited_ms = millis(poll.came.elapsed());
         let (worker, concurrency_per_key) = (poll.taker.worker.clone(), queue.settings.concurrency_per_key);
         let jobs = works.iter().map(|(id, _)| *id).collect();
         let claim = ClaimJobs { partition: *partition, holder: poll.holder, worker, concurrency_per_key, jobs };
-        let WorkReply::Claimed(claimed) = change(service, *group, WorkRequest::Claim(claim)).await? else {
+        let WorkReply::Claimed(claimed) = change(node, *group, WorkRequest::Claim(claim)).await? else {
             unreachable!("a claim is answered with what it has got")
         };
         let (mut leases, mut works) = (Vec::with_capacity(claimed.len()), works.into_iter());
         for (id, job) in claimed {
             let (_, work) = works.find(|(asked, _)| *asked == id).expect("jobs are claimed in the order asked for");
-            read::tell(service, id, &job);
+            read::tell(node, id, &job);
             let job = proto::Job { work: Some(work), ..read::shown(id, job, &queue.name, *number) };
             leases.push(proto::Lease {
                 token: job.runs[0].token.clone(),
@@ -349,19 +349,19 @@ impl Home {
         let error = UNHEARD.to_owned();
         let finish =
             Finish { report: Report::Release, delay_ms: None, exit_code: None, error, output: OutputRow::default() };
-        change(&self.service, self.group, WorkRequest::Finish(lease, finish)).await
+        change(&self.node, self.group, WorkRequest::Finish(lease, finish)).await
     }
 }
 
 impl Source for Home {
     fn lane(&self, lane: Hash) -> Result<Option<LaneRow>, StoreError> {
-        read(&self.service.store, self.group, &WorkKey::Lane(self.partition, lane))
+        read(&self.node.store, self.group, &WorkKey::Lane(self.partition, lane))
     }
 
     fn waiting(&self, lane: Hash, from: Place, limit: usize) -> Result<Vec<(Place, u64)>, StoreError> {
         let (_, until) = Key::work_range(self.group, WorkPrefix::Waiting(self.partition, lane));
         let rows = scan(
-            &self.service.store,
+            &self.node.store,
             &(Key::work(self.group, &WorkKey::Waiting(self.partition, lane, from)), until),
             limit,
         )?;
@@ -372,6 +372,6 @@ impl Source for Home {
     }
 
     fn running(&self, key: Hash) -> Result<u64, StoreError> {
-        Ok(read(&self.service.store, self.group, &WorkKey::Count(self.partition, key))?.unwrap_or(0))
+        Ok(read(&self.node.store, self.group, &WorkKey::Count(self.partition, key))?.unwrap_or(0))
     }
 }

@@ -1,28 +1,19 @@
-//! Queues, jobs and workers on a node: what their operations share, and what leaders do by themselves.
+//! Queues, jobs and workers.
 //!
-//! ```text
-//!   any node                      leader of the partition's shard
-//!   submit --- by key or in turn ---> propose --> apply --+ news
-//!   poll ----- each partition ------> matcher <-----------+
-//!                                        | ready: who gets which job
-//!                                        +--> propose claims --> apply decides --> leases
-//! ```
+//! Any node accepts [`submit`] and [`poll`] requests and spreads them over a queue's partitions.
+//! On each partition's leader, a [`matcher`] pairs polls with [`ready`] jobs and proposes claims,
+//! which become leases when applied. [`maintenance`] expires leases, workers and old jobs.
 //!
-//! All that is kept here is a cache of the replicated state (see [`boomerang_shard::jobs`]), and ends with the leader's term.
-//!
-//! - [`queues`]: settings, and the way to a partition; [`workers`]: registered workers; [`jobs`]: reading and showing jobs
-//! - [`submit`], [`poll`]: the two requests that span partitions; [`pointers`]: what partitions ask each other about keys
-//! - [`matcher`]: brings the polls and the jobs of one partition together; [`ready`]: whose turn it is, without I/O
-//! - [`upkeep`]: ends of leases, silent workers, jobs that have been kept long enough; [`state`]: reading and proposing
+//! In-memory state is a cache of [`boomerang_shard::jobs`], valid for one leader term.
 
 pub mod logs;
-pub mod maintenance;
+pub(crate) mod maintenance;
 pub(crate) mod matcher;
 mod operations;
 pub(crate) mod pointers;
 pub(crate) mod poll;
-pub mod queues;
-pub mod read;
+pub(crate) mod queues;
+pub(crate) mod read;
 mod ready;
 pub(crate) mod state;
 pub(crate) mod submit;
@@ -45,15 +36,24 @@ use boomerang_wire::operations::WAIT_MS_MAX;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-use crate::workflows::cache::Blueprints;
+use crate::node::Node;
+use crate::quotas::Quotas;
 
 /// Longest wait of one request between nodes; a longer one is made of several.
 pub(crate) const WAIT_SLICE: Duration = Duration::from_secs(5);
 /// Requests of each of three kinds that this node has under way at other nodes: together fewer than a connection carries.
-const ASKED_MAX: usize = 4_000;
+const IN_FLIGHT_MAX: usize = 4_000;
 
-/// What a node keeps in memory about queues and workflows. It hears of everything that is applied.
-pub struct Work {
+/// Dependencies of the operations on jobs, queues and job logs.
+pub(crate) struct JobService {
+    pub node: Arc<Node>,
+    pub quotas: Arc<Quotas>,
+    pub tracker: Arc<JobTracker>,
+    pub logs: logs::local::Logs,
+}
+
+/// In-memory state of queues and waiting requests, updated as log entries are applied.
+pub struct JobTracker {
     /// Where matchers run.
     threads: Handle,
     /// A matcher ends when its entry is removed.
@@ -67,17 +67,16 @@ pub struct Work {
     pollers: poll::Pollers,
     /// Counts requests that may go to any partition.
     turn: AtomicUsize,
-    /// Places among [`ASKED_MAX`]: for what is answered at once, for polls that wait, and for waits for the end of a job.
-    pub(crate) asked: Arc<Semaphore>,
+    /// Places among [`IN_FLIGHT_MAX`]: for what is answered at once, for polls that wait, and for waits for the end of a job.
+    pub(crate) calls: Arc<Semaphore>,
     peeks: Arc<Semaphore>,
     pub(crate) waits: Arc<Semaphore>,
-    pub(crate) blueprints: Blueprints,
 }
 
-impl Work {
+impl JobTracker {
     /// To be called on the runtime that does the node's work.
     pub fn new() -> Arc<Self> {
-        let places = || Arc::new(Semaphore::new(ASKED_MAX));
+        let places = || Arc::new(Semaphore::new(IN_FLIGHT_MAX));
         Arc::new(Self {
             threads: Handle::current(),
             matchers: Mutex::default(),
@@ -86,10 +85,9 @@ impl Work {
             registries: Mutex::default(),
             pollers: poll::Pollers::default(),
             turn: AtomicUsize::new(0),
-            asked: places(),
+            calls: places(),
             peeks: places(),
             waits: places(),
-            blueprints: Blueprints::default(),
         })
     }
 
@@ -122,7 +120,7 @@ impl Work {
     }
 }
 
-impl Observer for Work {
+impl Observer for JobTracker {
     fn applied(&self, group: GroupId, _: &ShardMetaRow, effects: &[Effect]) {
         for effect in effects {
             match effect {

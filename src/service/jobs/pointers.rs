@@ -17,8 +17,9 @@ use futures::StreamExt;
 
 use super::queues::Queue;
 use super::state::{behind, change, scan};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::JobService;
+use crate::node::Node;
 use crate::problem::Problem;
 
 const CHECKED_AT_ONCE: usize = 512;
@@ -26,7 +27,7 @@ const CHECKED_AT_ONCE: usize = 512;
 const ASKED_AT_ONCE: usize = 8;
 
 async fn ask(
-    service: &Arc<Service>,
+    service: &Arc<JobService>,
     session: &Arc<Session>,
     (queue, number): (&Queue, u8),
     asked: Keys,
@@ -49,7 +50,7 @@ fn number(partition: u32) -> Result<u8, Problem> {
 
 /// Where the job of each key is, or is to go. `keys` have this home, and come with the partition that their jobs belong in.
 pub(super) async fn point(
-    service: &Arc<Service>,
+    service: &Arc<JobService>,
     session: &Arc<Session>,
     home: (&Queue, u8),
     keys: Vec<(Hash, u8)>,
@@ -61,7 +62,7 @@ pub(super) async fn point(
 
 /// Removes those pointers from a home to a partition that no job has followed, or whose job is gone.
 pub(super) async fn recheck(
-    service: &Arc<Service>,
+    service: &Arc<JobService>,
     session: &Arc<Session>,
     queue: &Queue,
     (home, partition): (u8, u8),
@@ -75,7 +76,7 @@ pub(super) async fn recheck(
 
 /// One of these requests, at a partition that this node leads.
 pub(crate) async fn answer(
-    service: &Service,
+    node: &Node,
     queue: Queue,
     (group, here): (GroupId, u8),
     asked: Keys,
@@ -98,7 +99,7 @@ pub(crate) async fn answer(
     };
     let at = |at: KeyAt| JobKey { partition: at.partition.into(), at_ms: at.until_ms, ..Default::default() };
     let found = |found: KeyFound| JobKey { held: found.is_held, at_ms: found.at_ms, ..named(found.key, 0) };
-    Ok(match change(service, group, request).await? {
+    Ok(match change(node, group, request).await? {
         WorkReply::Pointed(all) => all.into_iter().map(at).collect(),
         WorkReply::Found(all) => all.into_iter().map(found).collect(),
         _ => Vec::new(),
@@ -106,14 +107,14 @@ pub(crate) async fn answer(
 }
 
 /// Checks the pointers of a shard whose time has come. Those to a partition that cannot be asked stay for the next time.
-pub(super) async fn check_due(service: &Arc<Service>, group: GroupId) -> Result<(), Problem> {
+pub(super) async fn check_due(service: &Arc<JobService>, group: GroupId) -> Result<(), Problem> {
     let at = |at_ms| Key::work_range(group, WorkPrefix::PointerChecks(at_ms)).0;
-    let mut range = (at(0), at(service.clock.now_ms()));
+    let mut range = (at(0), at(service.node.clock.now_ms()));
     loop {
-        let rows = blocking::in_place(|| scan::<PointerCheckRow>(&service.store, &range, CHECKED_AT_ONCE))?;
+        let rows = blocking::in_place(|| scan::<PointerCheckRow>(&service.node.store, &range, CHECKED_AT_ONCE))?;
         let Some((last, _)) = rows.last() else { return Ok(()) };
         range.0 = behind(group, last);
-        let (owned, mut due) = (service.proposer.slots().owned(group)?, BTreeMap::<_, Vec<Hash>>::new());
+        let (owned, mut due) = (service.node.proposer.slots().owned(group)?, BTreeMap::<_, Vec<Hash>>::new());
         for (key, PointerCheckRow { queue, home, partition }) in rows {
             if let WorkKey::PointerCheck(_, of, key) = key
                 && owned.contains(of.slot)
@@ -135,7 +136,7 @@ pub(super) async fn check_due(service: &Arc<Service>, group: GroupId) -> Result<
 }
 
 async fn check(
-    service: &Arc<Service>,
+    service: &Arc<JobService>,
     namespace: NamespaceId,
     queue: QueueName,
     way: (u8, u8),
@@ -144,5 +145,5 @@ async fn check(
     // Only its namespace matters.
     let (client, owner) = (ClientId::ADMIN.parse()?, Owner { client: ClientNumber(0), namespace });
     let session = Arc::new(Session::of_client(client, owner, Roles::default(), ClientLimits::default()));
-    recheck(service, &session, &Queue::existing(service, namespace, &queue)?, way, keys).await
+    recheck(service, &session, &Queue::existing(&service.node, namespace, &queue)?, way, keys).await
 }

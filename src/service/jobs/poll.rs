@@ -28,8 +28,8 @@ use super::queues::Queue;
 use super::state::from_leader;
 use super::workers::{self, QUEUES_MAX, resources_from, resources_to};
 use super::{WAIT_SLICE, millis, wait};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::JobService;
 use crate::node::router::Route;
 use crate::problem::Problem;
 
@@ -75,7 +75,7 @@ struct Stop {
 }
 
 struct Polling {
-    service: Arc<Service>,
+    service: Arc<JobService>,
     session: Arc<Session>,
     worker: WorkerOf,
     slots: u32,
@@ -87,7 +87,7 @@ struct Polling {
 }
 
 pub(crate) async fn poll(
-    service: Arc<Service>,
+    service: Arc<JobService>,
     session: Arc<Session>,
     request: PollRequest,
 ) -> Result<PollResponse, Problem> {
@@ -100,7 +100,7 @@ pub(crate) async fn poll(
     let queues = request.queues.iter().map(|name| name.parse()).collect::<Result<Vec<QueueName>, _>>()?;
     let said = request.free.map(|free| resources_from(Some(free))).transpose()?;
     let (owner, came) = (session.caller.owner, Instant::now());
-    let mut changes = service.work.registry_changes(owner.namespace);
+    let mut changes = service.tracker.registry_changes(owner.namespace);
     let mut polling = Polling {
         service,
         session,
@@ -140,13 +140,13 @@ impl Polling {
     }
 
     fn route(&self, stop: &Stop) -> Route {
-        self.service.router.route(self.service.slots().group_of(stop.partition.slot), None)
+        self.service.node.router.route(self.service.node.slots().group_of(stop.partition.slot), None)
     }
 
     /// Takes in what the registry knows of the worker. `said`: what it has free, if the poll says so.
     fn read_worker(&mut self, said: Option<Resources>) -> Result<worker::State, Problem> {
         let (owner, id) = &self.worker;
-        let registered = workers::registered(&self.service.store, owner.namespace, id)?;
+        let registered = workers::registered(&self.service.node.store, owner.namespace, id)?;
         let state = workers::state(registered.as_ref());
         if let Some(worker) = registered {
             if worker.client_number != owner.client {
@@ -163,7 +163,7 @@ impl Polling {
 
     /// Has the registry note that the worker polls, now and then.
     fn note(&mut self) {
-        let mut all = self.service.work.pollers.recent.lock();
+        let mut all = self.service.tracker.pollers.recent.lock();
         let recent = all.get(&self.worker);
         self.reserved_by = recent.and_then(|recent| recent.reserved_by);
         if recent.is_some_and(|recent| recent.noted.elapsed() < NOTE_EVERY) {
@@ -173,14 +173,16 @@ impl Polling {
         let (service, session) = (self.service.clone(), self.session.clone());
         let request = WorkerBeatRequest { worker_id: self.worker.1.to_string(), polled: true, ..Default::default() };
         tokio::spawn(
-            async move { drop(from_leader(&service, &session, GroupId::CLUSTER, request, &service.work.asked).await) }
-                .boxed(),
+            async move {
+                drop(from_leader(&service.node, &session, GroupId::CLUSTER, request, &service.tracker.calls).await)
+            }
+            .boxed(),
         );
     }
 
     fn reserve(&mut self, by: Option<Partition>) {
         self.reserved_by = by;
-        if let Some(recent) = self.service.work.pollers.recent.lock().get_mut(&self.worker) {
+        if let Some(recent) = self.service.tracker.pollers.recent.lock().get_mut(&self.worker) {
             recent.reserved_by = by;
         }
     }
@@ -189,7 +191,7 @@ impl Polling {
     fn stops(&mut self, queues: &[QueueName]) -> Result<Vec<Stop>, Problem> {
         let mut stops = Vec::new();
         for name in queues {
-            let Some(queue) = Queue::known(&self.service, self.worker.0.namespace, name)? else { continue };
+            let Some(queue) = Queue::known(&self.service.node, self.worker.0.namespace, name)? else { continue };
             let count = queue.settings.partitions;
             let numbers = (0..count).cycle().skip(rand::random_range(0..count).into()).take(count.into());
             stops.extend(numbers.map(|number| Stop {
@@ -265,11 +267,11 @@ impl Polling {
             (self.service.clone(), self.session.clone(), stop.clone(), oneshot::channel());
         let claim = async move {
             let Err(Ok(unheard)) = out.send(stop.queue.ask(&service, &session, stop.number, ask).await) else { return };
-            let group = service.slots().group_of(stop.partition.slot);
+            let group = service.node.slots().group_of(stop.partition.slot);
             let release = |Lease { job, token, .. }| {
                 let (job_id, outcome) = (job.unwrap_or_default().job_id, Outcome::Release.into());
                 let request = FinishJobRequest { job_id, token, outcome, error: UNHEARD.into(), ..Default::default() };
-                from_leader(&service, &session, group, request, &service.work.asked)
+                from_leader(&service.node, &session, group, request, &service.tracker.calls)
             };
             join_all(unheard.leases.into_iter().map(release)).await;
         };
@@ -296,7 +298,7 @@ impl Polling {
             return peek.boxed();
         }
         let begin = |key: &(WorkerOf, Partition, Resources)| {
-            let (work, key) = (self.service.work.clone(), key.clone());
+            let (work, key) = (self.service.tracker.clone(), key.clone());
             let shared = async move {
                 peek.await;
                 work.pollers.peeks.lock().remove(&key).inspect(CancellationToken::cancel);
@@ -304,6 +306,6 @@ impl Polling {
             tokio::spawn(shared.boxed());
             CancellationToken::new()
         };
-        self.service.work.pollers.peeks.lock().entry(key).or_insert_with_key(begin).clone().cancelled_owned().boxed()
+        self.service.tracker.pollers.peeks.lock().entry(key).or_insert_with_key(begin).clone().cancelled_owned().boxed()
     }
 }

@@ -18,8 +18,9 @@ use boomerang_wire::proto::{PartitionRequest, PartitionResponse};
 use futures::future::try_join_all;
 
 use super::state::{change, from_leader, read};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::JobService;
+use crate::node::Node;
 use crate::problem::Problem;
 
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(3);
@@ -34,20 +35,24 @@ pub(crate) struct Queue {
     pub version: u64,
 }
 
-pub fn settings(service: &Service, namespace: NamespaceId, name: &QueueName) -> Result<Option<QueueSettings>, Problem> {
-    Ok(Queue::known(service, namespace, name)?.map(|queue| queue.settings))
+pub(crate) fn settings(
+    node: &Node,
+    namespace: NamespaceId,
+    name: &QueueName,
+) -> Result<Option<QueueSettings>, Problem> {
+    Ok(Queue::known(node, namespace, name)?.map(|queue| queue.settings))
 }
 
 /// The number of the last change to a namespace's queues that this node knows.
-pub(crate) fn version(service: &Service, namespace: NamespaceId) -> Result<u64, Problem> {
-    let census: Option<CensusRow> = read(&service.store, GroupId::CLUSTER, &WorkKey::Census(namespace))?;
+pub(crate) fn version(node: &Node, namespace: NamespaceId) -> Result<u64, Problem> {
+    let census: Option<CensusRow> = read(&node.store, GroupId::CLUSTER, &WorkKey::Census(namespace))?;
     Ok(census.map_or(0, |census| census.version))
 }
 
 /// Refuses to make a queue on its first use when few places are left: those are kept for operators.
-pub(super) fn check_room(service: &Service, namespace: NamespaceId) -> Result<(), Problem> {
+pub(super) fn check_room(node: &Node, namespace: NamespaceId) -> Result<(), Problem> {
     const BY_FIRST_USE_MAX: u32 = 800;
-    let census: Option<CensusRow> = read(&service.store, GroupId::CLUSTER, &WorkKey::Census(namespace))?;
+    let census: Option<CensusRow> = read(&node.store, GroupId::CLUSTER, &WorkKey::Census(namespace))?;
     if census.is_some_and(|census| census.queues >= BY_FIRST_USE_MAX) {
         let text = format!("the namespace has {BY_FIRST_USE_MAX} queues or more; only an operator makes another");
         return Err(Problem::new(Code::LimitReached, text));
@@ -55,17 +60,17 @@ pub(super) fn check_room(service: &Service, namespace: NamespaceId) -> Result<()
     Ok(())
 }
 
-pub(crate) async fn catch_up(service: &Service, namespace: NamespaceId, wanted: u64) -> Result<(), Problem> {
-    caught_up(service, namespace, || Ok(version(service, namespace)? >= wanted)).await
+pub(crate) async fn catch_up(service: &JobService, namespace: NamespaceId, wanted: u64) -> Result<(), Problem> {
+    caught_up(service, namespace, || Ok(version(&service.node, namespace)? >= wanted)).await
 }
 
 /// Waits until this node's copy of a namespace's queues or workflows is recent enough.
 pub(crate) async fn caught_up(
-    service: &Service,
+    service: &JobService,
     namespace: NamespaceId,
     is_recent: impl Fn() -> Result<bool, Problem>,
 ) -> Result<(), Problem> {
-    let mut changes = service.work.registry_changes(namespace);
+    let mut changes = service.tracker.registry_changes(namespace);
     let caught_up = async {
         while !is_recent()? {
             let _ = changes.changed().await;
@@ -77,26 +82,31 @@ pub(crate) async fn caught_up(
 }
 
 /// Asks the leader of group 0, and returns when this node knows what that leader knew afterwards.
-async fn ask_registry(service: &Arc<Service>, session: &Arc<Session>, queue: String, ask: Ask) -> Result<(), Problem> {
+async fn ask_registry(
+    service: &Arc<JobService>,
+    session: &Arc<Session>,
+    queue: String,
+    ask: Ask,
+) -> Result<(), Problem> {
     let request = PartitionRequest { queue, ask: Some(ask), ..Default::default() };
-    let answer = from_leader(service, session, GroupId::CLUSTER, request, &service.work.asked).await?;
+    let answer = from_leader(&service.node, session, GroupId::CLUSTER, request, &service.tracker.calls).await?;
     catch_up(service, session.caller.owner.namespace, answer.version).await
 }
 
 /// Returns when this node knows every change to the namespace's queues that was acknowledged before.
-pub(crate) async fn refresh(service: &Arc<Service>, session: &Arc<Session>) -> Result<(), Problem> {
+pub(crate) async fn refresh(service: &Arc<JobService>, session: &Arc<Session>) -> Result<(), Problem> {
     ask_registry(service, session, String::new(), Ask::LookUp(true)).await
 }
 
 /// Makes or changes a queue, on the leader of group 0.
 pub(crate) async fn store(
-    service: &Service,
+    node: &Node,
     namespace: NamespaceId,
     name: &QueueName,
     asked: &proto::QueueSettings,
 ) -> Result<(), Problem> {
     loop {
-        let known = Queue::known(service, namespace, name)?;
+        let known = Queue::known(node, namespace, name)?;
         let before = known.as_ref().map(|queue| queue.settings);
         let settings = changed(before, asked)?;
         if before == Some(settings) {
@@ -104,7 +114,7 @@ pub(crate) async fn store(
         }
         // If another change comes in between, this one is not stored, and is made again on top of it.
         let request = WorkRequest::PutQueue(namespace, name.clone(), known.map_or(0, |queue| queue.version), settings);
-        if change(service, GroupId::CLUSTER, request).await? == WorkReply::Changed(1) {
+        if change(node, GroupId::CLUSTER, request).await? == WorkReply::Changed(1) {
             return Ok(());
         }
     }
@@ -153,25 +163,25 @@ fn shown_settings(settings: &QueueSettings) -> proto::QueueSettings {
 }
 
 impl Queue {
-    pub fn known(service: &Service, namespace: NamespaceId, name: &QueueName) -> Result<Option<Self>, Problem> {
-        let row = read(&service.store, GroupId::CLUSTER, &WorkKey::Queue(namespace, name.clone()))?;
+    pub fn known(node: &Node, namespace: NamespaceId, name: &QueueName) -> Result<Option<Self>, Problem> {
+        let row = read(&node.store, GroupId::CLUSTER, &WorkKey::Queue(namespace, name.clone()))?;
         Ok(row.map(|QueueRow { settings, version }| Self { namespace, name: name.clone(), settings, version }))
     }
 
-    pub fn existing(service: &Service, namespace: NamespaceId, name: &QueueName) -> Result<Self, Problem> {
+    pub fn existing(node: &Node, namespace: NamespaceId, name: &QueueName) -> Result<Self, Problem> {
         let unknown = || Problem::new(Code::NotFound, format!("queue '{name}' is not known"));
-        Self::known(service, namespace, name)?.ok_or_else(unknown)
+        Self::known(node, namespace, name)?.ok_or_else(unknown)
     }
 
     /// Makes or changes a queue, from any node.
     pub async fn put(
-        service: &Arc<Service>,
+        service: &Arc<JobService>,
         session: &Arc<Session>,
         name: &QueueName,
         settings: proto::QueueSettings,
     ) -> Result<Self, Problem> {
         ask_registry(service, session, name.to_string(), Ask::Put(settings)).await?;
-        Self::existing(service, session.caller.owner.namespace, name)
+        Self::existing(&service.node, session.caller.owner.namespace, name)
     }
 
     pub fn partition(&self, number: u8) -> Partition {
@@ -181,25 +191,26 @@ impl Queue {
     /// Asks the leader of one partition.
     pub async fn ask(
         &self,
-        service: &Arc<Service>,
+        service: &Arc<JobService>,
         session: &Arc<Session>,
         number: u8,
         ask: Ask,
     ) -> Result<PartitionResponse, Problem> {
         let waits = matches!(&ask, Ask::Claim(claim) if claim.wait_ms > 0);
-        let places = if waits { &service.work.peeks } else { &service.work.asked };
+        let places = if waits { &service.tracker.peeks } else { &service.tracker.calls };
         let request = PartitionRequest {
             queue: self.name.to_string(),
             partition: number.into(),
             version: self.version,
             ask: Some(ask),
         };
-        from_leader(service, session, service.slots().group_of(self.partition(number).slot), request, places).await
+        from_leader(&service.node, session, service.node.slots().group_of(self.partition(number).slot), request, places)
+            .await
     }
 
     pub async fn ask_all(
         &self,
-        service: &Arc<Service>,
+        service: &Arc<JobService>,
         session: &Arc<Session>,
         ask: Ask,
     ) -> Result<Vec<PartitionResponse>, Problem> {
@@ -207,7 +218,7 @@ impl Queue {
     }
 
     /// With the counts of all partitions, whose leaders know these settings afterwards.
-    pub async fn shown(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<proto::Queue, Problem> {
+    pub async fn shown(self, service: &Arc<JobService>, session: &Arc<Session>) -> Result<proto::Queue, Problem> {
         let mut all = proto::QueueCounts::default();
         let parts = self.ask_all(service, session, Ask::Count(true)).await?;
         for counts in parts.iter().filter_map(|part| part.counts) {

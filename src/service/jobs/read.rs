@@ -18,8 +18,9 @@ use tokio::time::Instant;
 use super::state::{from_leader, problem, propose, read};
 use super::workers::resources_to;
 use super::{WAIT_SLICE, millis, wait};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::JobService;
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
 
@@ -115,7 +116,7 @@ pub(crate) fn shown(id: TaskId, job: JobRow, queue: &QueueName, partition: u8) -
 
 /// What these jobs do, read together; `None` for one that is gone by now.
 pub(crate) fn work_of(
-    service: &Service,
+    node: &Node,
     group: GroupId,
     ids: impl IntoIterator<Item = TaskId>,
 ) -> Result<Vec<Option<proto::Work>>, StoreError> {
@@ -124,17 +125,17 @@ pub(crate) fn work_of(
         proto::Work::decode(work).map_err(|error| StoreError::damaged("the work of a job", error.to_string()))
     };
     let keys: Vec<_> = ids.into_iter().map(|id| Key::work(group, &WorkKey::Work(id))).collect();
-    service.store.get_state_many(&keys)?.into_iter().map(|row| row.map(decode).transpose()).collect()
+    node.store.get_state_many(&keys)?.into_iter().map(|row| row.map(decode).transpose()).collect()
 }
 
 fn read_whole(
-    service: &Service,
+    node: &Node,
     session: &Session,
     group: GroupId,
     id: TaskId,
     all_runs: bool,
 ) -> Result<Option<proto::Job>, Problem> {
-    let store = &service.store;
+    let store = &node.store;
     let Some(job) = read(store, group, &WorkKey::Job(id))?.filter(|job| is_visible(session, job)) else {
         return Ok(None);
     };
@@ -144,8 +145,8 @@ fn read_whole(
     for number in earlier {
         job.runs.extend(read(store, group, &WorkKey::Run(id, number))?.map(shown_run));
     }
-    job.work = work_of(service, group, [id])?.remove(0);
-    let mut room = page_bytes(service).saturating_sub(job.encoded_len());
+    job.work = work_of(node, group, [id])?.remove(0);
+    let mut room = page_bytes(node).saturating_sub(job.encoded_len());
     for run in job.runs.iter_mut().filter(|run| run.ended_ms > 0) {
         let output: OutputRow = read(store, group, &WorkKey::Output(id, run.number))?.unwrap_or_default();
         // With the tags and lengths of both.
@@ -158,39 +159,40 @@ fn read_whole(
 
 /// Reads a job on the leader of its shard, after at most one slice of the wait for its end.
 pub(crate) async fn get_here(
-    service: &Service,
+    service: &JobService,
     session: &Session,
     request: &GetJobRequest,
 ) -> Result<proto::Job, Problem> {
     let id = job_id(&request.job_id)?;
-    let group = service.slots().group_of(id.slot());
+    let group = service.node.slots().group_of(id.slot());
     if request.wait_ms > 0 {
         // Before it is read, or its end could be missed. `upkeep` removes what nobody waits for any more.
-        let mut ended = service.work.await_news(id);
-        let job: Option<JobRow> = read(&service.store, group, &WorkKey::Job(id))?;
+        let mut ended = service.tracker.await_news(id);
+        let job: Option<JobRow> = read(&service.node.store, group, &WorkKey::Job(id))?;
         if job.is_some_and(|job| is_visible(session, &job) && !job.state.has_ended()) {
             let _ = tokio::time::timeout(wait(request.wait_ms)?.min(WAIT_SLICE), ended.changed()).await;
         }
-        if service.router.leads(group).is_none() {
-            return Err(service.router.not_leader(group));
+        if service.node.router.leads(group).is_none() {
+            return Err(service.node.router.not_leader(group));
         }
     }
-    service.still_owns(group, id.slot())?;
-    let job = read_whole(service, session, group, id, request.all_runs)?;
-    service.still_owns(group, id.slot())?;
+    service.node.still_owns(group, id.slot())?;
+    let job = read_whole(&service.node, session, group, id, request.all_runs)?;
+    service.node.still_owns(group, id.slot())?;
     job.ok_or_else(|| problem(WorkRefusal::NotFound, group))
 }
 
 /// Reads a job from any node, after the whole wait for its end.
-pub async fn get(
-    service: &Arc<Service>,
+pub(crate) async fn get(
+    service: &Arc<JobService>,
     session: &Arc<Session>,
     mut request: GetJobRequest,
 ) -> Result<proto::Job, Problem> {
     let (slot, until) = (job_id(&request.job_id)?.slot(), Instant::now() + wait(request.wait_ms)?);
-    let places = if request.wait_ms > 0 { &service.work.waits } else { &service.work.asked };
+    let places = if request.wait_ms > 0 { &service.tracker.waits } else { &service.tracker.calls };
     loop {
-        let answer = from_leader(service, session, service.slots().group_of(slot), request.clone(), places).await?;
+        let answer =
+            from_leader(&service.node, session, service.node.slots().group_of(slot), request.clone(), places).await?;
         let job = answer.job.unwrap_or_default();
         request.wait_ms = millis(until.saturating_duration_since(Instant::now()));
         if job.ended_ms > 0 || request.wait_ms == 0 {
@@ -201,7 +203,7 @@ pub async fn get(
 
 /// Proposes a change of one job, and answers with what `answer` makes of the job afterwards and of whether it has changed.
 pub(crate) async fn change_job<A: 'static>(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     request: Result<WorkRequest, Problem>,
     respond: Box<dyn FnOnce(Result<A, Problem>) + Send>,
     answer: fn(&JobRow, bool) -> A,
@@ -210,7 +212,7 @@ pub(crate) async fn change_job<A: 'static>(
         Ok(request) => request,
         Err(problem) => return respond(Err(problem)),
     };
-    let (id, other) = (request.jobs()[0], service.clone());
+    let (id, other) = (request.jobs()[0], node.clone());
     let answer = move |reply| {
         let WorkReply::Job { job, is_news } = reply else {
             unreachable!("a change of a job is answered with {reply:?}")
@@ -220,12 +222,12 @@ pub(crate) async fn change_job<A: 'static>(
         }
         answer(&job, is_news)
     };
-    propose(service, service.slots().group_of(id.slot()), request, move |reply| respond(reply.map(answer))).await;
+    propose(node, node.slots().group_of(id.slot()), request, move |reply| respond(reply.map(answer))).await;
 }
 
 /// Tells metrics, events and the log that a job has just come into the state that it has.
-pub(super) fn tell(service: &Service, id: TaskId, job: &JobRow) {
-    let (metrics, now_ms, run) = (&service.metrics, service.clock.now_ms(), job.last_run.as_ref());
+pub(super) fn tell(node: &Node, id: TaskId, job: &JobRow) {
+    let (metrics, now_ms, run) = (&node.metrics, node.clock.now_ms(), job.last_run.as_ref());
     let (what, counter) = match job.state {
         JobState::Waiting if run.is_none() => (What::Registered, Some(&metrics.jobs_submitted)),
         JobState::Waiting => (What::Retried, None),

@@ -9,21 +9,22 @@ use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::{StoreError, codec};
+use boomerang_shard::Reply;
 use boomerang_shard::jobs::{WorkRefusal, WorkReply, WorkRequest};
-use boomerang_shard::{Reply, Request};
 use boomerang_store::Store;
 use boomerang_task::{GroupId, JobState};
+use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::routing::Access;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::Service;
 use crate::auth::sessions::Session;
-use crate::operation::Operation;
+use crate::node::Node;
+use crate::operation::AnyAnswer;
 use crate::problem::Problem;
-use crate::routing::erased::{AnyAnswer, AnyRequest, done_here, erase, typed};
+use crate::routing::erased::{AnyRequest, done_here, erase, typed};
 use crate::routing::leader::seek_any;
 
 const BUSY_RETRY: Duration = Duration::from_millis(250);
@@ -93,7 +94,7 @@ pub(super) fn problem(refusal: WorkRefusal, group: GroupId) -> Problem {
 
 /// Proposes a request to a group that this node leads, and returns once its place in the log is certain. `then` must not block.
 pub(crate) async fn propose(
-    service: &Service,
+    node: &Node,
     group: GroupId,
     request: WorkRequest,
     then: impl FnOnce(Result<WorkReply, Problem>) + Send + 'static,
@@ -106,48 +107,47 @@ pub(crate) async fn propose(
             Err(refused) => Err(refused.into()),
         });
     };
-    service.proposer.submit(group, Ask::Plain(Request::Work(Box::new(request))), Box::new(answer)).await;
+    node.proposer.submit(group, Ask::Plain(boomerang_shard::Request::Work(Box::new(request))), Box::new(answer)).await;
 }
 
 /// [`propose`], for those who wait for the reply.
-pub(crate) async fn change(service: &Service, group: GroupId, request: WorkRequest) -> Result<WorkReply, Problem> {
+pub(crate) async fn change(node: &Node, group: GroupId, request: WorkRequest) -> Result<WorkReply, Problem> {
     let (out, reply) = oneshot::channel();
-    propose(service, group, request, move |reply| drop(out.send(reply))).await;
+    propose(node, group, request, move |reply| drop(out.send(reply))).await;
     reply.await.unwrap_or_else(|_| Err(Refused::Stopping.into()))
 }
 
 /// The answer of the group's leader. If that is another node, the request takes one of `places`, and runs to its end even if the
 /// caller gives up: a node closes the connection of a peer that takes back many requests.
-pub(crate) async fn from_leader<O: Operation>(
-    service: &Arc<Service>,
+pub(crate) async fn from_leader<O: Request>(
+    node: &Arc<Node>,
     session: &Arc<Session>,
     group: GroupId,
     request: O,
     places: &Arc<Semaphore>,
 ) -> Result<O::Answer, Problem> {
-    typed::<O>(any_from_leader(service, session, group, erase(request), places).await)
+    typed::<O>(any_from_leader(node, session, group, erase(request), places).await)
 }
 
 fn any_from_leader<'a>(
-    service: &'a Arc<Service>,
+    node: &'a Arc<Node>,
     session: &'a Arc<Session>,
     group: GroupId,
     request: AnyRequest,
     places: &'a Arc<Semaphore>,
 ) -> BoxFuture<'a, AnyAnswer> {
     Box::pin(async move {
-        if service.router.may_serve(group, Access::Read) {
-            match done_here(service, session.clone(), request.copy()).await {
+        if node.router.may_serve(group, Access::Read) {
+            match done_here(node, session.clone(), request.copy()).await {
                 Err(problem) if problem.is_not_leader() => {}
                 answer => return answer,
             }
         }
         let busy = |_| Problem::overloaded("this node has too many requests under way at other nodes", BUSY_RETRY);
-        let (place, service, session) =
-            (places.clone().try_acquire_owned().map_err(busy)?, service.clone(), session.clone());
+        let (place, node, session) = (places.clone().try_acquire_owned().map_err(busy)?, node.clone(), session.clone());
         let sought = async move {
             let _place = place;
-            seek_any(&service, &session, request, group, Access::Read).await
+            seek_any(&node, &session, request, group, Access::Read).await
         };
         tokio::spawn(sought.boxed()).await.unwrap_or_else(|_| Err(Refused::Stopping.into()))
     })

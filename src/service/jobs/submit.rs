@@ -23,11 +23,11 @@ use super::read::tell;
 use super::state::{change, problem};
 use super::workers::resources_from;
 use super::{at_most, pointers};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::JobService;
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::quotas::Room;
-use crate::tasks::due;
 
 /// One to meet a pointer, one to follow it, and one for a race with another submission.
 const ROUNDS: usize = 3;
@@ -54,7 +54,7 @@ fn check_work(work: &proto::Work) -> Result<(), Invalid> {
 
 /// A job as it is proposed, with the queue's defaults.
 pub(crate) fn check(
-    service: &Service,
+    node: &Node,
     session: &Session,
     queue: &QueueSettings,
     job: proto::NewJob,
@@ -62,8 +62,8 @@ pub(crate) fn check(
     let proto::NewJob { delay_ms, due_ms, timeout_ms, dedup_key, unique_key, concurrency_key, .. } = job;
     let work = job.work.unwrap_or_default();
     check_work(&work)?;
-    service.limits.with(session.limits).check_payload(work.payload.len())?;
-    due(service, session, (delay_ms > 0).then_some(delay_ms), due_ms)?;
+    node.config.limits.with(session.limits).check_payload(work.payload.len())?;
+    node.due(session, (delay_ms > 0).then_some(delay_ms), due_ms)?;
     for (field, key) in [("dedup_key", &dedup_key), ("unique_key", &unique_key), ("concurrency_key", &concurrency_key)]
     {
         at_most(field, key.len(), KEY_BYTES_MAX)?;
@@ -99,7 +99,7 @@ pub(crate) fn check(
 
 /// A refusal names the job by its position, if there are several.
 fn check_all(
-    service: &Service,
+    node: &Node,
     session: &Session,
     queue: &QueueSettings,
     jobs: Vec<proto::NewJob>,
@@ -110,7 +110,7 @@ fn check_all(
     };
     jobs.into_iter()
         .enumerate()
-        .map(|(at, job)| check(service, session, queue, job).map_err(|problem| named(at, problem)))
+        .map(|(at, job)| check(node, session, queue, job).map_err(|problem| named(at, problem)))
         .collect()
 }
 
@@ -144,7 +144,7 @@ impl Sought {
 
 /// The jobs of one request on their way to their partitions.
 struct Submission<'a> {
-    service: &'a Arc<Service>,
+    service: &'a Arc<JobService>,
     session: &'a Arc<Session>,
     queue: Queue,
     task_id: String,
@@ -237,7 +237,7 @@ impl Submission<'_> {
 
 /// Submits jobs from any node, and makes the queue if it is new. `task`: the one that hands them over.
 pub(crate) async fn submit(
-    service: &Arc<Service>,
+    service: &Arc<JobService>,
     session: &Arc<Session>,
     name: &QueueName,
     jobs: Vec<proto::NewJob>,
@@ -246,17 +246,22 @@ pub(crate) async fn submit(
     if !(1..=BATCH_TASKS_MAX).contains(&jobs.len()) {
         return Err(Problem::invalid(format!("jobs: {} of them, there must be 1 to {BATCH_TASKS_MAX}", jobs.len())));
     }
-    let queue = match Queue::known(service, session.caller.owner.namespace, name)? {
+    let queue = match Queue::known(&service.node, session.caller.owner.namespace, name)? {
         Some(queue) => queue,
         None => {
-            queues::check_room(service, session.caller.owner.namespace)?;
+            queues::check_room(&service.node, session.caller.owner.namespace)?;
             // No queue is made for jobs that none would take.
-            check_all(service, session, &QueueSettings { priorities: 100, ..QueueSettings::default() }, jobs.clone())?;
+            check_all(
+                &service.node,
+                session,
+                &QueueSettings { priorities: 100, ..QueueSettings::default() },
+                jobs.clone(),
+            )?;
             Queue::put(service, session, name, proto::QueueSettings::default()).await?
         }
     };
     let settings = queue.settings;
-    let turn = service.work.turn.fetch_add(1, Ordering::Relaxed) % usize::from(settings.partitions);
+    let turn = service.tracker.turn.fetch_add(1, Ordering::Relaxed) % usize::from(settings.partitions);
     let turn = u8::try_from(turn).expect("less than the partitions");
     let sought = jobs.into_iter().enumerate();
     let mut jobs: Vec<_> = sought.map(|(at, job)| Sought::new(at, job, turn, settings.partitions)).collect();
@@ -267,7 +272,7 @@ pub(crate) async fn submit(
         return Ok(submission.ask(first, jobs.into_iter().map(|job| job.job).collect(), Vec::new()).await?.submitted);
     }
     // Here, so that no partition stores its part of a request that another one refuses.
-    check_all(service, session, &checked_by(settings, task), jobs.iter().map(|job| job.job.clone()).collect())?;
+    check_all(&service.node, session, &checked_by(settings, task), jobs.iter().map(|job| job.job.clone()).collect())?;
     submission.answers.resize(jobs.len(), SubmittedJob::default());
     for round in 0..ROUNDS {
         jobs = submission.point(jobs, round > 0).boxed().await;
@@ -297,7 +302,7 @@ fn checked_by(settings: QueueSettings, task: Option<TaskId>) -> QueueSettings {
 
 /// Stores jobs in a partition that this node leads.
 pub(crate) async fn store(
-    service: &Service,
+    service: &JobService,
     session: &Session,
     queue: Queue,
     (group, partition): (GroupId, u8),
@@ -305,10 +310,13 @@ pub(crate) async fn store(
 ) -> Result<PartitionResponse, Problem> {
     let task = Some(&asked.task_id).filter(|id| !id.is_empty()).map(|id| id.parse()).transpose()?;
     let (owner, settings) = (session.caller.owner, checked_by(queue.settings, task));
-    let mut jobs = check_all(service, session, &settings, asked.jobs)?;
+    let mut jobs = check_all(&service.node, session, &settings, asked.jobs)?;
     let bytes = jobs.iter().map(|job| job.work.len()).sum();
-    let mut room =
-        if task.is_some() { Room::unlimited() } else { service.quotas.room(service, owner, jobs.len(), bytes).await };
+    let mut room = if task.is_some() {
+        Room::unlimited()
+    } else {
+        service.quotas.room(&service.node, owner, jobs.len(), bytes).await
+    };
     let mut places = Vec::with_capacity(jobs.len());
     for job in &mut jobs {
         let place = room.place(job.work.len());
@@ -319,7 +327,7 @@ pub(crate) async fn store(
     let until_ms = asked.until_ms;
     let request =
         WorkRequest::Submit(Submit { owner, client, queue: queue.name, partition, length_max, jobs, until_ms });
-    let WorkReply::Submitted(replies) = change(service, group, request).await? else {
+    let WorkReply::Submitted(replies) = change(&service.node, group, request).await? else {
         unreachable!("jobs are answered one by one")
     };
     let misplaced =
@@ -327,7 +335,7 @@ pub(crate) async fn store(
     let answers = replies.into_iter().zip(places).map(|reply| match reply {
         (Ok(Submitted { id, job, duplicate }), _) => {
             if !duplicate {
-                tell(service, id, &job);
+                tell(&service.node, id, &job);
             }
             SubmittedJob { job_id: id.to_string(), due_ms: job.due_ms, duplicate, ..Default::default() }
         }

@@ -48,7 +48,7 @@ fn names(leases: &[Lease]) -> String {
 impl Shop {
     async fn open(settings: QueueSettings) -> Self {
         let rig = TestNode::start().await.with_all_shards().await;
-        tokio::spawn(maintenance::run(rig.service.clone()));
+        tokio::spawn(maintenance::run(rig.service.jobs.clone()));
         let shop = Self { worker: rig.with_role(Role::Worker), rig };
         shop.put(settings).await.unwrap();
         shop
@@ -214,7 +214,7 @@ fn repeated(key: usize, other: usize) -> NewJob {
 
 fn pointers(shop: &Shop) -> usize {
     let (from, until) = (Key::first(), Key::group_range(GroupId(9)).1);
-    let rows = shop.rig.service.store.scan_state(&from, &until, usize::MAX).unwrap();
+    let rows = shop.rig.node.store.scan_state(&from, &until, usize::MAX).unwrap();
     rows.iter().filter(|(key, _)| matches!(parse_state(key), Some((_, Parsed::Work(WorkKey::Pointer(..)))))).count()
 }
 
@@ -365,7 +365,7 @@ async fn a_dead_or_draining_worker_gets_nothing_new_and_keeps_what_it_has() {
     let answer = shop.rig.ask(&shop.worker, polling(1, 6_000)).await.unwrap();
     assert_eq!((answer.worker_state(), answer.leases.len()), (worker::State::Dead, 0));
     shop.finish(&lease, Outcome::Complete).await.unwrap();
-    let events = shop.rig.service.metrics.events.since(0, (0, 0), shop.rig.service.clock.now_ms());
+    let events = shop.rig.node.metrics.events.since(0, (0, 0), shop.rig.node.clock.now_ms());
     assert_eq!(events.iter().filter(|event| event.what == boomerang_base::events::What::WorkerDead).count(), 1);
     shop.register(1_000).await;
     for (resume, gets) in [(false, ""), (true, "b")] {
@@ -401,7 +401,7 @@ async fn a_job_is_cancelled_retried_timed_out_and_removed() {
     let ended = shop.get(&job_id, 0).await.unwrap();
     assert_eq!(ended.runs[0].state(), run::State::TimedOut);
     let gone = shop.rig.until("the job is removed", async || shop.get(&job_id, 0).await.err()).await;
-    let kept_ms = shop.rig.service.clock.now_ms() - ended.ended_ms;
+    let kept_ms = shop.rig.node.clock.now_ms() - ended.ended_ms;
     assert!(gone.code == Code::NotFound && (60_000..66_000).contains(&kept_ms), "{gone:?} after {kept_ms} ms");
 }
 

@@ -1,5 +1,52 @@
-//! Logins.
+//! Login flows: the protocol [`handshake`], signed cookies ([`logins`]) and OpenID Connect ([`oidc`]).
 
 pub mod handshake;
 pub mod logins;
 pub mod oidc;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use boomerang_task::InstantMs;
+
+use crate::audit::AuditService;
+use crate::auth::authenticator::{AuthError, Authenticator};
+use crate::auth::jwt::Tokens;
+use crate::auth::sessions::Sessions;
+use crate::node::Node;
+use crate::problem::Problem;
+
+/// Authenticates callers and opens their sessions.
+pub struct LoginService {
+    pub(crate) node: Arc<Node>,
+    pub(crate) authenticator: Authenticator,
+    pub(crate) sessions: Arc<Sessions>,
+    /// JWT verifier. `None` disables JWT authentication.
+    pub(crate) tokens: Option<Tokens>,
+    pub(crate) audit: Arc<AuditService>,
+}
+
+impl LoginService {
+    /// Whether authentication is disabled, as in `boomerang dev`.
+    pub fn is_open(&self) -> bool {
+        self.authenticator.is_open()
+    }
+
+    /// Extends a session and returns its new expiry. This counts as a use of its API key, since a
+    /// connection can stay open for weeks.
+    pub fn refresh(&self, session_id: &str) -> Result<InstantMs, Problem> {
+        let now_ms = self.node.clock.now_ms();
+        let expires_ms = self.sessions.refresh(session_id, now_ms)?;
+        if let Some(key_id) = &self.sessions.get(session_id, now_ms)?.key_id {
+            self.audit.buffer.key_used(key_id, now_ms);
+        }
+        Ok(expires_ms)
+    }
+
+    /// Checks a listener's shared secret. Failures are rate limited and audited.
+    pub fn check_secret(&self, from: IpAddr, client: &str, is_valid: impl FnOnce() -> bool) -> Result<(), AuthError> {
+        let now_ms = self.node.clock.now_ms();
+        let checked = self.authenticator.throttled(from, now_ms, is_valid);
+        checked.inspect_err(|_| self.audit.buffer.login_refused(from, client, now_ms))
+    }
+}

@@ -23,9 +23,9 @@ use url::{Url, form_urlencoded};
 
 use super::handshake::by_token;
 use super::logins::{Login, Signed};
-use crate::Service;
 use crate::auth::authenticator::{Identity, random_hex};
 use crate::auth::key_source::{KeySource, fetch};
+use crate::login::LoginService;
 use crate::problem::Problem;
 
 /// Time for a person to log in at the provider.
@@ -150,17 +150,23 @@ impl Provider {
     }
 
     /// The login that a code is worth. A wrong code counts against its address as a wrong password does.
-    pub async fn finish(&self, service: &Service, flow: &Flow, code: &str, from: IpAddr) -> Result<Login, Problem> {
-        let now_ms = service.clock.now_ms();
-        service.auth.throttled(from, now_ms, || true)?;
+    pub async fn finish(
+        &self,
+        service: &LoginService,
+        flow: &Flow,
+        code: &str,
+        from: IpAddr,
+    ) -> Result<Login, Problem> {
+        let now_ms = service.node.clock.now_ms();
+        service.authenticator.throttled(from, now_ms, || true)?;
         self.redeem(service, flow, code).await.inspect_err(|problem| {
             tracing::warn!(why = %problem.text, "a login by OpenID Connect has failed");
-            let _ = service.auth.throttled(from, now_ms, || false);
-            service.audit_buffer.login_refused(from, "", now_ms);
+            let _ = service.authenticator.throttled(from, now_ms, || false);
+            service.audit.buffer.login_refused(from, "", now_ms);
         })
     }
 
-    async fn redeem(&self, service: &Service, flow: &Flow, code: &str) -> Result<Login, Problem> {
+    async fn redeem(&self, service: &LoginService, flow: &Flow, code: &str) -> Result<Login, Problem> {
         #[derive(Deserialize)]
         struct Redeemed {
             id_token: String,
@@ -185,8 +191,9 @@ impl Provider {
         }
         let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(form).finish();
         let redeemed: Redeemed = self.ask(request, body).await?;
-        let token = tokens.identify_login(&redeemed.id_token, client_id, &flow.nonce, service.clock.now_ms()).await?;
+        let token =
+            tokens.identify_login(&redeemed.id_token, client_id, &flow.nonce, service.node.clock.now_ms()).await?;
         // The expiry of an ID token is that of the proof, often minutes, and not that of the login.
-        Login::of(service, Identity { ends_ms: InstantMs::MAX, ..by_token(service, token)? })
+        Login::of(service, Identity { ends_ms: InstantMs::MAX, ..by_token(&service.node, token)? })
     }
 }

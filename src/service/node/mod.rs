@@ -1,4 +1,140 @@
-//! Node state.
+//! Access to replicated state: local reads, proposals and leadership. Every feature builds on it.
 
 pub mod read_pool;
 pub mod router;
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use boomerang_base::clock::Clock;
+use boomerang_base::metrics::Metrics;
+use boomerang_cluster::Cluster;
+use boomerang_dispatch::propose::{Dispatches, Proposer, Refused};
+use boomerang_schema::sealing::Keyring;
+use boomerang_store::Store;
+use boomerang_task::{Due, GroupId, InstantMs, Invalid, Limits, Policy, Retry, Slot, Slots};
+use boomerang_wire::convert::policy_over;
+use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
+use boomerang_wire::routing::Access;
+use read_pool::ReadPool;
+use router::Router;
+
+use crate::auth::directory::Directory;
+use crate::auth::sessions::Session;
+use crate::operation::Dispatcher;
+use crate::problem::Problem;
+
+/// Retry delay suggested while a slot moves between shards.
+const SLOT_MOVING_RETRY: Duration = Duration::from_millis(50);
+
+/// Limits and defaults for requests.
+pub struct Config {
+    pub limits: Limits,
+    /// Default for callbacks. It is copied into proposals, so nodes may have different values.
+    pub callback_retry: Retry,
+    /// History retention. 0 disables history.
+    pub history_ms: u64,
+    /// Largest request or response.
+    pub frame_bytes_max: usize,
+}
+
+impl Config {
+    /// The default limits, with the given history retention.
+    pub fn with_history(history_ms: u64) -> Self {
+        let frame_bytes_max = boomerang_wire::FRAME_BYTES_MAX;
+        Self { limits: Limits::default(), callback_retry: Retry::CALLBACK, history_ms, frame_bytes_max }
+    }
+}
+
+/// This node's handle on the replicated state.
+pub(crate) struct Node {
+    pub config: Config,
+    pub clock: Arc<dyn Clock>,
+    pub metrics: Arc<Metrics>,
+    pub store: Store,
+    pub readers: ReadPool,
+    pub directory: Directory,
+    /// Encrypts stored secrets.
+    pub keyring: Arc<Keyring>,
+    pub proposer: Proposer,
+    /// Delivery attempts in flight.
+    pub dispatches: Arc<dyn Dispatches>,
+    pub cluster: Cluster,
+    pub router: Router,
+    /// Weak, because the dispatcher owns this value.
+    pub dispatcher: Weak<dyn Dispatcher>,
+}
+
+impl Node {
+    /// Fails once the node has shut down.
+    pub(crate) fn dispatcher(&self) -> Result<Arc<dyn Dispatcher>, Problem> {
+        self.dispatcher.upgrade().ok_or_else(|| Refused::Stopping.into())
+    }
+
+    /// The current assignment of slots to shards.
+    pub(crate) fn slots(&self) -> Arc<Slots> {
+        self.proposer.slots().spread().slots.clone()
+    }
+
+    /// Call after a read. Fails if the slot or the leadership has moved, making the read stale.
+    pub(crate) fn still_owns(&self, group: GroupId, slot: Slot) -> Result<(), Problem> {
+        let is_led = self.router.is_alone() || self.router.may_serve(group, Access::Read);
+        if is_led && self.proposer.slots().owned(group)?.contains(slot) {
+            return Ok(());
+        }
+        let text = "what this is about is on its way to another shard".to_owned();
+        Err(Problem::overloaded(text, SLOT_MOVING_RETRY))
+    }
+
+    /// Picks a group for `tasks` new tasks, round-robin, preferring those led by this node.
+    pub(crate) fn any_shard(&self, tasks: usize) -> GroupId {
+        match self.router.is_alone() {
+            true => self.proposer.any_shard(tasks),
+            false => self.router.shard_here(tasks).unwrap_or_else(|| self.proposer.any_shard(tasks)),
+        }
+    }
+
+    /// Applies a request's settings over `defaults` and seals the secrets for storage.
+    pub(crate) fn policy_over(
+        &self,
+        defaults: Option<&Policy>,
+        callback: Option<&CallbackConfig>,
+        retry: Option<&RetryPolicy>,
+        dlq: Option<&DlqPolicy>,
+    ) -> Result<Option<Policy>, Problem> {
+        let policy = policy_over(defaults, callback, retry, dlq)?;
+        Ok(policy.map(|policy| Policy { callback: self.keyring.seal(policy.callback), ..policy }))
+    }
+
+    /// Runs a long read on the read pool.
+    pub(crate) async fn read_page<T: Send + 'static>(
+        self: &Arc<Self>,
+        session: Arc<Session>,
+        page: impl FnOnce(&Node, &Session) -> Result<T, Problem> + Send + 'static,
+    ) -> Result<T, Problem> {
+        let node = self.clone();
+        self.readers.read(move || page(&node, &session)).await
+    }
+
+    /// Validates a delay or a due time against the limits. A `due_ms` of 0 means unset.
+    pub(crate) fn due(
+        &self,
+        session: &Session,
+        delay_ms: Option<u64>,
+        due_ms: InstantMs,
+    ) -> Result<Option<Due>, Problem> {
+        let limits = self.config.limits.with(session.limits);
+        match (delay_ms, due_ms) {
+            (None, 0) => Ok(None),
+            (Some(delay_ms), 0) => {
+                limits.check_delay(delay_ms)?;
+                Ok(Some(Due::In(delay_ms)))
+            }
+            (None, due_ms) => {
+                limits.check_due(due_ms, self.clock.now_ms())?;
+                Ok(Some(Due::At(due_ms)))
+            }
+            _ => Err(Invalid::new("due_ms: cannot be given together with delay_ms").into()),
+        }
+    }
+}

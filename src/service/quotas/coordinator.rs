@@ -14,7 +14,7 @@ use tokio::time::{Duration, Instant};
 use super::messages::{Amount, Given, Lack, Want};
 use super::window::Window;
 use super::{Quotas, both, load};
-use crate::Service;
+use crate::node::Node;
 
 /// The others may wait as long for somebody who asks again and again and has no room.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
@@ -95,19 +95,26 @@ impl Account {
 
 impl Coordinator {
     /// One answer for each; `None` when this node does not lead group 0.
-    pub async fn give(&self, service: &Service, node_id: u64, number: u64, wants: &[Want]) -> Option<Vec<Given>> {
+    pub async fn give(
+        &self,
+        node: &Node,
+        quotas: &Quotas,
+        node_id: u64,
+        number: u64,
+        wants: &[Want],
+    ) -> Option<Vec<Given>> {
         let mut accounts = self.0.lock().await;
-        let term = service.router.leads(GroupId::CLUSTER)?;
+        let term = node.router.leads(GroupId::CLUSTER)?;
         if accounts.term != term {
             *accounts = Accounts { term, ..Accounts::default() };
             // What the keeper before this one gave last is not known.
-            if !service.router.is_alone() {
-                service.metrics.quota_guesses.inc();
+            if !node.router.is_alone() {
+                node.metrics.quota_guesses.inc();
             }
         }
-        accounts.look_at_short(service, wants).await;
+        accounts.look_at_short(node, quotas, wants).await;
         let now = Instant::now();
-        let given: Vec<Given> = wants.iter().map(|want| accounts.give(&service.quotas, *want, now)).collect();
+        let given: Vec<Given> = wants.iter().map(|want| accounts.give(quotas, *want, now)).collect();
         let mut amounts = BTreeMap::<Owner, Amount>::new();
         for (want, given) in wants.iter().zip(&given) {
             both(want.of).into_iter().for_each(|of| amounts.entry(of).or_default().add(given.amount));
@@ -119,17 +126,17 @@ impl Coordinator {
 
 impl Accounts {
     /// Looks at those of whom more is wanted than is known to be left.
-    async fn look_at_short(&mut self, service: &Service, wants: &[Want]) {
+    async fn look_at_short(&mut self, node: &Node, quotas: &Quotas, wants: &[Want]) {
         let mut wanted = BTreeMap::<Owner, Amount>::new();
         for want in wants {
             both(want.of).into_iter().for_each(|of| wanted.entry(of).or_default().add(want.amount));
         }
         let now = Instant::now();
-        let version = service.quotas.version.load(Ordering::Acquire);
+        let version = quotas.version.load(Ordering::Acquire);
         let short: BTreeSet<Owner> = wanted
             .into_iter()
             .filter(|(of, wanted)| {
-                let quota = service.quotas.of(*of);
+                let quota = quotas.of(*of);
                 !quota.is_none() && !self.of.get(of).is_some_and(|account| account.covers(quota, version, *wanted, now))
             })
             .map(|(of, _)| of)
@@ -141,18 +148,18 @@ impl Accounts {
             tokio::time::sleep_until(looked + LOOK_EVERY).await;
         }
         let short: Vec<Owner> = short.into_iter().collect();
-        let were_moving = load::are_slots_moving(service);
-        let found = load::of_cluster(service, &short).await;
-        let retry_after = if were_moving || load::are_slots_moving(service) { MOVING_RETRY } else { Duration::ZERO };
+        let were_moving = load::are_slots_moving(node);
+        let found = load::of_cluster(node, quotas, &short).await;
+        let retry_after = if were_moving || load::are_slots_moving(node) { MOVING_RETRY } else { Duration::ZERO };
         let now = Instant::now();
         self.looked = Some(now);
-        self.of.retain(|of, _| !service.quotas.of(*of).is_none());
+        self.of.retain(|of, _| !quotas.of(*of).is_none());
         // Whoever has not heard of an answer does not say yet what it has by it.
         let is_unheard =
             |node_id: &u64, told: &LastGiven| found.heard.get(node_id).is_none_or(|heard| *heard < told.number);
         let is_recent = |told: &LastGiven| now < told.at + HEARD_WITHIN;
         if !found.is_complete || self.told.iter().any(|(node_id, told)| is_unheard(node_id, told) && !is_recent(told)) {
-            service.metrics.quota_guesses.inc();
+            node.metrics.quota_guesses.inc();
         }
         self.told.retain(|_, told| is_recent(told));
         for (place, of) in short.into_iter().enumerate() {
@@ -160,7 +167,7 @@ impl Accounts {
             let not_heard = self.told.iter().filter(|(node_id, told)| is_unheard(node_id, told));
             not_heard.filter_map(|(_, told)| told.amounts.get(&of)).for_each(|amount| used.amount.add(*amount));
             used.amount.add(found.on_their_way[place]);
-            let quota = service.quotas.of(of);
+            let quota = quotas.of(of);
             let most =
                 Amount { tasks: quota.tasks.unwrap_or(u64::MAX), bytes: quota.payload_bytes.unwrap_or(u64::MAX) };
             let mut left = most;

@@ -1,25 +1,14 @@
-//! Quotas: how much clients and namespaces may have, and how much they have.
+//! Quotas for clients and namespaces.
 //!
-//! ```text
-//!   a registration --> room? --- nobody limits its client ---> proposed
-//!                        |
-//!                        v  with all who ask meanwhile
-//!                     the keeper, at the leader of group 0 --- has room ---> proposed
-//!                        |
-//!                        v  when what it knows of is used up
-//!                     all nodes: what their shards have, and what is on its way there
-//! ```
+//! A registration that is subject to a quota first reserves capacity from the [`coordinator`] on
+//! the leader of group 0. Concurrent reservations are batched. When its known capacity runs out,
+//! the coordinator collects the current [`load`] from all nodes.
 //!
-//! - [`load`]: what there is, here and in the whole cluster. Shards count it as they apply (`shard::usage`)
-//! - [`keeper`]: who gives room, so that no limit is exceeded whichever nodes are asked
-//! - [`window`]: how many there were within the last second; [`messages`]: what nodes say to each other about it
+//! Enforcing quotas at apply time would require dividing them among the shards, so one shard could
+//! reject a client while another has capacity. A retry must succeed even at the limit, so it is
+//! proposed without capacity, and `apply` accepts it only if it is a duplicate.
 //!
-//! Room is given before a registration is proposed, and not while it is applied: there it would have to be divided among the shards
-//! beforehand, and who has nearly all that it may have would be refused by one shard while another has room. What comes again
-//! and was stored before is answered whatever there is room for; so it is proposed without room, and `apply` decides.
-//!
-//! When no keeper can be asked, everybody has room: a limit is there for the others, and nobody is helped by tasks that are
-//! refused while group 0 has no leader.
+//! Quotas fail open: without a reachable coordinator, every registration is admitted.
 
 mod coordinator;
 pub mod load;
@@ -41,6 +30,8 @@ use boomerang_shard::Effect;
 use boomerang_store::Store;
 use boomerang_task::locks::{Mutex, RwLock};
 use boomerang_task::{GroupId, Limited, NamespaceName, Owner, Quota};
+use boomerang_wire::peer;
+use boomerang_wire::peer::room_response;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::Detail;
 use boomerang_wire::proto::detail::UsedUp;
@@ -48,13 +39,15 @@ use coordinator::Coordinator;
 use futures::future::BoxFuture;
 use messages::{Amount, Given, Lack, Want};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use crate::Service;
+use crate::node::Node;
 use crate::node::router::Route;
 use crate::problem::Problem;
 use crate::routing::forward;
 use crate::routing::forward::Forwarded;
+
+const ROOM_WITHIN: Duration = Duration::from_secs(1);
 
 /// So long a keeper is looked for; an election takes less.
 const KEEPER_WITHIN: Duration = Duration::from_secs(1);
@@ -114,7 +107,7 @@ pub struct Quotas {
 }
 
 /// Tasks and dead letters.
-type InNamespace = (NamespaceName, u64, u64);
+pub(crate) type InNamespace = (NamespaceName, u64, u64);
 
 /// What this node was given room for, and is neither stored nor refused.
 #[derive(Default)]
@@ -266,7 +259,7 @@ impl Quotas {
     }
 
     /// Room for what a client is about to register, as much as there is: so many tasks, with so many bytes of payload together.
-    pub(crate) async fn room(self: &Arc<Self>, service: &Service, of: Owner, tasks: usize, bytes: usize) -> Room {
+    pub(crate) async fn room(self: &Arc<Self>, node: &Node, of: Owner, tasks: usize, bytes: usize) -> Room {
         if !self.limits(of) {
             return Room::unlimited();
         }
@@ -280,7 +273,7 @@ impl Quotas {
                 biased;
                 answer = &mut told => answer,
                 number = self.asking.lock() => {
-                    self.ask_for_all(service, number).await;
+                    self.ask_for_all(node, number).await;
                     told.await
                 }
             };
@@ -291,14 +284,14 @@ impl Quotas {
         }
     }
 
-    async fn ask_for_all(self: &Arc<Self>, service: &Service, mut number: tokio::sync::MutexGuard<'_, u64>) {
+    async fn ask_for_all(self: &Arc<Self>, node: &Node, mut number: tokio::sync::MutexGuard<'_, u64>) {
         let wanted = std::mem::take(&mut *self.wanted.lock());
         if wanted.is_empty() {
             return;
         }
-        *number = (*number + 1).max(service.clock.now_us());
+        *number = (*number + 1).max(node.clock.now_us());
         let wants: Vec<Want> = wanted.iter().map(|(want, _)| *want).collect();
-        let given = self.ask(service, *number, &wants).await;
+        let given = self.ask(node, *number, &wants).await;
         let mut rooms = Vec::with_capacity(wants.len());
         {
             let mut on_their_way = self.on_their_way.lock();
@@ -315,15 +308,15 @@ impl Quotas {
     }
 
     /// One answer for each.
-    fn ask<'a>(&'a self, service: &'a Service, number: u64, wants: &'a [Want]) -> BoxFuture<'a, Vec<Given>> {
+    fn ask<'a>(&'a self, node: &'a Node, number: u64, wants: &'a [Want]) -> BoxFuture<'a, Vec<Given>> {
         Box::pin(async move {
             let until = Instant::now() + KEEPER_WITHIN;
             let mut past = None;
             loop {
-                let given = match service.router.route(GroupId::CLUSTER, past) {
-                    Route::Here => self.keeper.give(service, service.cluster.node_id(), number, wants).await,
+                let given = match node.router.route(GroupId::CLUSTER, past) {
+                    Route::Here => self.keeper.give(node, self, node.cluster.node_id(), number, wants).await,
                     Route::Nobody => None,
-                    Route::At(node_id) => match forward::room(service, node_id, number, wants).await {
+                    Route::At(node_id) => match request_room(node, node_id, number, wants).await {
                         Forwarded::Answer(given) => Some(given),
                         Forwarded::Elsewhere => None,
                         Forwarded::NotSent | Forwarded::Unknown(_) => {
@@ -336,7 +329,7 @@ impl Quotas {
                     return given;
                 }
                 if Instant::now() >= until {
-                    service.metrics.quota_guesses.inc();
+                    node.metrics.quota_guesses.inc();
                     tracing::warn!(
                         wants = wants.len(),
                         "nobody says whether there is room for these: their quotas do not count now"
@@ -349,28 +342,28 @@ impl Quotas {
     }
 
     /// For another node. `None` when this one does not lead group 0.
-    pub async fn give(&self, service: &Service, node_id: u64, number: u64, wants: &[Want]) -> Option<Vec<Given>> {
-        self.keeper.give(service, node_id, number, wants).await
+    pub(crate) async fn give(&self, node: &Node, node_id: u64, number: u64, wants: &[Want]) -> Option<Vec<Given>> {
+        self.keeper.give(node, self, node_id, number, wants).await
     }
 }
 
 /// Of some namespaces, how many tasks and dead letters they have in the shards that this node leads, or led a moment ago.
-pub fn of_namespaces(service: &Service) -> Vec<InNamespace> {
+pub(crate) fn of_namespaces(node: &Node, quotas: &Quotas) -> Vec<InNamespace> {
     let now = Instant::now();
-    let mut shown = service.quotas.shown.lock();
+    let mut shown = quotas.shown.lock();
     let (_, found) = match shown.take().filter(|(at, _)| now < *at + SHOWN_FOR) {
         Some(known) => shown.insert(known),
-        None => shown.insert((now, count_namespaces(service))),
+        None => shown.insert((now, count_namespaces(node, quotas))),
     };
     found.clone()
 }
 
-fn count_namespaces(service: &Service) -> Vec<InNamespace> {
+fn count_namespaces(node: &Node, quotas: &Quotas) -> Vec<InNamespace> {
     let named = |(name, row): (NamespaceName, NamespaceRow)| (name, Owner::everybody_in(row.id));
     // A store that cannot be read ends the node elsewhere.
-    let namespaces = service.auth.namespaces().unwrap_or_default().into_iter().take(NAMESPACES_SHOWN_MAX).map(named);
+    let namespaces = node.directory.namespaces().unwrap_or_default().into_iter().take(NAMESPACES_SHOWN_MAX).map(named);
     let (names, owners): (Vec<_>, Vec<_>) = namespaces.unzip();
-    let led = load::here(service, &owners).unwrap_or_default().shards.into_iter().filter(|shard| shard.leads);
+    let led = load::here(node, quotas, &owners).unwrap_or_default().shards.into_iter().filter(|shard| shard.leads);
     let mut found: Vec<_> = names.into_iter().map(|name| (name, 0, 0)).collect();
     for shard in led {
         for ((_, tasks, dead_letters), load) in found.iter_mut().zip(shard.of) {
@@ -395,5 +388,32 @@ impl Observer for Quotas {
             // It shows itself to `apply` as well, and ends the node there.
             tracing::error!(%error, "cannot read the quotas");
         }
+    }
+}
+
+/// Requests capacity from the quota coordinator on another node.
+async fn request_room(node: &Node, node_id: u64, number: u64, wants: &[Want]) -> Forwarded<Vec<Given>> {
+    let Ok(mut client) = forward::client(node, node_id) else { return Forwarded::NotSent };
+    let cluster = node.router.cluster();
+    let request = peer::RoomRequest {
+        cluster: cluster.network().cluster().to_owned(),
+        node_id: cluster.node_id(),
+        number,
+        wants: wants.iter().map(|want| (*want).into()).collect(),
+    };
+    let answer = match timeout(ROOM_WITHIN, client.room(request)).await {
+        Err(_) => return Forwarded::Unknown(format!("node {node_id} does not answer")),
+        Ok(Err(status)) => return forward::failed(&status),
+        Ok(Ok(answer)) => answer.into_inner(),
+    };
+    match answer.result {
+        Some(room_response::Result::Rooms(rooms)) => {
+            Forwarded::Answer(rooms.rooms.into_iter().map(Given::from).collect())
+        }
+        Some(room_response::Result::Elsewhere(elsewhere)) => {
+            forward::learn(node, &elsewhere);
+            Forwarded::Elsewhere
+        }
+        None => Forwarded::Unknown(format!("the answer of node {node_id} is empty")),
     }
 }

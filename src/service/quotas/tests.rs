@@ -36,7 +36,7 @@ async fn registering_under_a_quota_takes_no_permit_from_the_router() {
     let rig = TestNode::start().await;
     limit(&rig, tasks(9)).await;
     // As when all of them are held by requests that looked for a leader, and found it here.
-    let _held: Vec<_> = std::iter::from_fn(|| unconstrained(rig.service.router.room()).now_or_never()).collect();
+    let _held: Vec<_> = std::iter::from_fn(|| unconstrained(rig.node.router.room()).now_or_never()).collect();
     timeout(LONG, rig.ask(&rig.client(), in_an_hour())).await.expect("a task is answered").unwrap();
     timeout(LONG, rig.ask(&rig.client(), batch(2))).await.expect("a batch is answered").unwrap();
 }
@@ -45,11 +45,11 @@ async fn registering_under_a_quota_takes_no_permit_from_the_router() {
 async fn a_caller_that_has_its_answer_does_not_wait_for_the_next_request() {
     let rig = TestNode::start().await;
     limit(&rig, tasks(9)).await;
-    let (quotas, owner) = (&rig.service.quotas, rig.client().caller.owner);
+    let (quotas, owner) = (&rig.service.tasks.quotas, rig.client().caller.owner);
     let earlier_request = quotas.asking.lock().await;
-    let mut first = Box::pin(quotas.room(&rig.service, owner, 1, 0));
+    let mut first = Box::pin(quotas.room(&rig.node, owner, 1, 0));
     let mut next_request = Box::pin(quotas.asking.lock());
-    let mut second = Box::pin(quotas.room(&rig.service, owner, 1, 0));
+    let mut second = Box::pin(quotas.room(&rig.node, owner, 1, 0));
     // They queue for the lock in this order.
     assert!(poll!(&mut first).is_pending());
     assert!(poll!(&mut next_request).is_pending());
@@ -76,7 +76,7 @@ async fn room_that_was_taken_without_the_keeper_counts_a_second_later() {
     let rig = TestNode::start().await;
     limit(&rig, tasks(2)).await;
     rig.register().await;
-    rig.service.quotas.on_their_way.lock().add(rig.client().caller.owner, Amount { tasks: 1, bytes: 0 });
+    rig.service.tasks.quotas.on_their_way.lock().add(rig.client().caller.owner, Amount { tasks: 1, bytes: 0 });
     sleep(Duration::from_secs(1)).await;
     check("a third", &rig.refusal(&rig.client(), in_an_hour()).await, Code::LimitReached, "2 tasks");
 }
@@ -103,8 +103,8 @@ async fn a_refusal_while_slots_move_says_when_to_try_again() {
     let refusal = rig.refusal(&rig.client(), in_an_hour()).await;
     assert_eq!(refusal.detail.unwrap().retry_after_ms, 0, "nothing moves, so waiting does not help");
 
-    let proposer = &rig.service.proposer;
-    let step = MapStep::Begin(SlotMove { slots: rig.service.slots().of(ELSEWHERE), from: ELSEWHERE, to: HERE });
+    let proposer = &rig.node.proposer;
+    let step = MapStep::Begin(SlotMove { slots: rig.node.slots().of(ELSEWHERE), from: ELSEWHERE, to: HERE });
     let begin = Request::Map(Box::new(Map { began_with: proposer.slots().began_with(), step }));
     proposer.ask(GroupId::CLUSTER, Ask::Plain(begin)).await.unwrap();
     let refusal = rig.refusal(&rig.client(), in_an_hour()).await;
@@ -119,12 +119,12 @@ async fn a_count_without_some_node_and_room_without_a_keeper_are_guesses() {
     limit(&rig, tasks(1)).await;
     rig.register().await;
     let (service, owner) = (rig.service.clone(), rig.client().caller.owner);
-    let has_room = async || service.quotas.room(&service, owner, 1, 0).await.whole().is_ok();
-    let guesses = &service.metrics.quota_guesses;
+    let has_room = async || service.tasks.quotas.room(&service.node, owner, 1, 0).await.whole().is_ok();
+    let guesses = &service.node.metrics.quota_guesses;
     assert_eq!((has_room().await, guesses.get()), (false, 0), "everything was counted");
     let _rig = rig.with_another_node();
     assert_eq!((has_room().await, guesses.get()), (false, 1), "the other node is silent");
-    service.cluster.groups().set_clock_wrong(true);
+    service.node.cluster.groups().set_clock_wrong(true);
     assert_eq!((has_room().await, guesses.get()), (true, 2), "nobody leads group 0");
 }
 

@@ -5,20 +5,20 @@ use std::sync::Arc;
 
 use boomerang_task::GroupId;
 use boomerang_wire::answers::{Answer, Proof};
+use boomerang_wire::operations::Request;
 use boomerang_wire::routing::{Effect, what_to_tell};
 use futures::future::join_all;
 
 use super::erased::{done_here, erase, typed};
 use super::forward::{self, Forwarded};
 use super::leader::lost;
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::node::router::{Patience, Route};
-use crate::operation::Operation;
 use crate::problem::Problem;
 
 /// A request that is several of one kind, each with an answer of its own.
-pub(crate) trait Batch: Operation {
+pub(crate) trait Batch: Request {
     type Item: Clone + Send + Sync + 'static;
     type ItemAnswer: Answer + Default + Send + 'static;
 
@@ -28,10 +28,10 @@ pub(crate) trait Batch: Operation {
     fn answers(answer: Self::Answer) -> Vec<Self::ItemAnswer>;
 
     /// Gives an item what it needs for its next try.
-    fn prepare(_service: &Service, _item: &mut Self::Item) {}
+    fn prepare(_node: &Node, _item: &mut Self::Item) {}
 
     /// Where an item goes; `None` is this node.
-    fn group(service: &Service, session: &Session, item: &Self::Item) -> Option<GroupId>;
+    fn group(node: &Node, session: &Session, item: &Self::Item) -> Option<GroupId>;
 
     /// What an item does, by itself.
     fn item_effect(item: &Self::Item) -> Effect;
@@ -48,7 +48,7 @@ struct Open<B: Batch> {
 /// Brings each item to its leader, by place. What was certainly not done is tried again, until somebody leads or patience
 /// ends. Every item has an answer.
 pub(crate) async fn ask_each<B: Batch>(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     items: BTreeMap<usize, B::Item>,
 ) -> BTreeMap<usize, B::ItemAnswer> {
@@ -56,13 +56,13 @@ pub(crate) async fn ask_each<B: Batch>(
     let mut patience = Patience::new();
     let mut past = None;
     loop {
-        let (by_node, leaderless) = open.sort(service, session, past.take());
+        let (by_node, leaderless) = open.sort(node, session, past.take());
         let asked = by_node.into_iter().map(|(node_id, places)| {
             let request = erase(B::of(places.iter().map(|place| open.items[place].clone()).collect()));
             async move {
                 let answer = match node_id {
-                    None => Forwarded::Answer(done_here(service, session.clone(), request).await),
-                    Some(node_id) => forward::send(service, node_id, session, request).await,
+                    None => Forwarded::Answer(done_here(node, session.clone(), request).await),
+                    Some(node_id) => forward::send(node, node_id, session, request).await,
                 };
                 (node_id, places, answer)
             }
@@ -79,9 +79,9 @@ pub(crate) async fn ask_each<B: Batch>(
             }
         }
         let Some(item) = open.items.values().next() else { break };
-        let group = leaderless.or_else(|| B::group(service, session, item)).unwrap_or(GroupId(1));
-        if !patience.wait(&service.router, group).await {
-            open.refuse_all(service, session, group);
+        let group = leaderless.or_else(|| B::group(node, session, item)).unwrap_or(GroupId(1));
+        if !patience.wait(&node.router, group).await {
+            open.refuse_all(node, session, group);
             break;
         }
     }
@@ -90,15 +90,15 @@ pub(crate) async fn ask_each<B: Batch>(
 
 impl<B: Batch> Open<B> {
     /// Which of them go where, `None` being this node; and a group that has no leader.
-    fn sort(&mut self, service: &Service, session: &Session, past: Option<u64>) -> (ByNode, Option<GroupId>) {
+    fn sort(&mut self, node: &Node, session: &Session, past: Option<u64>) -> (ByNode, Option<GroupId>) {
         let mut by_node = ByNode::new();
         let mut leaderless = None;
         let mut routes: BTreeMap<GroupId, Route> = BTreeMap::new();
         for (place, item) in &mut self.items {
-            B::prepare(service, item);
-            let route = match B::group(service, session, item) {
+            B::prepare(node, item);
+            let route = match B::group(node, session, item) {
                 Some(group) => {
-                    let route = *routes.entry(group).or_insert_with(|| service.router.route(group, past));
+                    let route = *routes.entry(group).or_insert_with(|| node.router.route(group, past));
                     if route == Route::Nobody {
                         leaderless = Some(group);
                     }
@@ -152,10 +152,10 @@ impl<B: Batch> Open<B> {
     }
 
     /// It has been long enough.
-    fn refuse_all(&mut self, service: &Service, session: &Session, leaderless: GroupId) {
+    fn refuse_all(&mut self, node: &Node, session: &Session, leaderless: GroupId) {
         for (place, item) in std::mem::take(&mut self.items) {
-            let group = B::group(service, session, &item).unwrap_or(leaderless);
-            self.done.insert(place, B::ItemAnswer::refusing(service.router.not_leader(group)));
+            let group = B::group(node, session, &item).unwrap_or(leaderless);
+            self.done.insert(place, B::ItemAnswer::refusing(node.router.not_leader(group)));
         }
     }
 
@@ -178,17 +178,17 @@ pub(crate) fn is_not_leader(answer: &impl Answer) -> bool {
 
 /// For a client that follows redirects: says in each answer who leads what this node does not, as far as that is known by
 /// now.
-pub(crate) fn name_leaders<A: Answer + Default>(service: &Service, answers: &mut [A]) {
+pub(crate) fn name_leaders<A: Answer + Default>(node: &Node, answers: &mut [A]) {
     let mut found = false;
     for answer in answers.iter_mut().filter(|answer| is_not_leader(*answer)) {
         let shard = answer.verdict().detail.map_or(0, |detail| detail.shard);
         let group = GroupId(u16::try_from(shard + 1).unwrap_or(1));
-        *answer = A::refusing(service.router.not_leader(group));
+        *answer = A::refusing(node.router.not_leader(group));
         found = true;
     }
     if found {
-        service.router.look_again();
-        service.metrics.redirected.inc();
+        node.router.look_again();
+        node.metrics.redirected.inc();
     }
 }
 

@@ -2,46 +2,28 @@
 //!
 //! What is generic here is compiled for every operation: it converts and boxes, and does nothing else.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 
-use boomerang_task::{GroupId, Right};
+use boomerang_task::Right;
 use boomerang_wire::answers::Answer;
+use boomerang_wire::operations::Request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::routing::{Asker, Effect, Target};
-use futures::future::BoxFuture;
 
-use crate::Service;
 use crate::auth::sessions::Session;
-use crate::operation::{Operation, PartRead, Respond, answered};
+use crate::node::Node;
+use crate::operation::{AnyAnswer, answered};
 use crate::problem::Problem;
 
 /// A request of any kind; made by [`erase`].
-pub(crate) type AnyRequest = Box<dyn AnyOperation>;
+pub(crate) type AnyRequest = Box<dyn ErasedRequest>;
 
-/// The answer to an [`AnyRequest`], always of the kind that belongs to it.
-pub(crate) type AnyAnswer = Result<Box<Payload>, Problem>;
-
-/// Takes that answer; called once, on any thread.
-pub(crate) type AnyRespond = Box<dyn FnOnce(AnyAnswer) + Send>;
-
-/// [`Operation`] and its supertrait as a trait object; methods of the same name have the same contract.
-pub(crate) trait AnyOperation: Send + Sync {
+/// [`Request`] as a trait object; methods of the same name have the same contract.
+pub(crate) trait ErasedRequest: Send + Sync {
     fn right(&self) -> Right;
     fn effect(&self) -> Effect;
     fn target(&self, asker: &Asker<'_>) -> Target;
-    fn here(self: Box<Self>, service: &Arc<Service>, session: Arc<Session>, respond: AnyRespond) -> BoxFuture<'_, ()>;
-    fn among_nodes(
-        self: Box<Self>,
-        service: &Arc<Service>,
-        session: Arc<Session>,
-        respond: AnyRespond,
-    ) -> BoxFuture<'_, ()>;
-    fn attended(
-        self: Box<Self>,
-        service: &Arc<Service>,
-        session: &Arc<Session>,
-    ) -> Result<BoxFuture<'static, AnyAnswer>, AnyRequest>;
-    fn part(self: Box<Self>, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead;
     fn copy(&self) -> AnyRequest;
     fn into_payload(self: Box<Self>) -> Payload;
 
@@ -52,26 +34,23 @@ pub(crate) trait AnyOperation: Send + Sync {
     fn reader(&self) -> fn(Payload) -> Option<AnyAnswer>;
 }
 
-struct Erased<O>(O);
+/// `C` is the component that handles the request. Only the dispatcher sets it.
+pub(crate) struct Erased<O, C = ()>(pub O, pub PhantomData<fn(C)>);
 
-pub(crate) fn erase<O: Operation>(request: O) -> AnyRequest {
-    Box::new(Erased(request))
+pub(crate) fn erase<O: Request>(request: O) -> AnyRequest {
+    Box::new(Erased::<O>(request, PhantomData))
 }
 
 /// The answer to a request that was an `O` before it was erased.
-pub(crate) fn typed<O: Operation>(answer: AnyAnswer) -> Result<O::Answer, Problem> {
+pub(crate) fn typed<O: Request>(answer: AnyAnswer) -> Result<O::Answer, Problem> {
     Ok(O::answer_in(*answer?).expect("an answer is of the kind of its request"))
 }
 
-fn erase_answer<O: Operation>(answer: Result<O::Answer, Problem>) -> AnyAnswer {
+pub(crate) fn erase_answer<O: Request>(answer: Result<O::Answer, Problem>) -> AnyAnswer {
     Ok(Box::new(answer?.into()))
 }
 
-fn typed_respond<O: Operation>(respond: AnyRespond) -> Respond<O> {
-    Box::new(move |answer| respond(erase_answer::<O>(answer)))
-}
-
-impl<O: Operation> AnyOperation for Erased<O> {
+impl<O: Request, C> ErasedRequest for Erased<O, C> {
     fn right(&self) -> Right {
         O::RIGHT
     }
@@ -82,37 +61,6 @@ impl<O: Operation> AnyOperation for Erased<O> {
 
     fn target(&self, asker: &Asker<'_>) -> Target {
         self.0.target(asker)
-    }
-
-    fn here(self: Box<Self>, service: &Arc<Service>, session: Arc<Session>, respond: AnyRespond) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.here(service, session, typed_respond::<O>(respond)))
-    }
-
-    fn among_nodes(
-        self: Box<Self>,
-        service: &Arc<Service>,
-        session: Arc<Session>,
-        respond: AnyRespond,
-    ) -> BoxFuture<'_, ()> {
-        Box::pin(self.0.among_nodes(service, session, typed_respond::<O>(respond)))
-    }
-
-    fn attended(
-        mut self: Box<Self>,
-        service: &Arc<Service>,
-        session: &Arc<Session>,
-    ) -> Result<BoxFuture<'static, AnyAnswer>, AnyRequest> {
-        match self.0.attended(service, session) {
-            Ok(answer) => Ok(Box::pin(async { erase_answer::<O>(answer.await) })),
-            Err(request) => {
-                self.0 = request;
-                Err(self)
-            }
-        }
-    }
-
-    fn part(self: Box<Self>, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        self.0.part(service, session, groups)
     }
 
     fn copy(&self) -> AnyRequest {
@@ -132,9 +80,14 @@ impl<O: Operation> AnyOperation for Erased<O> {
     }
 }
 
-/// Does a request on this node, and waits for the answer.
-pub(crate) async fn done_here(service: &Arc<Service>, session: Arc<Session>, request: AnyRequest) -> AnyAnswer {
+/// Executes an authorized request on this node and waits for the response.
+pub(crate) async fn done_here(node: &Node, session: Arc<Session>, request: AnyRequest) -> AnyAnswer {
     let (respond, answer) = answered();
-    request.here(service, session, respond).await;
+    node.dispatcher()?.execute(session, request.into_payload(), respond).await;
     answer.await
+}
+
+/// Authorizes, routes and executes a request that this node makes on behalf of `session`.
+pub(crate) async fn call<O: Request>(node: &Node, session: Arc<Session>, request: O) -> Result<O::Answer, Problem> {
+    typed::<O>(node.dispatcher()?.call(session, request.into()).await)
 }

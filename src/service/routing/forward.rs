@@ -1,5 +1,5 @@
 //! To another node, on behalf of a client: requests, parts of lists, and who somebody is. What that node does with it is in
-//! [`boomerang_server::peer`].
+//! [`crate::peer`].
 //!
 //! What counts is what is known when no answer comes. [`Forwarded::NotSent`] and [`Forwarded::Elsewhere`] mean that
 //! nothing was done; after [`Forwarded::Unknown`] anything may have been, and only what may be done twice is sent again.
@@ -10,11 +10,9 @@ use boomerang_cluster::LeaderAt;
 use boomerang_schema::codec;
 use boomerang_schema::codec::stored;
 use boomerang_shard::Seen;
-use boomerang_task::{ClientLimits, GroupId, Owner, Policy, SlotSet};
+use boomerang_task::{ClientLimits, GroupId, Policy, SlotSet};
 use boomerang_wire::peer::requests_client::RequestsClient;
-use boomerang_wire::peer::{
-    forward_response, identify_request, identify_response, log_response, part_response, room_response,
-};
+use boomerang_wire::peer::{forward_response, identify_request, identify_response, log_response, part_response};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::BoomerangEnvelope;
 use boomerang_wire::proto::boomerang_envelope::Payload;
@@ -27,14 +25,14 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::erased::{AnyAnswer, AnyRequest};
-use crate::Service;
+use super::erased::AnyRequest;
 use crate::auth::authenticator::{Stored, Who};
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::node::router::Route;
+use crate::operation::AnyAnswer;
 use crate::problem::Problem;
-use crate::quotas::messages::{Given, LoadHere, Want, holder_to};
 use crate::scan::Part;
 
 /// A leader stores an entry within ten seconds, or says that it does not know.
@@ -44,15 +42,12 @@ const PART_WITHIN: Duration = Duration::from_secs(3);
 /// Told to who asked for a list when another node has no room for its part.
 const BUSY_RETRY: Duration = Duration::from_millis(250);
 const IDENTIFY_WITHIN: Duration = Duration::from_secs(3);
-const ROOM_WITHIN: Duration = Duration::from_secs(1);
-/// Whoever asks is asked for room meanwhile, and has [`ROOM_WITHIN`].
-const LOAD_WITHIN: Duration = Duration::from_millis(500);
 /// Above the largest frame, with what is around it.
 pub const MESSAGE_BYTES_MAX: usize = 72 * 1024 * 1024;
 
 /// On whose behalf: the part of a session that matters elsewhere.
 #[derive(Serialize, Deserialize)]
-pub struct CallerRow {
+pub(crate) struct CallerRow {
     caller: Caller,
     policy: Option<Policy>,
     limits: ClientLimits,
@@ -67,13 +62,13 @@ impl From<CallerRow> for Session {
     }
 }
 
-fn caller(service: &Service, session: &Session) -> Bytes {
+fn caller(node: &Node, session: &Session) -> Bytes {
     let policy = session.policy.as_deref().cloned();
     let row = CallerRow { caller: session.caller.clone(), policy, limits: session.limits };
-    codec::encode(service.store.formats().written(), &row).into()
+    codec::encode(node.store.formats().written(), &row).into()
 }
 
-pub fn envelope(payload: Payload) -> Bytes {
+pub(crate) fn envelope(payload: Payload) -> Bytes {
     BoomerangEnvelope { session_id: String::new(), payload: Some(payload), request_id: 0 }.encode_to_vec().into()
 }
 
@@ -101,40 +96,37 @@ fn not_sent(status: &Status) -> bool {
     false
 }
 
-fn failed<T>(status: &Status) -> Forwarded<T> {
+pub(crate) fn failed<T>(status: &Status) -> Forwarded<T> {
     if not_sent(status) { Forwarded::NotSent } else { Forwarded::Unknown(status.message().to_owned()) }
 }
 
-fn client(service: &Service, node_id: u64) -> Result<RequestsClient<Channel>, String> {
-    let channel = service.router.cluster().network().requests_to(node_id)?;
+pub(crate) fn client(node: &Node, node_id: u64) -> Result<RequestsClient<Channel>, String> {
+    let channel = node.router.cluster().network().requests_to(node_id)?;
     Ok(RequestsClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-fn learn(service: &Service, elsewhere: &peer::Elsewhere) {
+pub(crate) fn learn(node: &Node, elsewhere: &peer::Elsewhere) {
     if let Ok(group) = u16::try_from(elsewhere.group) {
-        service.router.told(GroupId(group), LeaderAt { node_id: elsewhere.leader_node, term: elsewhere.term });
+        node.router.told(GroupId(group), LeaderAt { node_id: elsewhere.leader_node, term: elsewhere.term });
     }
 }
 
 /// Asks another node, and waits for its answer.
 pub(super) fn send<'a>(
-    service: &'a Service,
+    node: &'a Node,
     node_id: u64,
     session: &'a Session,
     request: AnyRequest,
 ) -> BoxFuture<'a, Forwarded<AnyAnswer>> {
     Box::pin(async move {
-        let Ok(mut client) = client(service, node_id) else { return Forwarded::NotSent };
-        service.metrics.forwarded.inc();
+        let Ok(mut client) = client(node, node_id) else { return Forwarded::NotSent };
+        node.metrics.forwarded.inc();
         let read = request.reader();
-        let cluster = service.router.cluster().network().cluster().to_owned();
-        let request = peer::ForwardRequest {
-            cluster,
-            caller: caller(service, session),
-            envelope: envelope(request.into_payload()),
-        };
+        let cluster = node.router.cluster().network().cluster().to_owned();
+        let request =
+            peer::ForwardRequest { cluster, caller: caller(node, session), envelope: envelope(request.into_payload()) };
         let answer = match timeout(ANSWER_WITHIN, client.forward(request)).await {
             Err(_) => return Forwarded::Unknown(format!("node {node_id} does not answer")),
             Ok(Err(status)) => return failed(&status),
@@ -142,7 +134,7 @@ pub(super) fn send<'a>(
         };
         match answer.result {
             Some(forward_response::Result::Elsewhere(elsewhere)) => {
-                learn(service, &elsewhere);
+                learn(node, &elsewhere);
                 Forwarded::Elsewhere
             }
             Some(forward_response::Result::Envelope(bytes)) => {
@@ -162,17 +154,17 @@ pub(super) fn send<'a>(
 
 /// Asks another node for its part of a list.
 pub(super) fn part<'a>(
-    service: &'a Service,
+    node: &'a Node,
     node_id: u64,
     session: &'a Session,
     request: AnyRequest,
     groups: &'a [GroupId],
 ) -> BoxFuture<'a, Forwarded<Result<Part<Bytes>, Problem>>> {
     Box::pin(async move {
-        let Ok(mut client) = client(service, node_id) else { return Forwarded::NotSent };
+        let Ok(mut client) = client(node, node_id) else { return Forwarded::NotSent };
         let request = peer::PartRequest {
-            cluster: service.router.cluster().network().cluster().to_owned(),
-            caller: caller(service, session),
+            cluster: node.router.cluster().network().cluster().to_owned(),
+            caller: caller(node, session),
             envelope: envelope(request.into_payload()),
             groups: groups.iter().map(|group| u32::from(group.0)).collect(),
         };
@@ -191,7 +183,7 @@ pub(super) fn part<'a>(
                 Forwarded::Answer(Ok(Part { slots: slots.unwrap_or_default(), items, more_behind }))
             }
             Some(part_response::Result::Elsewhere(elsewhere)) => {
-                learn(service, &elsewhere);
+                learn(node, &elsewhere);
                 Forwarded::Elsewhere
             }
             Some(part_response::Result::Problem(bytes)) => Forwarded::Answer(Err(read_problem(bytes))),
@@ -201,7 +193,7 @@ pub(super) fn part<'a>(
 }
 
 /// A refusal, as one node writes it for another.
-pub fn written(problem: Problem) -> Bytes {
+pub(crate) fn written(problem: Problem) -> Bytes {
     let answer = proto::ErrorResponse { status: problem.code.status() as i32, error_message: problem.text };
     answer.encode_to_vec().into()
 }
@@ -218,10 +210,10 @@ fn read_problem(bytes: Bytes) -> Problem {
 
 /// Asks the leader of group 0 what it knows of somebody, and how far it had applied the group by then. `None` when it
 /// cannot be asked now.
-pub(crate) async fn stored(service: &Service, who: &Who) -> Option<(Option<Stored>, u64)> {
-    let Route::At(node_id) = service.router.route(GroupId::CLUSTER, None) else { return None };
-    let mut client = client(service, node_id).ok()?;
-    let cluster = service.router.cluster().network().cluster().to_owned();
+pub(crate) async fn stored(node: &Node, who: &Who) -> Option<(Option<Stored>, u64)> {
+    let Route::At(node_id) = node.router.route(GroupId::CLUSTER, None) else { return None };
+    let mut client = client(node, node_id).ok()?;
+    let cluster = node.router.cluster().network().cluster().to_owned();
     let who = match who {
         Who::Client(client) => identify_request::Who::Client(client.to_string()),
         Who::Key(key_id) => identify_request::Who::KeyId(key_id.clone()),
@@ -234,48 +226,13 @@ pub(crate) async fn stored(service: &Service, who: &Who) -> Option<(Option<Store
     }
 }
 
-/// Asks the keeper of quotas, at the leader of group 0, for room.
-pub(crate) async fn room(service: &Service, node_id: u64, number: u64, wants: &[Want]) -> Forwarded<Vec<Given>> {
-    let Ok(mut client) = client(service, node_id) else { return Forwarded::NotSent };
-    let cluster = service.router.cluster();
-    let request = peer::RoomRequest {
-        cluster: cluster.network().cluster().to_owned(),
-        node_id: cluster.node_id(),
-        number,
-        wants: wants.iter().map(|want| (*want).into()).collect(),
-    };
-    let answer = match timeout(ROOM_WITHIN, client.room(request)).await {
-        Err(_) => return Forwarded::Unknown(format!("node {node_id} does not answer")),
-        Ok(Err(status)) => return failed(&status),
-        Ok(Ok(answer)) => answer.into_inner(),
-    };
-    match answer.result {
-        Some(room_response::Result::Rooms(rooms)) => {
-            Forwarded::Answer(rooms.rooms.into_iter().map(Given::from).collect())
-        }
-        Some(room_response::Result::Elsewhere(elsewhere)) => {
-            learn(service, &elsewhere);
-            Forwarded::Elsewhere
-        }
-        None => Forwarded::Unknown(format!("the answer of node {node_id} is empty")),
-    }
-}
-
-/// What another node says that there is of some; `None` when it does not answer soon.
-pub(crate) async fn load(service: &Service, node_id: u64, of: &[Owner]) -> Option<LoadHere> {
-    let mut client = client(service, node_id).ok()?;
-    let cluster = service.router.cluster().network().cluster().to_owned();
-    let request = peer::LoadRequest { cluster, of: of.iter().copied().map(holder_to).collect() };
-    Some(timeout(LOAD_WITHIN, client.load(request)).await.ok()?.ok()?.into_inner().into())
-}
-
 /// Appends to a job's log on another node, or reads from it; `None` when the call fails. The caller limits the time.
 pub(crate) async fn log(
-    service: &Service,
+    node: &Node,
     node_id: u64,
     request: peer::LogRequest,
 ) -> Option<Result<peer::LogPiece, Problem>> {
-    let mut client = client(service, node_id).ok()?;
+    let mut client = client(node, node_id).ok()?;
     let answer = client.log(request).await.ok()?.into_inner();
     Some(match answer.result? {
         log_response::Result::Piece(piece) => Ok(piece),
@@ -284,11 +241,11 @@ pub(crate) async fn log(
 }
 
 /// Has the leader of group 0 store what this node has seen. Returns whether it has for sure.
-pub(crate) async fn report(service: &Service, seen: &Seen) -> bool {
-    let Route::At(node_id) = service.router.route(GroupId::CLUSTER, None) else { return false };
-    let Ok(mut client) = client(service, node_id) else { return false };
-    let cluster = service.router.cluster().network().cluster().to_owned();
-    let request = peer::ReportRequest { cluster, seen: codec::encode(service.store.formats().written(), seen).into() };
+pub(crate) async fn report(node: &Node, seen: &Seen) -> bool {
+    let Route::At(node_id) = node.router.route(GroupId::CLUSTER, None) else { return false };
+    let Ok(mut client) = client(node, node_id) else { return false };
+    let cluster = node.router.cluster().network().cluster().to_owned();
+    let request = peer::ReportRequest { cluster, seen: codec::encode(node.store.formats().written(), seen).into() };
     let answer = timeout(ANSWER_WITHIN, client.report(request)).await;
     answer.is_ok_and(|answer| answer.is_ok_and(|answer| answer.into_inner().stored))
 }

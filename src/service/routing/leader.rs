@@ -3,17 +3,18 @@
 use std::sync::Arc;
 
 use boomerang_task::GroupId;
+use boomerang_wire::operations::Request;
 use boomerang_wire::routing::{Access, what_to_tell};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::erased::{AnyAnswer, AnyRequest, AnyRespond, done_here, erase, typed};
+use super::erased::{AnyRequest, ErasedRequest, done_here, erase, typed};
 use super::forward::{self, Forwarded};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::node::router::{Patience, Route};
-use crate::operation::Operation;
+use crate::operation::{AnyAnswer, AnyRespond};
 use crate::problem::Problem;
 
 /// Whether a client that follows redirects is sent to the leader. What administrators ask is rare, and goes there by
@@ -22,18 +23,18 @@ fn is_redirected(session: &Session, group: GroupId) -> bool {
     session.redirects && group != GroupId::CLUSTER
 }
 
-/// Gets the answer from others, as soon as there is room for one more. Not for [`Operation::here`], whose caller may hold
+/// Gets the answer from others, as soon as there is room for one more. Not for `Operation::here`, whose caller may hold
 /// such room already: once all of it is held that way, everybody waits for ever.
 pub(crate) fn in_the_background<A: 'static>(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     respond: Box<dyn FnOnce(A) + Send>,
     work: impl Future<Output = A> + Send + 'static,
 ) -> BoxFuture<'_, ()> {
-    spawn_with_room(service, responding(respond, work))
+    spawn_with_room(node, responding(respond, work))
 }
 
-fn spawn_with_room<'a>(service: &'a Service, work: BoxFuture<'static, ()>) -> BoxFuture<'a, ()> {
-    Box::pin(async { spawn(service.router.room().await, work) })
+fn spawn_with_room<'a>(node: &'a Node, work: BoxFuture<'static, ()>) -> BoxFuture<'a, ()> {
+    Box::pin(async { spawn(node.router.room().await, work) })
 }
 
 /// Answers from a task of its own, which holds `permit` until it has.
@@ -62,46 +63,43 @@ fn spawn(permit: OwnedSemaphorePermit, work: BoxFuture<'static, ()>) {
     });
 }
 
-/// Answers a request for a group. The next one may be read when the future, if there is one, has ended.
-pub(crate) fn ask(
-    service: &Arc<Service>,
+/// Handles a request for a group that this node cannot serve now. The next request may be read
+/// once the returned future, if any, completes.
+pub(crate) fn redirect_or_forward(
+    node: &Arc<Node>,
     session: Arc<Session>,
     request: AnyRequest,
     group: GroupId,
     access: Access,
     respond: AnyRespond,
 ) -> Option<BoxFuture<'_, ()>> {
-    if service.router.may_serve(group, access) {
-        let respond = unless_led_elsewhere(service, &session, &request, group, access, respond);
-        return Some(request.here(service, session, respond));
-    }
     // It may lead and not know enough yet.
-    if is_redirected(&session, group) && service.router.route(group, None) != Route::Here {
-        service.metrics.redirected.inc();
-        respond(Err(service.router.not_leader(group)));
+    if is_redirected(&session, group) && node.router.route(group, None) != Route::Here {
+        node.metrics.redirected.inc();
+        respond(Err(node.router.not_leader(group)));
         return None;
     }
-    let other = service.clone();
+    let other = node.clone();
     let work = async move { seek_any(&other, &session, request, group, access).await };
-    Some(in_the_background(service, respond, work))
+    Some(in_the_background(node, respond, work))
 }
 
 /// The leadership may be lost before the request comes to its turn; then nothing was done, and it goes another way.
-fn unless_led_elsewhere(
-    service: &Arc<Service>,
+pub(crate) fn unless_led_elsewhere(
+    node: &Arc<Node>,
     session: &Arc<Session>,
-    request: &AnyRequest,
+    request: &dyn ErasedRequest,
     group: GroupId,
     access: Access,
     respond: AnyRespond,
 ) -> AnyRespond {
-    let service = service.clone();
+    let node = node.clone();
     if is_redirected(session, group) {
         return Box::new(move |answer| match answer {
             Err(problem) if problem.is_not_leader() => {
-                service.metrics.redirected.inc();
+                node.metrics.redirected.inc();
                 // With what is known by now.
-                respond(Err(service.router.not_leader(group)));
+                respond(Err(node.router.not_leader(group)));
             }
             answer => respond(answer),
         });
@@ -109,10 +107,10 @@ fn unless_led_elsewhere(
     let (session, kept) = (session.clone(), request.copy());
     Box::new(move |answer| match answer {
         Err(problem) if problem.is_not_leader() => {
-            service.router.look_again();
+            node.router.look_again();
             let work = async move {
-                let _room = service.router.room().await;
-                respond(seek_any(&service, &session, kept, group, access).await);
+                let _room = node.router.room().await;
+                respond(seek_any(&node, &session, kept, group, access).await);
             };
             tokio::spawn(work.boxed());
         }
@@ -121,19 +119,19 @@ fn unless_led_elsewhere(
 }
 
 /// Brings a request to the leader of its group, wherever that is by then.
-pub(crate) async fn seek<O: Operation>(
-    service: &Arc<Service>,
+pub(crate) async fn seek<O: Request>(
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: O,
     group: GroupId,
     access: Access,
 ) -> Result<O::Answer, Problem> {
-    typed::<O>(seek_any(service, session, erase(request), group, access).await)
+    typed::<O>(seek_any(node, session, erase(request), group, access).await)
 }
 
 /// The same for a request of any kind.
 pub(crate) fn seek_any<'a>(
-    service: &'a Arc<Service>,
+    node: &'a Arc<Node>,
     session: &'a Arc<Session>,
     request: AnyRequest,
     group: GroupId,
@@ -145,15 +143,15 @@ pub(crate) fn seek_any<'a>(
         let mut unknown = None;
         let tell = |answer, unknown: Option<Problem>| what_to_tell(answer, Result::is_ok, unknown.map(Err));
         loop {
-            match service.router.route(group, past) {
-                Route::Here if service.router.can_serve(group, access).await => {
-                    match done_here(service, session.clone(), request.copy()).await {
+            match node.router.route(group, past) {
+                Route::Here if node.router.can_serve(group, access).await => {
+                    match done_here(node, session.clone(), request.copy()).await {
                         Err(problem) if problem.is_not_leader() => {}
                         answer => return tell(answer, unknown),
                     }
                 }
                 Route::Here | Route::Nobody => past = None,
-                Route::At(node_id) => match forward::send(service, node_id, session, request.copy()).await {
+                Route::At(node_id) => match forward::send(node, node_id, session, request.copy()).await {
                     Forwarded::Answer(answer) => return tell(answer, unknown),
                     Forwarded::Elsewhere => past = None,
                     Forwarded::NotSent => past = Some(node_id),
@@ -167,8 +165,8 @@ pub(crate) fn seek_any<'a>(
                     }
                 },
             }
-            if !patience.wait(&service.router, group).await {
-                return tell(Err(service.router.not_leader(group)), unknown);
+            if !patience.wait(&node.router, group).await {
+                return tell(Err(node.router.not_leader(group)), unknown);
             }
         }
     })

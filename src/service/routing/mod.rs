@@ -1,22 +1,13 @@
-//! Which node leads what, and how a request gets there.
+//! Gets a request to the leader of its group.
 //!
-//! ```text
-//!   by id, with a key    led here --> done here ---- NOT_LEADER after all ---+
-//!                        elsewhere --> NOT_LEADER, to a client that          |
-//!                                      follows redirects                     v
-//!                                  --> forward, until someone leads and answers
-//!   without a key        to a shard led here; with none, it gets a key, and then see above
-//!   batch                each of it by itself, those for one node in one message
-//!   list                 the parts of all nodes, merged
-//!   replay, purge        chosen as a list is, done one by one
-//! ```
+//! - [`leader`]: a request for one group runs here, is redirected, or is sent on by [`forward`].
+//! - [`batches`]: each item goes to its own leader, with one message per node.
+//! - [`pages`]: a list is read from all leaders and merged.
 //!
-//! Who does not follow redirects notices no more of a failover than a pause: a request that was certainly not done is
-//! tried again until somebody leads, and one that may be done twice even when nobody knows. Everything else is answered
-//! with "may have been done".
+//! A client that does not follow redirects sees a failover as a pause. A request is retried if it
+//! certainly did not run, or if it is idempotent. Otherwise the response says that it may have run.
 //!
-//! - [`router`]: who leads, as seen from here; [`forward`]: asks another node; [`erased`]: a request of any kind, as it travels
-//! - [`leader`]: a request for one leader; [`batches`]: for those of each item; [`pages`]: for all of them
+//! Local execution goes through [`crate::operation::Dispatcher`], so routing depends on no handler.
 
 pub(crate) mod batches;
 pub(crate) mod erased;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use boomerang_task::GroupId;
 use boomerang_wire::FRAME_BYTES_MAX;
+use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::routing::Access;
 use bytes::Bytes;
@@ -18,10 +19,10 @@ use prost::Message;
 use super::erased::{AnyRequest, erase};
 use super::forward::{self, Forwarded};
 use super::leader::in_the_background;
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::node::router::{Patience, Route, shown};
-use crate::operation::{Operation, PartRead, Respond};
+use crate::operation::{PartRead, Respond};
 use crate::problem::Problem;
 use crate::scan::{Part, Room, merge};
 
@@ -40,12 +41,12 @@ const BEHIND_US_MAX: i64 = 1_000_000;
 const PAGE_BYTES: usize = 512;
 
 /// As much of a frame as items may take.
-pub(crate) fn page_bytes(service: &Service) -> usize {
-    service.frame_bytes_max.min(FRAME_BYTES_MAX) - PAGE_BYTES
+pub(crate) fn page_bytes(node: &Node) -> usize {
+    node.config.frame_bytes_max.min(FRAME_BYTES_MAX) - PAGE_BYTES
 }
 
 /// A request whose answer is put together from what lies in each shard.
-pub(crate) trait InParts: Operation {
+pub(crate) trait InParts: Request {
     /// `()` where only the places count.
     type Item: Message + Default + Send + 'static;
 
@@ -53,23 +54,23 @@ pub(crate) trait InParts: Operation {
     const KEPT_BY_NODES: bool = false;
 
     /// What lies in `groups`. It may take long, and is read by the readers.
-    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<Self::Item>, Problem>;
+    fn read(&self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<Self::Item>, Problem>;
 
     /// How much goes into the answer.
-    fn room(&self, service: &Service) -> Room;
+    fn room(&self, node: &Node) -> Room;
 }
 
 /// What lies in `groups`, and in which of their slots: what comes or goes while it is read may be missing.
 fn read_part<R: InParts>(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: &R,
     groups: &[GroupId],
 ) -> Result<Part<R::Item>, Problem> {
-    let owners = service.proposer.slots();
+    let owners = node.proposer.slots();
     let owned = || groups.iter().map(|group| owners.owned(*group)).collect::<Result<Vec<_>, _>>();
     let before = owned()?;
-    let mut part = request.read(service, session, groups)?;
+    let mut part = request.read(node, session, groups)?;
     for (before, after) in before.into_iter().zip(owned()?) {
         if Arc::ptr_eq(&before, &after) {
             part.slots.add(&after);
@@ -85,15 +86,15 @@ fn not_whole() -> Problem {
 
 /// Of a node that leads all shards.
 pub(crate) async fn read_all<R: InParts>(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: Arc<Session>,
     request: R,
 ) -> Result<Part<R::Item>, Problem> {
-    let (mut patience, mut spreads) = (Patience::new(), service.proposer.slots().changes());
+    let (mut patience, mut spreads) = (Patience::new(), node.proposer.slots().changes());
     loop {
-        let (request, groups) = (request.clone(), service.router.owners());
-        let read = move |service: &Service, session: &Session| read_part(service, session, &request, &groups);
-        let part = service.read_page(session.clone(), read).await?;
+        let (request, groups) = (request.clone(), node.router.owners());
+        let read = move |node: &Node, session: &Session| read_part(node, session, &request, &groups);
+        let part = node.read_page(session.clone(), read).await?;
         if part.slots.is_all() {
             return Ok(part);
         }
@@ -105,15 +106,15 @@ pub(crate) async fn read_all<R: InParts>(
 
 /// This node's part, with the items as they go to the node that puts the parts together.
 pub(crate) fn encoded<R: InParts>(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: Arc<Session>,
     request: R,
     groups: Vec<GroupId>,
 ) -> PartRead {
-    let service = service.clone();
+    let node = node.clone();
     Box::pin(async move {
-        let part = service.read_page(session, move |service, session| {
-            let Part { slots, items, more_behind } = read_part(service, session, &request, &groups)?;
+        let part = node.read_page(session, move |node, session| {
+            let Part { slots, items, more_behind } = read_part(node, session, &request, &groups)?;
             let items = items.into_iter().map(|(place, item)| (place, item.encode_to_vec().into())).collect();
             Ok(Part { slots, items, more_behind })
         });
@@ -123,17 +124,17 @@ pub(crate) fn encoded<R: InParts>(
 
 /// The parts of all shards, each from its leader, as one. All of them, or a refusal that names one that is missing.
 pub(crate) async fn gather<R: InParts>(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: &R,
 ) -> Result<Part<R::Item>, Problem> {
-    let (mut patience, mut spreads) = (Patience::new(), service.proposer.slots().changes());
+    let (mut patience, mut spreads) = (Patience::new(), node.proposer.slots().changes());
     let part = loop {
-        let (mut parts, answered) = parts(service, session, erase(request.clone())).await?;
+        let (mut parts, answered) = parts(node, session, erase(request.clone())).await?;
         if R::KEPT_BY_NODES {
-            parts.extend(parts_of_the_rest(service, session, erase(request.clone()), answered).boxed().await?);
+            parts.extend(parts_of_the_rest(node, session, erase(request.clone()), answered).boxed().await?);
         }
-        let part = merge(parts, request.room(service), |item| ITEM_BYTES + item.len());
+        let part = merge(parts, request.room(node), |item| ITEM_BYTES + item.len());
         if part.slots.is_all() {
             break part;
         }
@@ -153,32 +154,35 @@ type AskedNode = Option<u64>;
 type Answers = (Vec<Part<Bytes>>, BTreeSet<AskedNode>);
 
 async fn part_of(
-    service: Arc<Service>,
+    node: Arc<Node>,
     session: Arc<Session>,
     request: AnyRequest,
-    node: AskedNode,
+    target: AskedNode,
     groups: Vec<GroupId>,
 ) -> Forwarded<Result<Part<Bytes>, Problem>> {
-    let Some(node_id) = node else { return Forwarded::Answer(request.part(&service, session, groups).await) };
+    let Some(node_id) = target else {
+        let read = async { node.dispatcher()?.read_part(session, request.into_payload(), groups).await };
+        return Forwarded::Answer(read.await);
+    };
     // Run to its end even if another part is refused meanwhile: a peer ends the connection of who takes back many requests.
-    let part = async move { forward::part(&service, node_id, &session, request, &groups).await };
+    let part = async move { forward::part(&node, node_id, &session, request, &groups).await };
     tokio::spawn(part).await.unwrap_or_else(|error| Forwarded::Unknown(error.to_string()))
 }
 
 /// The parts of the nodes that have not `answered` for a shard. A busy one refuses the page, which can be asked for again. One that
 /// is down or cannot answer is left out, since it may stay so.
 async fn parts_of_the_rest(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     request: AnyRequest,
     answered: BTreeSet<AskedNode>,
 ) -> Result<Vec<Part<Bytes>>, Problem> {
-    let mut others = service.cluster.statuses();
+    let mut others = node.cluster.statuses();
     others.retain(|_, heard| heard.at.elapsed() <= HEARD_WITHIN && heard.clock_ahead_us >= -BEHIND_US_MAX);
     let mut asked = Vec::new();
-    for node in others.into_keys().map(Some).chain([None]) {
-        if !answered.contains(&node) {
-            asked.push(part_of(service.clone(), session.clone(), request.copy(), node, Vec::new()));
+    for target in others.into_keys().map(Some).chain([None]) {
+        if !answered.contains(&target) {
+            asked.push(part_of(node.clone(), session.clone(), request.copy(), target, Vec::new()));
         }
     }
     let mut parts = Vec::new();
@@ -193,24 +197,24 @@ async fn parts_of_the_rest(
 }
 
 fn parts<'a>(
-    service: &'a Arc<Service>,
+    node: &'a Arc<Node>,
     session: &'a Arc<Session>,
     request: AnyRequest,
 ) -> BoxFuture<'a, Result<Answers, Problem>> {
     Box::pin(async move {
-        if let Some(busy) = service.readers.busy() {
+        if let Some(busy) = node.readers.busy() {
             // Before others do their parts for nothing.
             return Err(busy);
         }
         let mut patience = Patience::new();
-        let mut missing: BTreeSet<GroupId> = service.router.owners().into_iter().collect();
+        let mut missing: BTreeSet<GroupId> = node.router.owners().into_iter().collect();
         let (mut parts, mut answered) = (Vec::new(), BTreeSet::new());
         let mut past = None;
         loop {
             let mut by_node: BTreeMap<AskedNode, Vec<GroupId>> = BTreeMap::new();
             for group in &missing {
-                match service.router.route(*group, past) {
-                    Route::Here if service.router.can_serve(*group, Access::Read).await => {
+                match node.router.route(*group, past) {
+                    Route::Here if node.router.can_serve(*group, Access::Read).await => {
                         by_node.entry(None).or_default().push(*group);
                     }
                     Route::At(node_id) => by_node.entry(Some(node_id)).or_default().push(*group),
@@ -219,7 +223,7 @@ fn parts<'a>(
             }
             past = None;
             let asked = by_node.into_iter().map(|(node_id, groups)| {
-                let answer = part_of(service.clone(), session.clone(), request.copy(), node_id, groups.clone());
+                let answer = part_of(node.clone(), session.clone(), request.copy(), node_id, groups.clone());
                 async move { (node_id, groups, answer.await) }
             });
             let mut asked: FuturesUnordered<_> = asked.collect();
@@ -236,8 +240,8 @@ fn parts<'a>(
                 }
             }
             let Some(group) = missing.first() else { return Ok((parts, answered)) };
-            if !patience.wait(&service.router, *group).await {
-                let mut problem = service.router.not_leader(*group);
+            if !patience.wait(&node.router, *group).await {
+                let mut problem = node.router.not_leader(*group);
                 problem.text = format!("{} does not answer; without it, this would not be complete", shown(*group));
                 return Err(problem);
             }
@@ -253,19 +257,19 @@ pub(crate) fn sum_of<T>(groups: &[GroupId], item: T) -> Part<T> {
 
 /// Answers with what `sum` makes of the items of all shards, on a node that is alone as in a cluster.
 pub(crate) async fn summed<R: InParts>(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: Arc<Session>,
     request: R,
     respond: Respond<R>,
-    sum: fn(&Service, Vec<R::Item>) -> R::Answer,
+    sum: fn(&Node, Vec<R::Item>) -> R::Answer,
 ) {
-    let node = service.clone();
+    let other = node.clone();
     let work = async move {
-        let part = match node.router.is_alone() {
-            true => read_all(&node, session, request).await?,
-            false => gather(&node, &session, &request).await?,
+        let part = match other.router.is_alone() {
+            true => read_all(&other, session, request).await?,
+            false => gather(&other, &session, &request).await?,
         };
-        Ok(sum(&node, part.items.into_iter().map(|(_, item)| item).collect()))
+        Ok(sum(&other, part.items.into_iter().map(|(_, item)| item).collect()))
     };
-    in_the_background(service, respond, work).await;
+    in_the_background(node, respond, work).await;
 }

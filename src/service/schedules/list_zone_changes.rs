@@ -11,9 +11,9 @@ use boomerang_schema::rows::schedules::MovedRow;
 use boomerang_task::{GroupId, Right, TaskId};
 use boomerang_wire::proto::{ListZoneChangesRequest, ListZoneChangesResponse, ZoneChange};
 
-use crate::Service;
 use crate::admin::page_limit;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, PartRead, Respond};
 use crate::problem::Problem;
 use crate::routing::leader::in_the_background;
@@ -25,18 +25,18 @@ const INDEX: char = 'z';
 /// Rows looked at for one page, those of other clients included.
 const LOOKED_AT_MAX: usize = 10_000;
 
-impl Operation for ListZoneChangesRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(read_all(service, session, self).await.map(answer));
+impl Operation<Node> for ListZoneChangesRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(read_all(node, session, self).await.map(answer));
     }
 
-    async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let other = service.clone();
-        in_the_background(service, respond, async move { gather(&other, &session, &self).await.map(answer) }).await;
+    async fn among_nodes(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let other = node.clone();
+        in_the_background(node, respond, async move { gather(&other, &session, &self).await.map(answer) }).await;
     }
 
-    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        pages::encoded(service, session, self, groups)
+    fn part(self, node: &Arc<Node>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(node, session, self, groups)
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -47,16 +47,16 @@ impl Operation for ListZoneChangesRequest {
 impl InParts for ListZoneChangesRequest {
     type Item = ZoneChange;
 
-    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<ZoneChange>, Problem> {
+    fn read(&self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<ZoneChange>, Problem> {
         let from = match self.next_token.as_str() {
             "" => Vec::new(),
             given => place_behind(INDEX, given).ok_or_else(|| Problem::invalid("next_token: is not of this list"))?,
         };
         let moved = CalendarPrefix::Moved(session.caller.owner.namespace);
         let lane = |group| Lane { group, prefix: Key::calendar_range(group, moved).0, from: Vec::new(), until: None };
-        let (lanes, owners) = (groups.iter().copied().map(lane).collect(), Some(&**service.proposer.slots()));
-        let mut scan = Scan::new(&service.store, Range { lanes, from, owners, with_values: true })?;
-        let (mut part, room) = (Part::<ZoneChange>::default(), self.room(service));
+        let (lanes, owners) = (groups.iter().copied().map(lane).collect(), Some(&**node.proposer.slots()));
+        let mut scan = Scan::new(&node.store, Range { lanes, from, owners, with_values: true })?;
+        let (mut part, room) = (Part::<ZoneChange>::default(), self.room(node));
         for _ in 0..LOOKED_AT_MAX {
             let Some((group, place, value)) = scan.next()? else {
                 part.more_behind = None;
@@ -64,7 +64,7 @@ impl InParts for ListZoneChangesRequest {
             };
             part.more_behind = Some(place.clone());
             let Some(id) = place.last_chunk().map(|id| TaskId::from_stored(*id)) else { continue };
-            let task: Option<TaskRow> = get_row(&service.store, &Key::task(group, id))?;
+            let task: Option<TaskRow> = get_row(&node.store, &Key::task(group, id))?;
             let Some(task) = task.filter(|task| session.caller.reach(Right::See).holds(task.owner)) else { continue };
             let MovedRow { revision, old_due_ms, new_due_ms } = codec::decode(&value)?;
             let change = ZoneChange {
@@ -84,8 +84,8 @@ impl InParts for ListZoneChangesRequest {
         Ok(merge(vec![part], room, |change| ITEM_BYTES + prost::Message::encoded_len(change)))
     }
 
-    fn room(&self, service: &Service) -> Room {
-        Room { items: page_limit(self.limit), bytes: page_bytes(service) }
+    fn room(&self, node: &Node) -> Room {
+        Room { items: page_limit(self.limit), bytes: page_bytes(node) }
     }
 }
 

@@ -62,7 +62,7 @@ async fn every_instant_is_in_the_ledger_once_across_a_pause() {
     assert_eq!(details(&rig).await.pause_note, "repairs");
     sleep(Duration::from_millis(3_500)).await;
     let resumed = rig.ask(&rig.client(), pause(false, "")).await.unwrap();
-    assert!(resumed.scheduled_time_ms > rig.service.clock.now_ms(), "it names no instant to come: {resumed:?}");
+    assert!(resumed.scheduled_time_ms > rig.node.clock.now_ms(), "it names no instant to come: {resumed:?}");
     assert_eq!(details(&rig).await.pause_note, "");
     reached(&rig, 7).await;
     let all = ledger(&rig).await;
@@ -177,7 +177,7 @@ async fn occurrences_that_may_overlap_are_skipped_beyond_the_cap() {
 #[tokio::test(start_paused = true)]
 async fn what_has_run_is_not_brought_again_by_new_zones() {
     let rig = TestNode::start().await.with_all_shards().await;
-    let soon_s = rig.service.clock.now_ms() % HOUR_MS / 1_000 + 5;
+    let soon_s = rig.node.clock.now_ms() % HOUR_MS / 1_000 + 5;
     let daily = schedule(&Timetable::cron(&format!("CRON_TZ=Europe/Berlin {} {} 9 * * *", soon_s % 60, soon_s / 60)));
     let ran_ms = rig.ask(&rig.client(), daily.clone()).await.unwrap().scheduled_time_ms;
     reached(&rig, 1).await;
@@ -214,7 +214,7 @@ async fn names_alone_decide_a_hashed_line() {
     for (namespace, session) in [("default", rig.client()), ("shop", rig.admin_of("shop"))] {
         let offline = line.compile(&Context::new(Zone::utc(), seed(namespace, "s"), 0)).unwrap();
         let due_ms = rig.ask(&session, schedule(&line)).await.unwrap().scheduled_time_ms;
-        assert_eq!(due_ms, offline.first(rig.service.clock.now_ms()).unwrap(), "in {namespace}");
+        assert_eq!(due_ms, offline.first(rig.node.clock.now_ms()).unwrap(), "in {namespace}");
     }
 }
 
@@ -223,7 +223,7 @@ async fn a_timetable_and_its_copies_count_against_a_quota_of_bytes() {
     let rig = TestNode::start().await.with_all_shards().await;
     let quota = Some(proto::Quota { payload_bytes: 1_000, ..Default::default() });
     rig.ask(&rig.admin(), proto::QuotaRequest { quota, ..Default::default() }).await.unwrap();
-    let now_ms = rig.service.clock.now_ms();
+    let now_ms = rig.node.clock.now_ms();
     let hours = |count: u64| {
         schedule(&Timetable {
             at_ms: (1..=count).map(|hour| now_ms + hour * HOUR_MS).collect(),

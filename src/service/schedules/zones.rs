@@ -15,9 +15,9 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{UpdateZonesRequest, UpdateZonesResponse, ZoneData, ZoneStatusRequest, ZoneStatusResponse};
 use bytes::Bytes;
 
-use crate::Service;
 use crate::admin::{administer, page};
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
@@ -28,9 +28,9 @@ const TZIF_BYTES_MAX: usize = 16 * 1024;
 /// All that one update changes is one log entry.
 const UPDATE_BYTES_MAX: usize = 1024 * 1024;
 
-impl Operation for ZoneStatusRequest {
-    async fn here(self, service: &Arc<Service>, _: Arc<Session>, respond: Respond<Self>) {
-        respond(status(service));
+impl Operation<Node> for ZoneStatusRequest {
+    async fn here(self, node: &Arc<Node>, _: Arc<Session>, respond: Respond<Self>) {
+        respond(status(node));
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -38,9 +38,9 @@ impl Operation for ZoneStatusRequest {
     }
 }
 
-impl Operation for UpdateZonesRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(Box::pin(update(service, &session, self)).await);
+impl Operation<Node> for UpdateZonesRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(Box::pin(update(node, &session, self)).await);
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -48,7 +48,7 @@ impl Operation for UpdateZonesRequest {
     }
 }
 
-fn stored(service: &Service) -> Result<BTreeMap<String, ZoneRow>, StoreError> {
+fn stored(node: &Node) -> Result<BTreeMap<String, ZoneRow>, StoreError> {
     let take = |key: &[u8], value: &[u8]| match parse_state(key) {
         Some((_, Parsed::Calendar(CalendarKey::Zone(name)))) => {
             codec::decode(value).map(|row: ZoneRow| Some((name, row)))
@@ -56,15 +56,15 @@ fn stored(service: &Service) -> Result<BTreeMap<String, ZoneRow>, StoreError> {
         _ => Err(StoreError::damaged("a zone", "its key is not one")),
     };
     let range = Key::calendar_range(GroupId::CLUSTER, CalendarPrefix::Zones);
-    Ok(blocking::in_place(|| page(service, range, ZONES_MAX, take))?.0.into_iter().collect())
+    Ok(blocking::in_place(|| page(node, range, ZONES_MAX, take))?.0.into_iter().collect())
 }
 
 fn bundled() -> Vec<(String, Bytes)> {
     bundled_zones().map(|(name, tzif)| (name.to_owned(), Bytes::from_static(tzif))).collect()
 }
 
-fn status(service: &Service) -> Result<ZoneStatusResponse, Problem> {
-    let (version, known) = (service.proposer.calendar().version()?, stored(service)?);
+fn status(node: &Node) -> Result<ZoneStatusResponse, Problem> {
+    let (version, known) = (node.proposer.calendar().version()?, stored(node)?);
     let changed = known.iter().filter(|(_, row)| row.revision == version.zones_revision);
     let changed_zones = changed.map(|(name, _)| name.clone()).collect();
     let mut zones: Vec<String> = known.into_keys().collect();
@@ -98,7 +98,7 @@ fn check(version: &str, zones: &[ZoneData]) -> Result<(), Problem> {
 }
 
 async fn put(
-    service: &Service,
+    node: &Node,
     session: &Session,
     version: &str,
     zones: Vec<(String, Bytes)>,
@@ -106,32 +106,26 @@ async fn put(
 ) -> Result<(), Problem> {
     let note = format!("{} zones", zones.len());
     let act = Act::Calendar(CalendarAct::PutZones { version: version.to_owned(), zones, is_seed });
-    administer(service, session, act, if is_seed { "zones.seed" } else { "zones.update" }, version, note).await
+    administer(node, session, act, if is_seed { "zones.seed" } else { "zones.update" }, version, note).await
 }
 
-async fn update(
-    service: &Service,
-    session: &Session,
-    request: UpdateZonesRequest,
-) -> Result<UpdateZonesResponse, Problem> {
+async fn update(node: &Node, session: &Session, request: UpdateZonesRequest) -> Result<UpdateZonesResponse, Problem> {
     let UpdateZonesRequest { zones, version, dry_run } = request;
     // A node that needs zones for a registration. It may be behind, and must not undo an administrator's update.
     if session.caller.owner == Owner::default() {
-        return put(service, session, bundled_version(), bundled(), true)
-            .await
-            .map(|()| UpdateZonesResponse::default());
+        return put(node, session, bundled_version(), bundled(), true).await.map(|()| UpdateZonesResponse::default());
     }
-    let calendar = service.proposer.calendar();
+    let calendar = node.proposer.calendar();
     let (version, mut zones): (String, BTreeMap<_, _>) = if zones.is_empty() {
         (bundled_version().to_owned(), bundled().into_iter().collect())
     } else {
         blocking::in_place(|| check(&version, &zones))?;
         if !dry_run && calendar.version()?.zones_revision == 0 {
-            put(service, session, bundled_version(), bundled(), true).await?;
+            put(node, session, bundled_version(), bundled(), true).await?;
         }
         (version, zones.into_iter().map(|zone| (zone.name, Bytes::copy_from_slice(&zone.tzif))).collect())
     };
-    let known = stored(service)?;
+    let known = stored(node)?;
     zones.retain(|name, tzif| known.get(name).is_none_or(|row| row.tzif != *tzif));
     let total = known.len() + zones.keys().filter(|name| !known.contains_key(*name)).count();
     if total > ZONES_MAX || zones.values().map(Bytes::len).sum::<usize>() > UPDATE_BYTES_MAX {
@@ -142,7 +136,7 @@ async fn update(
     let changed_zones = zones.keys().cloned().collect();
     let is_news = !zones.is_empty() || calendar.version()?.zones_version != version;
     if is_news && !dry_run {
-        put(service, session, &version, zones.into_iter().collect(), false).await?;
+        put(node, session, &version, zones.into_iter().collect(), false).await?;
     }
     Ok(UpdateZonesResponse {
         version,

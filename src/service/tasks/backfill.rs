@@ -12,15 +12,15 @@ use boomerang_task::Invalid;
 use boomerang_wire::proto::{BackfillTaskRequest, BackfillTaskResponse};
 
 use super::{Wanted, not_found, room_for};
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::quotas::Room;
+use crate::tasks::TaskService;
 use crate::tasks::planning::backfill_plan;
 
-impl Operation for BackfillTaskRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<TaskService> for BackfillTaskRequest {
+    async fn here(self, service: &Arc<TaskService>, session: Arc<Session>, respond: Respond<Self>) {
         let (Wanted { id, group, reach }, room, plan) = match wanted(service, &session, &self).await {
             Ok(wanted) => wanted,
             Err(problem) => return respond(Err(problem)),
@@ -45,25 +45,25 @@ impl Operation for BackfillTaskRequest {
             });
         };
         let ask = Ask::Backfill { id, reach, from_ms: self.from_ms, until_ms: self.until_ms, timetable };
-        service.proposer.submit(group, ask, Box::new(reply)).await;
+        service.node.proposer.submit(group, ask, Box::new(reply)).await;
     }
 }
 
 /// The task, and room for its occurrences: each is a task of its own until it is settled. With a timetable one task runs them all.
 async fn wanted(
-    service: &Service,
+    service: &TaskService,
     session: &Session,
     request: &BackfillTaskRequest,
 ) -> Result<(Wanted, Option<Room>, Option<(Box<NewTimetable>, u32)>), Problem> {
     if request.until_ms < request.from_ms {
         return Err(Invalid::new("until_ms: is before from_ms").into());
     }
-    let wanted = Wanted::of(service, session, &request.task_id).await?;
-    if let Some(plan) = Box::pin(backfill_plan(service, &wanted, request.from_ms, request.until_ms)).await? {
+    let wanted = Wanted::of(&service.node, session, &request.task_id).await?;
+    if let Some(plan) = Box::pin(backfill_plan(&service.node, &wanted, request.from_ms, request.until_ms)).await? {
         let room = room_for(service, &wanted, |task| (1, task.counted_bytes())).await?;
         return Ok((wanted, room, Some(plan)));
     }
-    let at = blocking::in_place(|| get_row::<CursorRow>(&service.store, &Key::cursor(wanted.group, wanted.id)))?;
+    let at = blocking::in_place(|| get_row::<CursorRow>(&service.node.store, &Key::cursor(wanted.group, wanted.id)))?;
     let stand_ins = |task: &TaskRow| {
         let at = at.unwrap_or_else(|| first_cursor(task));
         match past_occurrences(task, &at, request.from_ms, request.until_ms).map_or(0, Iterator::count) {
@@ -108,7 +108,7 @@ mod tests {
         let recurring = Task { repeat_interval_ms: 3_600_000, delay_ms: 1, ..in_an_hour() };
         let task_id = rig.ask(&rig.client(), recurring).await.unwrap().task_id;
         rig.attempted(1).await;
-        let past = BackfillTaskRequest { task_id, from_ms: 0, until_ms: rig.service.clock.now_ms() };
+        let past = BackfillTaskRequest { task_id, from_ms: 0, until_ms: rig.node.clock.now_ms() };
         let mut again = 0;
         // It is over when that is stored, a moment after it was acknowledged.
         while again == 0 {

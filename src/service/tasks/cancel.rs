@@ -8,33 +8,33 @@ use boomerang_shard::Reply;
 use boomerang_wire::proto::{CancellationRequest, CancellationResponse};
 
 use super::{ChangeEvent, Wanted, not_found};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
-impl Operation for CancellationRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let mut admission = service.proposer.admission();
-        cancel(service, &session, &self.task_id, &mut admission, respond).await;
+impl Operation<Node> for CancellationRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let mut admission = node.proposer.admission();
+        cancel(node, &session, &self.task_id, &mut admission, respond).await;
         admission.send();
     }
 }
 
 /// `respond` is called once.
 pub(crate) async fn cancel(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Session,
     id: &str,
     admission: &mut Admission<'_>,
     respond: impl FnOnce(Result<CancellationResponse, Problem>) + Send + 'static,
 ) {
-    let Wanted { id, group, reach } = match Wanted::of(service, session, id).await {
+    let Wanted { id, group, reach } = match Wanted::of(node, session, id).await {
         Ok(wanted) => wanted,
         Err(problem) => return respond(Err(problem)),
     };
-    let (metrics, clock) = (service.metrics.clone(), service.clock.clone());
-    let told = ChangeEvent::about(service, session, What::Cancelled, group, id);
+    let (metrics, clock) = (node.metrics.clone(), node.clock.clone());
+    let told = ChangeEvent::about(node, session, What::Cancelled, group, id);
     let reply = move |result: Result<Reply, Refused>| {
         respond(match result {
             Ok(Reply::Cancelled) => {
@@ -91,11 +91,11 @@ mod tests {
     async fn it_is_done_while_merges_are_behind_and_new_tasks_are_refused() {
         let rig = TestNode::start().await;
         let id = rig.register().await;
-        rig.service.cluster.groups().set_merges_behind(true);
+        rig.node.cluster.groups().set_merges_behind(true);
         let refusal = rig.refusal(&rig.client(), in_an_hour()).await;
         check("a new task", &refusal, Code::Overloaded, "faster than it merges");
         rig.ask(&rig.client(), cancel(&id)).await.unwrap();
-        rig.service.cluster.groups().set_merges_behind(false);
+        rig.node.cluster.groups().set_merges_behind(false);
         rig.register().await;
     }
 

@@ -11,8 +11,8 @@ use boomerang_wire::routing::{Asker, CANCELLATIONS_MAX, Effect, Target};
 
 use super::batch_results::Gathered;
 use super::cancel::cancel;
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::batches::{Batch, ask_each, name_leaders};
@@ -21,8 +21,8 @@ use crate::routing::leader::in_the_background;
 /// What one is answered with; its text is with another.
 const ANSWER_BYTES: usize = 64;
 
-impl Operation for CancellationBatch {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<Node> for CancellationBatch {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         let count = self.task_ids.len();
         if count > CANCELLATIONS_MAX {
             let text = format!("task_ids: {count} in one batch, the limit is {CANCELLATIONS_MAX}");
@@ -32,27 +32,27 @@ impl Operation for CancellationBatch {
             return respond(Ok(CancellationBatchResponse::default()));
         }
         let gathered = Gathered::new(count, |answers| respond(Ok(answered(answers))));
-        let mut admission = service.proposer.admission();
+        let mut admission = node.proposer.admission();
         for (at, id) in self.task_ids.iter().enumerate() {
             let gathered = gathered.clone();
             let answer = move |answer: Result<CancellationResponse, Problem>| {
                 gathered.put(at, answer.unwrap_or_else(CancellationResponse::refusing));
             };
-            cancel(service, &session, id, &mut admission, answer).await;
+            cancel(node, &session, id, &mut admission, answer).await;
         }
         admission.send();
     }
 
     /// Who follows redirects gets the answers of this node, and is told where to go with the others.
-    async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let other = service.clone();
+    async fn among_nodes(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let other = node.clone();
         if !session.redirects {
             let ids = self.task_ids.into_iter().enumerate().collect();
             let work = async move {
                 let answers = ask_each::<CancellationBatch>(&other, &session, ids).await;
                 Ok(answered(answers.into_values().collect()))
             };
-            return in_the_background(service, respond, work).await;
+            return in_the_background(node, respond, work).await;
         }
         let respond = Box::new(move |answer: Result<CancellationBatchResponse, Problem>| {
             respond(answer.map(|mut answer| {
@@ -60,7 +60,7 @@ impl Operation for CancellationBatch {
                 answered(answer.responses)
             }));
         });
-        self.here(service, session, respond).await;
+        self.here(node, session, respond).await;
     }
 
     fn answer_bytes_max(&self, _: usize) -> usize {
@@ -91,8 +91,8 @@ impl Batch for CancellationBatch {
         answer.responses
     }
 
-    fn group(service: &Service, session: &Session, id: &String) -> Option<GroupId> {
-        let asker = Asker { owner: Some(session.caller.owner), slots: &service.slots() };
+    fn group(node: &Node, session: &Session, id: &String) -> Option<GroupId> {
+        let asker = Asker { owner: Some(session.caller.owner), slots: &node.slots() };
         match (CancellationRequest { task_id: id.clone() }).target(&asker) {
             Target::Leader(group, _) => Some(group),
             // What cannot be understood is refused here as anywhere.

@@ -15,8 +15,8 @@ use boomerang_wire::proto::count_tasks_response::Accuracy;
 use boomerang_wire::proto::{CountTasksRequest, CountTasksResponse};
 
 use super::list::Filter;
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, PartRead, Respond};
 use crate::problem::Problem;
 use crate::routing::pages;
@@ -39,13 +39,13 @@ struct Budget {
     sample: usize,
 }
 
-impl Operation for CountTasksRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        Box::pin(pages::summed(service, session, self, respond, sum)).await;
+impl Operation<Node> for CountTasksRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        Box::pin(pages::summed(node, session, self, respond, sum)).await;
     }
 
-    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        pages::encoded(service, session, self, groups)
+    fn part(self, node: &Arc<Node>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(node, session, self, groups)
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -56,17 +56,17 @@ impl Operation for CountTasksRequest {
 impl InParts for CountTasksRequest {
     type Item = CountTasksResponse;
 
-    fn room(&self, _: &Service) -> Room {
+    fn room(&self, _: &Node) -> Room {
         Room::ANY
     }
 
-    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<Self::Item>, Problem> {
-        Ok(sum_of(groups, count(service, session, self, groups, BUDGET)?))
+    fn read(&self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<Self::Item>, Problem> {
+        Ok(sum_of(groups, count(node, session, self, groups, BUDGET)?))
     }
 }
 
 fn count(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: &CountTasksRequest,
     groups: &[GroupId],
@@ -81,10 +81,10 @@ fn count(
     if buckets > 0 && (list.scheduled_before == 0 || list.scheduled_before > end_ms) {
         list.scheduled_before = end_ms;
     }
-    let filter = Filter::new(service, session, &list)?;
+    let filter = Filter::new(node, session, &list)?;
     let mut shards = Vec::new();
     for group in groups {
-        let meta: Option<ShardMetaRow> = get_row(&service.store, &Key::shard_meta(*group))?;
+        let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(*group))?;
         shards.push((meta.unwrap_or_default().pending, *group));
     }
     shards.sort_by_key(|(pending, _)| Reverse(*pending));
@@ -93,7 +93,7 @@ fn count(
     let (mut walked, mut left_out) = (0, 0);
     for (pending, group) in shards {
         if counter.spent < budget.enough {
-            counter.walk(service, &filter, group)?;
+            counter.walk(node, &filter, group)?;
             walked += pending;
         } else {
             left_out += pending;
@@ -129,17 +129,17 @@ impl Counter {
         }
     }
 
-    fn walk(&mut self, service: &Service, filter: &Filter, group: GroupId) -> Result<(), Problem> {
-        let (owned, is_decided) = (service.proposer.slots().owned(group)?, filter.is_decided_by_index());
+    fn walk(&mut self, node: &Node, filter: &Filter, group: GroupId) -> Result<(), Problem> {
+        let (owned, is_decided) = (node.proposer.slots().owned(group)?, filter.is_decided_by_index());
         let mut sample = Sample { places: Vec::new(), seen: 0, step: 1 };
-        for lane in filter.narrow_lanes(service, group)? {
+        for lane in filter.narrow_lanes(node, group)? {
             let (from, until) = (lane.prefix.join(&lane.from), lane.end());
             if from >= until {
                 continue;
             }
             self.spent += LOOKUP_COST;
             let mut read = Ok(());
-            service.store.look_at_state(&from, &until, |(key, row)| {
+            node.store.look_at_state(&from, &until, |(key, row)| {
                 self.spent += 1;
                 if self.spent > self.budget.most {
                     self.found.set_accuracy(Accuracy::AtLeast);
@@ -166,7 +166,7 @@ impl Counter {
         }
         for place in &sample.places {
             self.spent += LOOKUP_COST;
-            if let Some((_, _, at)) = filter.find(service, group, place)? {
+            if let Some((_, _, at)) = filter.find(node, group, place)? {
                 self.add(at.due_ms, sample.step);
             }
         }
@@ -197,7 +197,7 @@ impl Sample {
     }
 }
 
-fn sum(_: &Service, parts: Vec<CountTasksResponse>) -> CountTasksResponse {
+fn sum(_: &Node, parts: Vec<CountTasksResponse>) -> CountTasksResponse {
     let add = |mut all: CountTasksResponse, part: CountTasksResponse| {
         all.count += part.count;
         all.set_accuracy(all.accuracy().max(part.accuracy()));
@@ -224,7 +224,7 @@ mod tests {
         let counted = |name: &str, budget| {
             let filter = Some(ListTasksRequest { name_prefix: name.into(), ..Default::default() });
             let request = CountTasksRequest { filter, ..Default::default() };
-            let found = count(&rig.service, &rig.admin(), &request, &rig.service.router.owners(), budget).unwrap();
+            let found = count(&rig.node, &rig.admin(), &request, &rig.node.router.owners(), budget).unwrap();
             (found.count, found.accuracy())
         };
         assert_eq!(counted("", BUDGET), (21, Accuracy::Exact));

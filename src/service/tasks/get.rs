@@ -8,20 +8,20 @@ use boomerang_wire::proto::{GetTaskRequest, GetTaskResponse};
 
 use super::history::History;
 use super::{details, named, not_found};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
 
-impl Operation for GetTaskRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let (id, group) = match named(service, &session, &self.task_id).await {
+impl Operation<Node> for GetTaskRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let (id, group) = match named(node, &session, &self.task_id).await {
             Ok(found) => found,
             Err(problem) => return respond(Err(problem)),
         };
         // It may have to be read from disk.
-        respond(blocking::in_place(|| get(service, &session, id, group, &self)));
+        respond(blocking::in_place(|| get(node, &session, id, group, &self)));
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -30,27 +30,27 @@ impl Operation for GetTaskRequest {
 }
 
 fn get(
-    service: &Service,
+    node: &Node,
     session: &Session,
     id: TaskId,
     group: GroupId,
     request: &GetTaskRequest,
 ) -> Result<GetTaskResponse, Problem> {
-    let found = boomerang_shard::read_task(&service.store, group, id)?;
+    let found = boomerang_shard::read_task(&node.store, group, id)?;
     let found = found.filter(|(task, _)| session.caller.reach(Right::See).holds(task.owner));
     // The payload of a step may hold a callback token.
     let found = found.filter(|(task, _)| task.role.duty().is_none());
     let timed = found.as_ref().filter(|(task, _)| task.timed().is_some_and(|timed| timed.backfills.is_none()));
     let stands_at = timed.map(|(_, at)| at.occurrence);
-    let found = found.map(|found| boomerang_shard::read_payload(&service.store, group, id, found)).transpose();
+    let found = found.map(|found| boomerang_shard::read_payload(&node.store, group, id, found)).transpose();
     let task = found
         .map_err(Problem::from)
-        .and_then(|found| found.flatten().map(|found| details(service, group, id, found)).transpose());
+        .and_then(|found| found.flatten().map(|found| details(node, group, id, found)).transpose());
     let task_bytes = task.as_ref().ok().and_then(Option::as_ref).map_or(0, prost::Message::encoded_len);
-    let history = History { service, reach: session.caller.reach(Right::See), group, id, stands_at };
-    let page = request.history.then(|| history.page(request, page_bytes(service).saturating_sub(task_bytes)));
+    let history = History { node, reach: session.caller.reach(Right::See), group, id, stands_at };
+    let page = request.history.then(|| history.page(request, page_bytes(node).saturating_sub(task_bytes)));
     // Of a slot that is on its way, not all may be here, and this is not the one to say so.
-    service.still_owns(group, id.slot())?;
+    node.still_owns(group, id.slot())?;
     let (task, (history, next_history_token)) = (task?, page.transpose()?.unwrap_or_default());
     if task.is_none() && history.is_empty() && request.history_token.is_empty() {
         return Err(not_found(id));

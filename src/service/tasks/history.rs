@@ -17,8 +17,8 @@ use boomerang_wire::convert::failure_to;
 use boomerang_wire::proto::{GetTaskRequest, Occurrence, occurrence};
 use prost::Message;
 
-use crate::Service;
 use crate::admin::page_limit;
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::ITEM_BYTES;
 
@@ -27,7 +27,7 @@ type Place = (u64, InstantMs);
 
 /// The history of one task, as somebody may see it.
 pub(crate) struct History<'a> {
-    pub service: &'a Service,
+    pub node: &'a Node,
     pub reach: Reach,
     pub group: GroupId,
     pub id: TaskId,
@@ -78,7 +78,7 @@ impl History<'_> {
 
     /// The occurrences that stand-ins deliver, ascending.
     fn under_way(&self) -> Result<Vec<u64>, StoreError> {
-        let store = &self.service.store;
+        let store = &self.node.store;
         let mut numbers = Vec::new();
         for id in get_row::<StandInsRow>(store, &Key::stand_ins(self.group, self.id))?.unwrap_or_default().0 {
             let task: Option<TaskRow> = get_row(store, &Key::task(self.group, id))?;
@@ -90,14 +90,14 @@ impl History<'_> {
 
     /// The last rows of a range, descending. All hours are asked, since occurrences need not end in their order.
     fn rows(&self, mut range: Range<Place>, limit: usize) -> Result<Vec<(Place, HistoryRow)>, StoreError> {
-        let Service { clock, store, history_ms, .. } = self.service;
+        let Node { clock, store, config, .. } = self.node;
         // Rows are stamped with the shard's time, which is ahead of a clock that is slow.
         let meta: ShardMetaRow = get_row(store, &Key::shard_meta(self.group))?.unwrap_or_default();
         let (now_ms, mut rows) = (clock.now_ms().max(meta.now_ms), Vec::new());
-        let first = history_hour(self.id.made_at().max(now_ms.saturating_sub(*history_ms)));
+        let first = history_hour(self.id.made_at().max(now_ms.saturating_sub(config.history_ms)));
         // An entry may have been applied since, and the shard's time may have been set back a little.
         for hour in (first / HISTORY_BUCKET_MS..=now_ms / HISTORY_BUCKET_MS + 1).rev() {
-            if range.is_empty() || *history_ms == 0 {
+            if range.is_empty() || config.history_ms == 0 {
                 break;
             }
             let (prefix, _) = Key::history_of(self.group, hour * HISTORY_BUCKET_MS, self.id);

@@ -23,7 +23,7 @@ fn phase_ends(round: u64, name: &str) {
 }
 
 fn pending(rig: &TestNode) -> u64 {
-    let meta = |shard| get_row::<ShardMetaRow>(&rig.service.store, &Key::shard_meta(GroupId::of_shard(shard))).unwrap();
+    let meta = |shard| get_row::<ShardMetaRow>(&rig.node.store, &Key::shard_meta(GroupId::of_shard(shard))).unwrap();
     [HERE, ELSEWHERE].into_iter().filter_map(meta).map(|meta| meta.pending).sum()
 }
 

@@ -24,9 +24,9 @@ use boomerang_wire::proto::{ListTasksRequest, ListTasksResponse, TaskDetails, Ta
 use prost::Message;
 
 use super::labels::Label;
-use super::{details, state, whose};
-use crate::Service;
+use super::{details, state};
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, PartRead, Respond};
 use crate::problem::Problem;
 use crate::routing::leader::in_the_background;
@@ -45,24 +45,24 @@ const CLIENTS_MAX: usize = 1_000;
 /// Policies of a shard that are looked through for a destination, before its tasks are.
 const POLICIES_MAX: usize = 64;
 
-impl Operation for ListTasksRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let service = service.clone();
+impl Operation<Node> for ListTasksRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let node = node.clone();
         // What this connection asks for next does not wait for it.
         tokio::spawn(async move {
-            let part = read_all(&service, session.clone(), self.clone()).await;
-            respond(part.and_then(|part| answer(&service, &session, &self, part)));
+            let part = read_all(&node, session.clone(), self.clone()).await;
+            respond(part.and_then(|part| answer(&node, &session, &self, part)));
         });
     }
 
-    async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let other = service.clone();
+    async fn among_nodes(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let other = node.clone();
         let work = async move { answer(&other, &session, &self, gather(&other, &session, &self).await?) };
-        in_the_background(service, respond, work).await;
+        in_the_background(node, respond, work).await;
     }
 
-    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        pages::encoded(service, session, self, groups)
+    fn part(self, node: &Arc<Node>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(node, session, self, groups)
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -73,27 +73,27 @@ impl Operation for ListTasksRequest {
 impl InParts for ListTasksRequest {
     type Item = TaskDetails;
 
-    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<TaskDetails>, Problem> {
-        part(service, session, self, groups)
+    fn read(&self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<TaskDetails>, Problem> {
+        part(node, session, self, groups)
     }
 
-    fn room(&self, service: &Service) -> Room {
+    fn room(&self, node: &Node) -> Room {
         let items = match self.limit {
             0 => TASKS_DEFAULT,
             limit => limit.min(TASKS_MAX),
         };
         // The answer repeats the cursor, for the way back.
-        Room { items: items as usize, bytes: page_bytes(service).saturating_sub(self.next_token.len()) }
+        Room { items: items as usize, bytes: page_bytes(node).saturating_sub(self.next_token.len()) }
     }
 }
 
 fn part(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: &ListTasksRequest,
     groups: &[GroupId],
 ) -> Result<Part<TaskDetails>, Problem> {
-    let filter = Filter::new(service, session, request)?;
+    let filter = Filter::new(node, session, request)?;
     let (gap, is_backwards) = filter.order.gap(&request.next_token)?;
     let from = match gap.as_str() {
         "" => Place::new(),
@@ -102,18 +102,17 @@ fn part(
     };
     let mut lanes = Vec::new();
     for group in groups {
-        lanes.extend(filter.lanes(service, *group)?);
+        lanes.extend(filter.lanes(node, *group)?);
     }
-    let owners = Some(service.proposer.slots().as_ref());
+    let owners = Some(node.proposer.slots().as_ref());
     let range = Range { lanes, from, owners, with_values: true };
-    let mut scan =
-        if is_backwards { Scan::backwards(&service.store, range)? } else { Scan::new(&service.store, range)? };
+    let mut scan = if is_backwards { Scan::backwards(&node.store, range)? } else { Scan::new(&node.store, range)? };
     let labels = match &filter.order {
         Order::Labels(_, labels) if !is_backwards => &labels[..],
         _ => &[],
     };
-    let mut sieve = IndexIntersection::new(&service.store, labels);
-    let room = request.room(service);
+    let mut sieve = IndexIntersection::new(&node.store, labels);
+    let room = request.room(node);
     let mut part = Part::default();
     let mut bytes = 0;
     let mut looked_at = 0;
@@ -122,7 +121,7 @@ fn part(
         looked_at += 1;
         let stored_at = is_backwards.then(|| mirrored(&place));
         if sieve.may_pass(scan.last_prefix(), &place)?
-            && let Some(task) = filter.take(service, group, stored_at.as_ref().unwrap_or(&place), &row)?
+            && let Some(task) = filter.take(node, group, stored_at.as_ref().unwrap_or(&place), &row)?
         {
             bytes += ITEM_BYTES + task.encoded_len();
             if bytes > room.bytes && !part.items.is_empty() {
@@ -137,18 +136,18 @@ fn part(
 }
 
 /// Refuses a filter that a list would refuse.
-pub(crate) fn check_filter(service: &Service, session: &Session, request: &ListTasksRequest) -> Result<(), Problem> {
-    Filter::new(service, session, request).map(drop)
+pub(crate) fn check_filter(node: &Node, session: &Session, request: &ListTasksRequest) -> Result<(), Problem> {
+    Filter::new(node, session, request).map(drop)
 }
 
 /// A page, from what was found for it.
 fn answer(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: &ListTasksRequest,
     part: Part<TaskDetails>,
 ) -> Result<ListTasksResponse, Problem> {
-    let order = Filter::new(service, session, request)?.order;
+    let order = Filter::new(node, session, request)?.order;
     let (gap, is_backwards) = order.gap(&request.next_token)?;
     let mut tasks: Vec<_> = part.items.into_iter().map(|(_, task)| task).collect();
     let (mut previous_token, next_token) = if is_backwards {
@@ -246,8 +245,8 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    pub fn new(service: &Service, session: &Session, request: &ListTasksRequest) -> Result<Self, Problem> {
-        let reach = whose(service, session, &request.client_id, Right::See)?;
+    pub fn new(node: &Node, session: &Session, request: &ListTasksRequest) -> Result<Self, Problem> {
+        let reach = node.directory.scope(session, &request.client_id, Right::See)?;
         let state = TaskState::try_from(request.state)
             .map_err(|_| Invalid::new(format!("state: {} is unknown", request.state)))?;
         let mut labels = Label::parse_all(&request.labels)?;
@@ -288,11 +287,11 @@ impl Filter {
     }
 
     /// Like [`Self::lanes`], but without the tasks of other namespaces, unless there are too many clients to go through.
-    pub fn narrow_lanes(&self, service: &Service, group: GroupId) -> Result<Vec<Lane>, Problem> {
-        let lanes = self.lanes(service, group)?;
+    pub fn narrow_lanes(&self, node: &Node, group: GroupId) -> Result<Vec<Lane>, Problem> {
+        let lanes = self.lanes(node, group)?;
         let (Order::Timeline, Some(all)) = (&self.order, lanes.first()) else { return Ok(lanes) };
         // By their usage: a search in their timelines would walk over all that has fired lately.
-        let Ok(owners) = owners(&service.store, group, Index::Usage, self.reach) else {
+        let Ok(owners) = owners(&node.store, group, Index::Usage, self.reach) else {
             return Ok(lanes);
         };
         let lane = |owner| Lane {
@@ -313,8 +312,8 @@ impl Filter {
     }
 
     /// Where to look in a shard.
-    fn lanes(&self, service: &Service, group: GroupId) -> Result<Vec<Lane>, Problem> {
-        let store = &service.store;
+    fn lanes(&self, node: &Node, group: GroupId) -> Result<Vec<Lane>, Problem> {
+        let store = &node.store;
         if !self.may_go_there(store, group)? {
             return Ok(Vec::new());
         }
@@ -391,7 +390,7 @@ impl Filter {
     /// The task at this place, without its payload, if the filter takes it.
     pub fn find(
         &self,
-        service: &Service,
+        node: &Node,
         group: GroupId,
         place: &[u8],
     ) -> Result<Option<(TaskId, TaskRow, CursorRow)>, Problem> {
@@ -399,30 +398,24 @@ impl Filter {
         let id = id.ok_or_else(|| StoreError::damaged("an index of tasks", "a key is too short"))?;
         // It may have fired since its row was read.
         let has_state =
-            |at: &CursorRow| self.state == TaskState::Unspecified || state(service, group, id, at) == self.state;
-        let found = boomerang_shard::read_task(&service.store, group, id)?;
+            |at: &CursorRow| self.state == TaskState::Unspecified || state(node, group, id, at) == self.state;
+        let found = boomerang_shard::read_task(&node.store, group, id)?;
         let Some(found) = found.filter(|(task, at)| self.takes(task, at) && has_state(at)) else { return Ok(None) };
-        if !self.goes_there(service, group, found.0.policy)? {
+        if !self.goes_there(node, group, found.0.policy)? {
             return Ok(None);
         }
         Ok(Some((id, found.0, found.1)))
     }
 
-    fn take(
-        &self,
-        service: &Service,
-        group: GroupId,
-        place: &[u8],
-        row: &[u8],
-    ) -> Result<Option<TaskDetails>, Problem> {
+    fn take(&self, node: &Node, group: GroupId, place: &[u8], row: &[u8]) -> Result<Option<TaskDetails>, Problem> {
         if !self.may_take(place, row)? {
             return Ok(None);
         }
-        let Some((id, task, at)) = self.find(service, group, place)? else { return Ok(None) };
-        let Some(found) = boomerang_shard::read_payload(&service.store, group, id, (task, at))? else {
+        let Some((id, task, at)) = self.find(node, group, place)? else { return Ok(None) };
+        let Some(found) = boomerang_shard::read_payload(&node.store, group, id, (task, at))? else {
             return Ok(None);
         };
-        details(service, group, id, found).map(Some)
+        details(node, group, id, found).map(Some)
     }
 
     /// False if no task of the shard has the destination that is asked for.
@@ -441,14 +434,14 @@ impl Filter {
     }
 
     /// Policies are few, and tasks are many.
-    fn goes_there(&self, service: &Service, group: GroupId, policy: PolicyId) -> Result<bool, StoreError> {
+    fn goes_there(&self, node: &Node, group: GroupId, policy: PolicyId) -> Result<bool, StoreError> {
         if self.callback_prefix.is_empty() {
             return Ok(true);
         }
         if let Some(known) = self.policies.borrow().get(&policy) {
             return Ok(*known);
         }
-        let row: Option<PolicyRow> = get_row(&service.store, &Key::policy(group, policy))?;
+        let row: Option<PolicyRow> = get_row(&node.store, &Key::policy(group, policy))?;
         // It may have gone with its task.
         let Some(row) = row else { return Ok(false) };
         let goes_there = url_shown(&row.policy.callback).starts_with(&self.callback_prefix);
@@ -578,7 +571,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn those_with_a_label_come_in_the_order_in_which_they_are_due() {
         let rig = TestNode::start().await;
-        let (mut due, now_ms) = (Vec::new(), rig.service.clock.now_ms());
+        let (mut due, now_ms) = (Vec::new(), rig.node.clock.now_ms());
         for number in 0..40 {
             let labels = [("team", "blue"), ("odd", if number % 2 == 1 { "yes" } else { "no" })];
             let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
@@ -654,7 +647,7 @@ mod tests {
         ] {
             check(name, &rig.refusal(&rig.client(), request).await, code, text);
         }
-        let crowd = rig.service.readers.crowd();
+        let crowd = rig.node.readers.crowd();
         check("busy", &rig.refusal(&rig.client(), all.clone()).await, Code::Overloaded, "wait");
         drop(crowd);
         rig.ask(&rig.client(), all.clone()).await.expect("there is room again");

@@ -12,9 +12,8 @@ use boomerang_task::{GroupId, Invalid, Right};
 use boomerang_wire::proto::{LabelCount, ListLabelsRequest, ListLabelsResponse};
 
 use super::list::owners;
-use super::whose;
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, PartRead, Respond};
 use crate::problem::Problem;
 use crate::routing::leader::in_the_background;
@@ -29,24 +28,24 @@ const LABEL_BYTES_MAX: usize = 2 * 128 + 1 + 40;
 /// Of the cursors.
 const INDEX: char = 'u';
 
-impl Operation for ListLabelsRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let service = service.clone();
+impl Operation<Node> for ListLabelsRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let node = node.clone();
         // What this connection asks for next does not wait for it.
         tokio::spawn(async move {
-            let part = read_all(&service, session, self.clone()).await;
-            respond(part.map(|part| answer(&self, page_bytes(&service), part)));
+            let part = read_all(&node, session, self.clone()).await;
+            respond(part.map(|part| answer(&self, page_bytes(&node), part)));
         });
     }
 
-    async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let other = service.clone();
+    async fn among_nodes(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let other = node.clone();
         let work = async move { Ok(answer(&self, page_bytes(&other), gather(&other, &session, &self).await?)) };
-        in_the_background(service, respond, work).await;
+        in_the_background(node, respond, work).await;
     }
 
-    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        pages::encoded(service, session, self, groups)
+    fn part(self, node: &Arc<Node>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(node, session, self, groups)
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -57,8 +56,8 @@ impl Operation for ListLabelsRequest {
 impl InParts for ListLabelsRequest {
     type Item = LabelCount;
 
-    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<LabelCount>, Problem> {
-        let reach = whose(service, session, &self.client_id, Right::See)?;
+    fn read(&self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<LabelCount>, Problem> {
+        let reach = node.directory.scope(session, &self.client_id, Right::See)?;
         let from = match self.next_token.as_str() {
             "" => Place::new(),
             token => place_behind(INDEX, token).ok_or_else(|| {
@@ -67,13 +66,13 @@ impl InParts for ListLabelsRequest {
         };
         let mut lanes = Vec::new();
         for &group in groups {
-            for owner in owners(&service.store, group, Index::LabelUses, reach)? {
+            for owner in owners(&node.store, group, Index::LabelUses, reach)? {
                 let prefix = Key::label_use_prefix(group, owner);
                 let (from, until) = (self.prefix.as_bytes().to_vec(), after(self.prefix.as_bytes()));
                 lanes.push(Lane { group, prefix, from, until });
             }
         }
-        let mut scan = Scan::new(&service.store, Range { lanes, from, owners: None, with_values: true })?;
+        let mut scan = Scan::new(&node.store, Range { lanes, from, owners: None, with_values: true })?;
         let mut part: Part<LabelCount> = Part::default();
         while let Some((_, label, row)) = scan.next()? {
             let row: LabelUseRow = codec::decode(&row)?;
@@ -94,7 +93,7 @@ impl InParts for ListLabelsRequest {
     }
 
     /// Each part is short, and what they have in common becomes one.
-    fn room(&self, _: &Service) -> Room {
+    fn room(&self, _: &Node) -> Room {
         Room { items: usize::MAX, bytes: usize::MAX }
     }
 }

@@ -1,4 +1,4 @@
-//! What the operations on tasks share: where a task is, whose it is, when it is due, how it is shown.
+//! Task operations, one per file, and their shared lookups and conversions.
 
 mod activity;
 mod backfill;
@@ -21,13 +21,15 @@ mod register_batch;
 pub(crate) mod trigger;
 mod update;
 
+use std::sync::Arc;
+
 use boomerang_base::blocking;
 use boomerang_base::events::{Details, Subject, What};
 use boomerang_base::metrics::Metrics;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{CursorRow, NEVER, PolicyRow, ScheduleRow, TaskRow};
-use boomerang_task::{ClientRef, DedupHash, Due, GroupId, InstantMs, Invalid, Owner, Reach, Right, TaskId, TaskRef};
+use boomerang_task::{DedupHash, GroupId, InstantMs, Owner, Reach, Right, TaskId, TaskRef};
 use boomerang_wire::convert::{
     callback_shown, dead_letter_shown, failure_to, headers_to, recurrence_to, retry_to, timetable_to,
 };
@@ -36,47 +38,31 @@ use boomerang_wire::proto::{TaskDetails, TaskState};
 use boomerang_wire::routing::Access;
 use bytes::Bytes;
 
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::problem::Problem;
-use crate::quotas::Room;
+use crate::quotas::{Quotas, Room};
 
-/// When something is due, by what a request says of it; 0 as an instant is none.
-pub(crate) fn due(
-    service: &Service,
-    session: &Session,
-    delay_ms: Option<u64>,
-    due_ms: InstantMs,
-) -> Result<Option<Due>, Problem> {
-    let limits = service.limits.with(session.limits);
-    match (delay_ms, due_ms) {
-        (None, 0) => Ok(None),
-        (Some(delay_ms), 0) => {
-            limits.check_delay(delay_ms)?;
-            Ok(Some(Due::In(delay_ms)))
-        }
-        (None, due_ms) => {
-            limits.check_due(due_ms, service.clock.now_ms())?;
-            Ok(Some(Due::At(due_ms)))
-        }
-        _ => Err(Invalid::new("due_ms: cannot be given together with delay_ms").into()),
-    }
+/// Dependencies of the operations that add tasks or enlarge them.
+pub(crate) struct TaskService {
+    pub node: Arc<Node>,
+    pub quotas: Arc<Quotas>,
 }
 
 /// A task, and the group that holds it. The names of schedules are looked up when a request comes.
-pub(crate) async fn named(service: &Service, session: &Session, task: &str) -> Result<(TaskId, GroupId), Problem> {
+pub(crate) async fn named(node: &Node, session: &Session, task: &str) -> Result<(TaskId, GroupId), Problem> {
     let name = match task.parse()? {
-        TaskRef::Id(id) => return Ok((id, service.slots().group_of(id.slot()))),
+        TaskRef::Id(id) => return Ok((id, node.slots().group_of(id.slot()))),
         TaskRef::Schedule(name) => name,
     };
     let hash = DedupHash::of_schedule(session.caller.owner, &name)?;
-    let group = service.slots().group_of(hash.slot());
-    if !service.router.is_alone() && !service.router.can_serve(group, Access::Read).await {
-        return Err(service.router.not_leader(group));
+    let group = node.slots().group_of(hash.slot());
+    if !node.router.is_alone() && !node.router.can_serve(group, Access::Read).await {
+        return Err(node.router.not_leader(group));
     }
-    let row: Option<ScheduleRow> = get_row(&service.store, &Key::schedule(group, hash))?;
+    let row: Option<ScheduleRow> = get_row(&node.store, &Key::schedule(group, hash))?;
     // Of a slot that is on its way, not all may be here, and this is not the one to say so.
-    service.still_owns(group, hash.slot())?;
+    node.still_owns(group, hash.slot())?;
     let ScheduleRow(id) = row.ok_or_else(|| {
         let text = format!("schedule '{name}' is not known: this client has none of that name, or it has ended");
         Problem::new(Code::NotFound, text)
@@ -96,27 +82,27 @@ pub(crate) struct Wanted {
 }
 
 impl Wanted {
-    pub async fn of(service: &Service, session: &Session, id: &str) -> Result<Self, Problem> {
-        let (id, group) = named(service, session, id).await?;
+    pub async fn of(node: &Node, session: &Session, id: &str) -> Result<Self, Problem> {
+        let (id, group) = named(node, session, id).await?;
         Ok(Self { id, group, reach: session.caller.reach(Right::Change) })
     }
 }
 
 /// Room for what a change adds to what the owner of a task has: tasks, and bytes of payload. To be kept until that is stored.
 pub(crate) async fn room_for(
-    service: &Service,
+    service: &TaskService,
     wanted: &Wanted,
     more: impl FnOnce(&TaskRow) -> (usize, usize),
 ) -> Result<Option<Room>, Problem> {
     if service.quotas.are_none() {
         return Ok(None);
     }
-    let read = || get_row::<TaskRow>(&service.store, &Key::task(wanted.group, wanted.id));
+    let read = || get_row::<TaskRow>(&service.node.store, &Key::task(wanted.group, wanted.id));
     // Whoever means another one is told so where it is looked for.
     let Some(task) = blocking::in_place(read)?.filter(|task| wanted.reach.holds(task.owner)) else { return Ok(None) };
     Ok(match more(&task) {
         (0, 0) => None,
-        (tasks, bytes) => Some(service.quotas.room(service, task.owner, tasks, bytes).await.whole()?),
+        (tasks, bytes) => Some(service.quotas.room(&service.node, task.owner, tasks, bytes).await.whole()?),
     })
 }
 
@@ -130,10 +116,10 @@ pub(crate) struct ChangeEvent {
 
 impl ChangeEvent {
     /// To be made before the change, which may be the end of the task.
-    pub fn about(service: &Service, session: &Session, what: What, group: GroupId, id: TaskId) -> Self {
+    pub fn about(node: &Node, session: &Session, what: What, group: GroupId, id: TaskId) -> Self {
         let asker = session.caller.owner;
-        let read = || get_row::<TaskRow>(&service.store, &Key::task(group, id)).ok().flatten();
-        let has_room = service.metrics.events.have_room(service.clock.now_ms(), asker);
+        let read = || get_row::<TaskRow>(&node.store, &Key::task(group, id)).ok().flatten();
+        let has_room = node.metrics.events.have_room(node.clock.now_ms(), asker);
         let task = has_room.then(|| blocking::in_place(read)).flatten();
         let owner = task.as_ref().map_or(asker, |task| task.owner);
         let subject = task.map(|task| Subject::new(id, task.owner, &task.client, task.tags.as_ref()));
@@ -146,10 +132,10 @@ impl ChangeEvent {
     }
 }
 
-pub(crate) fn state(service: &Service, group: GroupId, id: TaskId, at: &CursorRow) -> TaskState {
+pub(crate) fn state(node: &Node, group: GroupId, id: TaskId, at: &CursorRow) -> TaskState {
     if at.is_paused() {
         TaskState::Paused
-    } else if service.dispatches.is_out(group, id) {
+    } else if node.dispatches.is_out(group, id) {
         TaskState::Out
     } else if at.attempt > 1 {
         TaskState::Retrying
@@ -160,12 +146,12 @@ pub(crate) fn state(service: &Service, group: GroupId, id: TaskId, at: &CursorRo
 
 /// A task as it is shown, with its payload.
 pub(crate) fn details(
-    service: &Service,
+    node: &Node,
     group: GroupId,
     id: TaskId,
     (task, at, payload): (TaskRow, CursorRow, Bytes),
 ) -> Result<TaskDetails, Problem> {
-    let policy: Option<PolicyRow> = get_row(&service.store, &Key::policy(group, task.policy))?;
+    let policy: Option<PolicyRow> = get_row(&node.store, &Key::policy(group, task.policy))?;
     let policy = policy.map(|row| row.policy);
     let (_, occurrence) = boomerang_shard::shown_as(id, &task, at.occurrence);
     let (timetable, anchor_ms) =
@@ -182,7 +168,7 @@ pub(crate) fn details(
         occurrence,
         attempt: at.attempt,
         callback: policy.as_ref().map(|policy| &policy.callback).filter(|to| !to.is_of_client()).map(callback_shown),
-        state: state(service, group, id, &at).into(),
+        state: state(node, group, id, &at).into(),
         version: task.version,
         name: tags.name().unwrap_or_default().to_owned(),
         labels: tags.labels().iter().cloned().collect(),
@@ -201,25 +187,4 @@ pub(crate) fn details(
 /// What is paused is due at no instant.
 pub(crate) fn due_or_zero(due_ms: InstantMs) -> InstantMs {
     if due_ms == NEVER { 0 } else { due_ms }
-}
-
-/// Whose things are listed: everybody's in the namespace, or those of `client`, which is a name or a number like `#17`.
-pub(crate) fn whose(service: &Service, session: &Session, client: &str, right: Right) -> Result<Reach, Problem> {
-    let caller = &session.caller;
-    let reach = caller.reach(right);
-    if client.is_empty() {
-        return Ok(reach);
-    }
-    if client == caller.client.as_str() {
-        return Ok(Reach::Own(caller.owner));
-    }
-    if reach == Reach::Own(caller.owner) {
-        let text = format!("client '{}' sees only what it has registered itself", caller.client);
-        return Err(Problem::unauthorized(text));
-    }
-    let number = match client.parse()? {
-        ClientRef::Number(number) => number,
-        ClientRef::Name(name) => service.auth.number(&name)?,
-    };
-    Ok(Reach::Own(Owner { client: number, namespace: caller.owner.namespace }))
 }

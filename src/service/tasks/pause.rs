@@ -8,23 +8,23 @@ use boomerang_shard::{Plan, Reply};
 use boomerang_wire::proto::{Detail, PauseTaskRequest, PauseTaskResponse};
 
 use super::{ChangeEvent, Wanted, not_found};
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::tasks::planning::resume_plan;
 
 const NOTE_BYTES_MAX: usize = 1_024;
 
-impl Operation for PauseTaskRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let (Wanted { id, group, reach }, plan) = match wanted(service, &session, &self).await {
+impl Operation<Node> for PauseTaskRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let (Wanted { id, group, reach }, plan) = match wanted(node, &session, &self).await {
             Ok(wanted) => wanted,
             Err(problem) => return respond(Err(problem)),
         };
-        let (metrics, clock) = (service.metrics.clone(), service.clock.clone());
+        let (metrics, clock) = (node.metrics.clone(), node.clock.clone());
         let what = if self.paused { What::Paused } else { What::Resumed };
-        let told = ChangeEvent::about(service, &session, what, group, id);
+        let told = ChangeEvent::about(node, &session, what, group, id);
         let reply = move |result: Result<Reply, Refused>| {
             respond(match result {
                 Ok(Reply::Paused { out }) => {
@@ -42,21 +42,18 @@ impl Operation for PauseTaskRequest {
             });
         };
         let note = (self.paused && !self.note.is_empty()).then(|| self.note.into_boxed_str());
-        service
-            .proposer
-            .submit(group, Ask::Pause { id, reach, paused: self.paused, note, plan }, Box::new(reply))
-            .await;
+        node.proposer.submit(group, Ask::Pause { id, reach, paused: self.paused, note, plan }, Box::new(reply)).await;
     }
 }
 
 async fn wanted(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: &PauseTaskRequest,
 ) -> Result<(Wanted, Option<Box<Plan>>), Problem> {
-    let wanted = Wanted::of(service, session, &request.task_id).await?;
+    let wanted = Wanted::of(node, session, &request.task_id).await?;
     let plan = match request.note.len() {
-        _ if !request.paused => Box::pin(resume_plan(service, &wanted)).await?,
+        _ if !request.paused => Box::pin(resume_plan(node, &wanted)).await?,
         0..=NOTE_BYTES_MAX => None,
         _ => return Err(Problem::invalid(format!("note: more than {NOTE_BYTES_MAX} bytes"))),
     };
@@ -86,7 +83,7 @@ mod tests {
         let paused = rig.ask(&rig.client(), pause(&id)).await.unwrap();
         assert_eq!((paused.scheduled_time_ms, paused.detail), (0, None));
         let resumed = rig.ask(&rig.admin(), resume(&id)).await.unwrap();
-        assert!(resumed.scheduled_time_ms > rig.service.clock.now_ms(), "{resumed:?}");
+        assert!(resumed.scheduled_time_ms > rig.node.clock.now_ms(), "{resumed:?}");
         check("nobody's", &rig.refusal(&rig.client(), pause(nobodys(HERE))).await, Code::NotFound, "is not known");
         check("no id", &rig.refusal(&rig.client(), pause("seven")).await, Code::InvalidRequest, "task_id");
     }

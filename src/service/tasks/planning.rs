@@ -1,4 +1,4 @@
-//! What the operations on timetables share: finding what a timetable refers to, and the first plan of a task, resume or backfill.
+//! Resolves a timetable's references and computes the first plan of a task, resume or backfill.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +20,9 @@ use boomerang_wire::routing::Access;
 use futures::FutureExt;
 use rand::Rng;
 
-use crate::Service;
 use crate::auth::caller::Caller;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::leader::seek;
 use crate::tasks::Wanted;
@@ -38,7 +38,7 @@ const COUNTS_MAX: usize = 64;
 /// The timetable of a new task, its first plan, and its [`retry_limit_ms`] (`None` if it has only
 /// one occurrence).
 pub(crate) async fn first_plan(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Session,
     task: &Task,
 ) -> Result<Option<(Box<Timed>, Timing, Option<u64>)>, Problem> {
@@ -46,20 +46,20 @@ pub(crate) async fn first_plan(
     // A batch may hold a thousand costly ones.
     tokio::task::yield_now().await;
     let owner = session.caller.owner;
-    let mut timed = resolve(service, session, timetable, &task.name).await?;
+    let mut timed = resolve(node, session, timetable, &task.name).await?;
     if timed.zones().next().is_some() {
-        seed_zones(service, session).await?;
+        seed_zones(node, session).await?;
     }
     if task.schedule
-        && let Some(old) = stored_schedule(service, owner, &task.name)?
+        && let Some(old) = stored_schedule(node, owner, &task.name)?
         && let Some(old) = old.timed().filter(|old| old.has_rhythm_of(&timed))
     {
         timed.own.anchor_ms = old.own.anchor_ms;
     }
-    let (compiled, revision) = service.proposer.calendar().compile(owner.namespace, &timed)?;
-    let (now_ms, limits) = (service.clock.now_ms(), service.limits.with(session.limits));
+    let (compiled, revision) = node.proposer.calendar().compile(owner.namespace, &timed)?;
+    let (now_ms, limits) = (node.clock.now_ms(), node.config.limits.with(session.limits));
     let is_costly = compiled.next_after(now_ms).is_err();
-    let due_ms = service.proposer.calendar().in_turn(is_costly, || compiled.first(now_ms)).await?;
+    let due_ms = node.proposer.calendar().in_turn(is_costly, || compiled.first(now_ms)).await?;
     let least = limits.interval_min_ms;
     limits.check_due(due_ms, now_ms)?;
     let gap_ms = compiled.interval_min_ms(now_ms);
@@ -72,16 +72,16 @@ pub(crate) async fn first_plan(
     Ok(Some((Box::new(timed), Timing { next, revision, ..Timing::after(now_ms) }, limit_ms)))
 }
 
-fn stored_schedule(service: &Service, owner: Owner, name: &str) -> Result<Option<TaskRow>, Problem> {
+fn stored_schedule(node: &Node, owner: Owner, name: &str) -> Result<Option<TaskRow>, Problem> {
     let name = DedupHash::of_schedule(owner, name)?;
-    let group = service.slots().group_of(name.slot());
-    let Some(ScheduleRow(id)) = get_row(&service.store, &Key::schedule(group, name))? else { return Ok(None) };
-    Ok(get_row(&service.store, &Key::task(group, id))?)
+    let group = node.slots().group_of(name.slot());
+    let Some(ScheduleRow(id)) = get_row(&node.store, &Key::schedule(group, name))? else { return Ok(None) };
+    Ok(get_row(&node.store, &Key::task(group, id))?)
 }
 
 /// The timetable of a task of this name, with the schedules that it excludes. Refuses names that stand for nothing.
 pub(crate) async fn resolve(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Session,
     timetable: Timetable,
     name: &str,
@@ -94,24 +94,24 @@ pub(crate) async fn resolve(
     let asker = on_behalf(session.caller.clone());
     for list in &timetable.except_dates {
         let key = Key::calendar(GroupId::CLUSTER, &CalendarKey::Dates(owner.namespace, list.clone()));
-        if service.store.get_state(&key)?.is_none() {
+        if node.store.get_state(&key)?.is_none() {
             let request = ListDateListsRequest { name: list.clone(), next_token: String::new() };
-            let found = seek(service, &asker, request, GroupId::CLUSTER, Access::Read).boxed().await;
+            let found = seek(node, &asker, request, GroupId::CLUSTER, Access::Read).boxed().await;
             found.map_err(|problem| unknown("except_dates", problem))?;
-            applied_here(|| Ok(service.store.get_state(&key)?.is_some())).await?;
+            applied_here(|| Ok(node.store.get_state(&key)?.is_some())).await?;
         }
     }
     let mut excluded = Vec::new();
     for other in &timetable.except_schedules {
-        let group = service.slots().group_of(DedupHash::of_schedule(owner, other)?.slot());
+        let group = node.slots().group_of(DedupHash::of_schedule(owner, other)?.slot());
         let request = GetTaskRequest { task_id: format!("@{other}"), ..Default::default() };
-        let found = seek(service, &asker, request, group, Access::Read).boxed().await;
+        let found = seek(node, &asker, request, group, Access::Read).boxed().await;
         let task = found.map_err(|problem| unknown("except_schedules", problem))?.task.unwrap_or_default();
-        let seed = seed(service, owner.namespace, other)?;
+        let seed = seed(node, owner.namespace, other)?;
         excluded
             .push((other.clone(), Anchored { timetable: timetable_shown(&task)?, seed, anchor_ms: task.anchor_ms }));
     }
-    let own = Anchored { timetable, seed: seed(service, owner.namespace, name)?, anchor_ms: service.clock.now_ms() };
+    let own = Anchored { timetable, seed: seed(node, owner.namespace, name)?, anchor_ms: node.clock.now_ms() };
     Ok(Timed { own, excluded, backfills: None })
 }
 
@@ -130,7 +130,7 @@ pub(crate) fn timetable_shown(task: &TaskDetails) -> Result<Timetable, Problem> 
     })
 }
 
-fn seed(service: &Service, namespace: NamespaceId, name: &str) -> Result<u64, Problem> {
+fn seed(node: &Node, namespace: NamespaceId, name: &str) -> Result<u64, Problem> {
     if name.is_empty() {
         return Ok(random::source().next_u64());
     }
@@ -138,7 +138,7 @@ fn seed(service: &Service, namespace: NamespaceId, name: &str) -> Result<u64, Pr
         return Ok(timetable::seed(NamespaceName::DEFAULT, name));
     }
     let (namespace, _) =
-        service.auth.namespaces()?.into_iter().find(|(_, row)| row.id == namespace).ok_or_else(behind)?;
+        node.directory.namespaces()?.into_iter().find(|(_, row)| row.id == namespace).ok_or_else(behind)?;
     Ok(timetable::seed(namespace.as_str(), name))
 }
 
@@ -169,8 +169,8 @@ async fn applied_here(is_here: impl Fn() -> Result<bool, Problem>) -> Result<(),
 }
 
 /// Has the leader of group 0 store the zones of its release, unless the cluster has some.
-async fn seed_zones(service: &Arc<Service>, session: &Session) -> Result<(), Problem> {
-    let calendar = service.proposer.calendar();
+async fn seed_zones(node: &Arc<Node>, session: &Session) -> Result<(), Problem> {
+    let calendar = node.proposer.calendar();
     let are_here = || Ok::<_, Problem>(calendar.version()?.zones_revision > 0);
     if are_here()? {
         return Ok(());
@@ -179,7 +179,7 @@ async fn seed_zones(service: &Arc<Service>, session: &Session) -> Result<(), Pro
     if turn.is_ok() {
         // An update by no client only seeds.
         let nobody = on_behalf(Caller { owner: Owner::default(), ..session.caller.clone() });
-        seek(service, &nobody, UpdateZonesRequest::default(), GroupId::CLUSTER, Access::Write)
+        seek(node, &nobody, UpdateZonesRequest::default(), GroupId::CLUSTER, Access::Write)
             .boxed()
             .await
             .map_err(unavailable)?;
@@ -188,39 +188,39 @@ async fn seed_zones(service: &Arc<Service>, session: &Session) -> Result<(), Pro
 }
 
 /// Where a task within reach stands in its timetable, if it has one, and whether it is paused.
-fn standing(service: &Service, wanted: &Wanted) -> Result<Option<(Box<Standing>, bool)>, Problem> {
-    let found = boomerang_shard::read_task(&service.store, wanted.group, wanted.id)?
+fn standing(node: &Node, wanted: &Wanted) -> Result<Option<(Box<Standing>, bool)>, Problem> {
+    let found = boomerang_shard::read_task(&node.store, wanted.group, wanted.id)?
         .filter(|(task, _)| wanted.reach.holds(task.owner));
     Ok(found.and_then(|(task, at)| Standing::of(&task, &at).zip(Some(at.is_paused()))))
 }
 
 /// The plan for a resume, so that its answer names the next instant.
-pub(crate) async fn resume_plan(service: &Service, wanted: &Wanted) -> Result<Option<Box<Plan>>, Problem> {
-    let Some((mut standing, true)) = standing(service, wanted)? else { return Ok(None) };
-    let now_ms = service.clock.now_ms();
+pub(crate) async fn resume_plan(node: &Node, wanted: &Wanted) -> Result<Option<Box<Plan>>, Problem> {
+    let Some((mut standing, true)) = standing(node, wanted)? else { return Ok(None) };
+    let now_ms = node.clock.now_ms();
     standing.timing = standing.timing.resumed(now_ms);
     if standing.timing.due_ms().is_some() {
         return Ok(None);
     }
-    Ok(standing.plan(service.proposer.calendar(), now_ms).await.map(Box::new))
+    Ok(standing.plan(node.proposer.calendar(), now_ms).await.map(Box::new))
 }
 
 /// The timetable of the stand-in that goes through a range, and the number of its instants. `None`: the task has no timetable.
 pub(crate) async fn backfill_plan(
-    service: &Service,
+    node: &Node,
     wanted: &Wanted,
     from_ms: InstantMs,
     until_ms: InstantMs,
 ) -> Result<Option<(Box<NewTimetable>, u32)>, Problem> {
-    let Some((standing, is_paused)) = standing(service, wanted)? else { return Ok(None) };
+    let Some((standing, is_paused)) = standing(node, wanted)? else { return Ok(None) };
     let Standing { namespace, mut timed, timing, .. } = *standing;
     if timed.backfills.is_some() {
         return Err(Problem::invalid("task_id: is a backfill itself"));
     }
     // Not what the task is still going to run.
-    let over_ms = service.clock.now_ms().min(if is_paused { InstantMs::MAX } else { timing.before_ms() });
+    let over_ms = node.clock.now_ms().min(if is_paused { InstantMs::MAX } else { timing.before_ms() });
     let until_ms = until_ms.min(over_ms).min(timed.own.timetable.end_ms.unwrap_or(InstantMs::MAX));
-    let (compiled, revision) = service.proposer.calendar().compile(namespace, &timed)?;
+    let (compiled, revision) = node.proposer.calendar().compile(namespace, &timed)?;
     let after_ms = from_ms.saturating_sub(1);
     let (mut count, mut reached_ms) = (0, after_ms);
     let count_all = || {
@@ -231,7 +231,7 @@ pub(crate) async fn backfill_plan(
             }
         }
     };
-    service.proposer.calendar().in_turn(true, count_all).await;
+    node.proposer.calendar().in_turn(true, count_all).await;
     let count = u32::try_from(count).ok().filter(|count| *count <= BACKFILLED_MAX && reached_ms >= until_ms);
     let count = count.ok_or_else(|| {
         Problem::invalid(format!("until_ms: the range is too long; one backfill takes up to {BACKFILLED_MAX} instants"))

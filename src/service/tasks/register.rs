@@ -18,15 +18,17 @@ use futures::FutureExt;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::{due, due_or_zero};
+use super::due_or_zero;
 use crate::auth::authenticator::random_hex;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Operation, Respond, answered};
 use crate::problem::Problem;
 use crate::quotas::Room;
 use crate::routing::leader::{in_the_background, seek, spawn_holding};
+use crate::targets;
+use crate::tasks::TaskService;
 use crate::tasks::planning::first_plan;
-use crate::{Service, targets};
 
 /// Of the name a sender of registrations gives itself.
 const SENDER_BYTES_MAX: usize = 64;
@@ -38,15 +40,15 @@ const DEDUP_TTL_MS_MAX: u64 = 366 * 24 * 3600 * 1000;
 const OWN_KEY_TTL_MS: u64 = 10 * 60_000;
 const OWN_KEY_BYTES: usize = 16;
 
-impl Operation for Task {
-    async fn here(mut self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<TaskService> for Task {
+    async fn here(mut self, service: &Arc<TaskService>, session: Arc<Session>, respond: Respond<Self>) {
         if !service.quotas.limits(session.caller.owner) {
             return register_one(service, &session, &mut self, Room::unlimited(), respond).await;
         }
         // Another node may have to say whether there is room, and what this connection asks for next does not wait for that.
         let other = service.clone();
         let work = async move {
-            let room = other.quotas.room(&other, session.caller.owner, 1, self.payload.len()).await;
+            let room = other.quotas.room(&other.node, session.caller.owner, 1, self.payload.len()).await;
             let (respond, answer) = answered();
             register_one(&other, &session, &mut self, room, respond).await;
             answer.await
@@ -55,19 +57,19 @@ impl Operation for Task {
     }
 
     /// One that may go to any shard goes to one that is led here, if there is one.
-    async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+    async fn among_nodes(self, service: &Arc<TaskService>, session: Arc<Session>, respond: Respond<Self>) {
         let (keeper, other) = (session.clone(), service.clone());
-        if !service.router.leads_any() {
-            let work = async move { register_elsewhere(&other, &keeper, self).await };
-            return in_the_background(service, respond, work).await;
+        if !service.node.router.leads_any() {
+            let work = async move { register_elsewhere(&other.node, &keeper, self).await };
+            return in_the_background(&service.node, respond, work).await;
         }
         let kept = Box::new(self.clone());
         let respond = Box::new(move |answer| match answer {
             Err(problem) if Problem::is_not_leader(&problem) => {
-                other.router.look_again();
+                other.node.router.look_again();
                 tokio::spawn(async move {
-                    let _room = other.router.room().await;
-                    respond(register_elsewhere(&other, &keeper, *kept).await);
+                    let _room = other.node.router.room().await;
+                    respond(register_elsewhere(&other.node, &keeper, *kept).await);
                 });
             }
             answer => respond(answer),
@@ -77,30 +79,30 @@ impl Operation for Task {
 }
 
 async fn register_one(
-    service: &Arc<Service>,
+    service: &Arc<TaskService>,
     session: &Session,
     task: &mut Task,
     mut room: Room,
     respond: Respond<Task>,
 ) {
     let place = match &task.origin {
-        None => Ok(Place::anywhere(service, 1)),
-        Some(origin) => Place::of(service, session, origin),
+        None => Ok(Place::anywhere(&service.node, 1)),
+        Some(origin) => Place::of(&service.node, session, origin),
     };
-    let mut admission = service.proposer.admission();
+    let mut admission = service.node.proposer.admission();
     register(service, session, task, place, &mut room, &mut admission, respond).await;
     admission.send();
 }
 
 /// With a key, which says where it goes and makes it safe to send it twice.
 async fn register_elsewhere(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     mut task: Task,
 ) -> Result<RegistrationResponse, Problem> {
     give_key(&mut task);
-    let group = group_of_task(&task, Some(session.caller.owner), &service.slots()).ok().flatten().expect("a short key");
-    let answer = seek(service, session, task, group, Access::Write).await?;
+    let group = group_of_task(&task, Some(session.caller.owner), &node.slots()).ok().flatten().expect("a short key");
+    let answer = seek(node, session, task, group, Access::Write).await?;
     // The key was not the client's.
     Ok(RegistrationResponse { duplicate: false, ..answer })
 }
@@ -120,12 +122,12 @@ pub(crate) struct Place {
 
 impl Place {
     /// Where `tasks` of them go that may go to any shard.
-    pub fn anywhere(service: &Service, tasks: usize) -> Self {
-        Self { group: service.any_shard(tasks), numbered: None }
+    pub fn anywhere(node: &Node, tasks: usize) -> Self {
+        Self { group: node.any_shard(tasks), numbered: None }
     }
 
     /// Where its sender says.
-    pub fn of(service: &Service, session: &Session, origin: &Origin) -> Result<Self, Problem> {
+    pub fn of(node: &Node, session: &Session, origin: &Origin) -> Result<Self, Problem> {
         let slot = slot_of_origin(origin).map_err(|Nowhere| {
             Invalid::new(format!("origin.slot: {}, and there are {SLOTS}, counted from 0", origin.slot))
         })?;
@@ -142,7 +144,7 @@ impl Place {
             return Err(Invalid::new(text).into());
         }
         let numbered = Numbered { sender, number: origin.number, answered_below: origin.answered_below };
-        Ok(Self { group: service.slots().group_of(slot), numbered: Some(numbered) })
+        Ok(Self { group: node.slots().group_of(slot), numbered: Some(numbered) })
     }
 
     /// That of the task which lies `behind` by so many in a batch.
@@ -156,7 +158,7 @@ impl Place {
 /// `place` is where it goes unless it has a deduplication key, `room` what its client may have. `respond` is called once.
 /// Payload and labels are taken out of `task`, which is too large to be moved for each of a batch.
 pub(crate) async fn register(
-    service: &Arc<Service>,
+    service: &Arc<TaskService>,
     session: &Session,
     task: &mut Task,
     place: Result<Place, Problem>,
@@ -172,7 +174,8 @@ pub(crate) async fn register(
         Err(lack) if may_be_stored && lack.limited != Limited::Registrations => (None, Some(lack)),
         Err(lack) => return respond(Err(lack.into())),
     };
-    let planned = if task.timetable.is_some() { first_plan(service, session, task).boxed().await } else { Ok(None) };
+    let planned =
+        if task.timetable.is_some() { first_plan(&service.node, session, task).boxed().await } else { Ok(None) };
     let planned = match planned {
         Ok(planned) => planned,
         Err(problem) => return respond(Err(problem)),
@@ -180,21 +183,21 @@ pub(crate) async fn register(
     // Only now is the size of a timetable known, with the schedules that it excludes.
     let mut timetable_room = None;
     if let (Some((timed, ..)), None) = (&planned, &lack) {
-        match service.quotas.room(service, session.caller.owner, 0, timed.counted_bytes()).boxed().await.whole() {
+        match service.quotas.room(&service.node, session.caller.owner, 0, timed.counted_bytes()).boxed().await.whole() {
             Ok(given) => timetable_room = Some(Box::new(given)),
             Err(lacking) if may_be_stored => lack = Some(lacking),
             Err(lacking) => return respond(Err(lacking.into())),
         }
     }
     let (group, ask) =
-        match place.and_then(|place| registration(service, session, task, place, lack.is_some(), planned)) {
+        match place.and_then(|place| registration(&service.node, session, task, place, lack.is_some(), planned)) {
             Ok(found) => found,
             Err(problem) => return respond(Err(problem)),
         };
-    let arrived_us = service.clock.now_us();
+    let arrived_us = service.node.clock.now_us();
     let owner = session.caller.owner;
     let about = match &ask {
-        Ask::Register { client, tags, .. } if service.metrics.events.have_room(arrived_us / 1_000, owner) => {
+        Ask::Register { client, tags, .. } if service.node.metrics.events.have_room(arrived_us / 1_000, owner) => {
             Some((client.clone(), tags.clone()))
         }
         _ => None,
@@ -203,7 +206,7 @@ pub(crate) async fn register(
         let subject = about.map(|(client, tags)| Subject::new(id, owner, &client, tags.as_ref()));
         events.tell(now_ms, What::Registered, owner, subject, Details { due_ms, ..Details::default() });
     };
-    let (clock, metrics) = (service.clock.clone(), service.metrics.clone());
+    let (clock, metrics) = (service.node.clock.clone(), service.node.metrics.clone());
     let reply = move |result: Result<Reply, Refused>| {
         // By now it is counted where it is stored.
         drop((has_room, timetable_room));
@@ -250,17 +253,17 @@ pub(crate) async fn register(
 }
 
 fn registration(
-    service: &Service,
+    node: &Node,
     session: &Session,
     task: &mut Task,
     place: Place,
     without_room: bool,
     planned: Option<(Box<Timed>, Timing, Option<u64>)>,
 ) -> Result<(GroupId, Ask), Problem> {
-    let limits = service.limits.with(session.limits);
+    let limits = node.config.limits.with(session.limits);
     limits.check_payload(task.payload.len())?;
     limits.check_interval(task.repeat_interval_ms)?;
-    let due = due(service, session, Some(task.delay_ms).filter(|delay| *delay > 0), task.due_ms)?;
+    let due = node.due(session, Some(task.delay_ms).filter(|delay| *delay > 0), task.due_ms)?;
     let due = planned.as_ref().map(|(_, timing, _)| Due::At(timing.start_ms())).or(due);
     let recurrence = recurrence_from(task.repeat_interval_ms, task.recurrence.as_ref())?;
     // Or when the one before would have been.
@@ -269,13 +272,13 @@ fn registration(
     let due = due.unwrap_or(if goes_on { Due::In(interval_ms) } else { Due::default() });
     if let Some(recurrence) = &recurrence {
         // Of a schedule it is known only where it is stored.
-        recurrence.validate((!goes_on).then(|| due.at(service.clock.now_ms())))?;
+        recurrence.validate((!goes_on).then(|| due.at(node.clock.now_ms())))?;
     }
     let tags = Tags::new(&task.name, std::mem::take(&mut task.labels))?;
     let headers = headers_from(task.headers.as_ref())?;
     let policy = if task.callback.is_some() || task.retry.is_some() || task.dlq.is_some() {
         let own = (task.callback.as_ref(), task.retry.as_ref(), task.dlq.as_ref());
-        service.policy_over(session.policy.as_deref(), own.0, own.1, own.2)?.map(Arc::new)
+        node.policy_over(session.policy.as_deref(), own.0, own.1, own.2)?.map(Arc::new)
     } else {
         session.policy.clone()
     };
@@ -287,7 +290,7 @@ fn registration(
     })?;
     policy.check_payload(task.payload.len())?;
     if policy.callback.is_long() {
-        targets::check(service, session, &policy.callback, task.payload.clone(), headers.as_deref(), &tags)?;
+        targets::check(node, session, &policy.callback, task.payload.clone(), headers.as_deref(), &tags)?;
     }
     let Place { mut group, mut numbered } = place;
     let mut schedule = None;
@@ -301,7 +304,7 @@ fn registration(
         }
         numbered = None;
         let name = DedupHash::of_schedule(session.caller.owner, &task.name)?;
-        group = service.slots().group_of(name.slot());
+        group = node.slots().group_of(name.slot());
         let mut definition = definition(task, &tags, policy.id());
         if let Some((timed, ..)) = &planned {
             // It is another one when a schedule that it excludes has changed.
@@ -326,7 +329,7 @@ fn registration(
         }
         let said = *definition(task, &tags, policy.id()).first_chunk().expect("it is longer");
         dedup = Some((hash, ttl_ms, said));
-        group = service.slots().group_of(hash.slot());
+        group = node.slots().group_of(hash.slot());
     }
     // The hashes above exclude the default, so a repeated request matches on a node with another
     // --callback-retry-window.
@@ -337,7 +340,7 @@ fn registration(
                 .filter(|every| every.count != Some(1))
                 .map(|every| retry_limit_ms(every.interval_ms, every.overlap)),
         };
-        policy = with_default_retry(service, session, policy, limit_ms);
+        policy = with_default_retry(node, session, policy, limit_ms);
     }
     let tags = (!tags.is_empty()).then_some(tags);
     let (owner, client) = (session.caller.owner, session.caller.client.clone());
@@ -365,15 +368,10 @@ pub(crate) fn retry_limit_ms(interval_ms: u64, may_overlap: bool) -> u64 {
     interval_ms.saturating_mul(if may_overlap { STAND_INS_MAX as u64 } else { 1 })
 }
 
-fn with_default_retry(
-    service: &Service,
-    session: &Session,
-    mut policy: Arc<Policy>,
-    limit_ms: Option<u64>,
-) -> Arc<Policy> {
+fn with_default_retry(node: &Node, session: &Session, mut policy: Arc<Policy>, limit_ms: Option<u64>) -> Arc<Policy> {
     let is_shared = limit_ms.is_none() && session.policy.as_ref().is_some_and(|shared| Arc::ptr_eq(shared, &policy));
     let resolve = || {
-        let default = service.callback_retry;
+        let default = node.config.callback_retry;
         let retry = policy.effective_retry(limit_ms.map_or(default, |limit_ms| default.limited_to_interval(limit_ms)));
         Arc::make_mut(&mut policy).retry = retry;
         policy
@@ -418,7 +416,7 @@ mod tests {
         let keyed = Task { dedup_key: key_of(&stranger, HERE), ..anywhere() };
         let strangers = rig.ask(&stranger, keyed).await.unwrap();
         assert_ne!(strangers.task_id, first.task_id, "a key is its client's own");
-        let now_ms = rig.service.clock.now_ms();
+        let now_ms = rig.node.clock.now_ms();
         assert!(first.scheduled_time_ms.abs_diff(now_ms + HOUR_MS) < 1_000, "{first:?} at {now_ms}");
     }
 
@@ -461,7 +459,7 @@ mod tests {
         let name = key_of(&rig.client(), HERE);
         let nightly = Task { name: name.clone(), schedule: true, repeat_interval_ms: HOUR_MS, ..Task::default() };
         let first = rig.ask(&rig.client(), nightly.clone()).await.unwrap();
-        assert!(first.scheduled_time_ms.abs_diff(rig.service.clock.now_ms() + HOUR_MS) < 1_000, "{first:?}");
+        assert!(first.scheduled_time_ms.abs_diff(rig.node.clock.now_ms() + HOUR_MS) < 1_000, "{first:?}");
         let said = |traceparent: &str| Headers { traceparent: traceparent.into(), ..Headers::default() };
         let trace = |n| format!("00-4bf92f3577b34da6a3ce929d0e0e473{n}-00f067aa0ba902b7-01");
         let traced = |n: u8| Task { headers: Some(said(&trace(n))), ..nightly.clone() };

@@ -13,23 +13,25 @@ use boomerang_wire::routing::{BATCH_TASKS_MAX, Effect, Nowhere, group_of_task, i
 use super::batch_results::Gathered;
 use super::register::{Place, give_key, register};
 use crate::auth::sessions::Session;
+use crate::node::Node;
+use crate::operation;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::quotas::Room;
 use crate::routing::batches::{Batch, ask_each, is_not_leader, name_leaders};
 use crate::routing::leader::{in_the_background, spawn_holding};
-use crate::{Service, operation};
+use crate::tasks::TaskService;
 
 /// About what one task is answered with, a refusal included.
 const ANSWER_BYTES: usize = 160;
 
-impl Operation for RegistrationBatch {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<TaskService> for RegistrationBatch {
+    async fn here(self, service: &Arc<TaskService>, session: Arc<Session>, respond: Respond<Self>) {
         let count = self.tasks.len();
         if count == 0 {
             return respond(Ok(RegistrationBatchResponse::default()));
         }
-        let first = match first_place(&self, service, &session) {
+        let first = match first_place(&self, &service.node, &session) {
             Ok(first) => first,
             Err(problem) => return respond(Err(problem)),
         };
@@ -40,7 +42,7 @@ impl Operation for RegistrationBatch {
         let other = service.clone();
         let work = async move {
             let bytes = self.tasks.iter().map(|task| task.payload.len()).sum();
-            let room = other.quotas.room(&other, session.caller.owner, count, bytes).await;
+            let room = other.quotas.room(&other.node, session.caller.owner, count, bytes).await;
             let (respond, answer) = operation::answered();
             register_all(&other, &session, self, first, room, respond).await;
             answer.await
@@ -48,24 +50,24 @@ impl Operation for RegistrationBatch {
         spawn_holding(service.quotas.permit().await, respond, work);
     }
 
-    async fn among_nodes(mut self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+    async fn among_nodes(mut self, service: &Arc<TaskService>, session: Arc<Session>, respond: Respond<Self>) {
         if let Some(origin) = &self.origin
-            && let Err(problem) = Place::of(service, &session, origin)
+            && let Err(problem) = Place::of(&service.node, &session, origin)
         {
             return respond(Err(problem));
         }
         if !session.redirects {
             number_tasks(&mut self);
         }
-        let (other, keeper) = (service.clone(), session.clone());
-        if !is_for_this_node(&self, service, &session) {
+        let (node, keeper) = (service.node.clone(), session.clone());
+        if !is_for_this_node(&self, &service.node, &session) {
             let tasks = self.tasks.into_iter().enumerate().collect();
-            let work = async move { Ok(answered(store(&other, &keeper, tasks).await.into_values().collect())) };
-            return in_the_background(service, respond, work).await;
+            let work = async move { Ok(answered(store(&node, &keeper, tasks).await.into_values().collect())) };
+            return in_the_background(&service.node, respond, work).await;
         }
         let kept = (!session.redirects).then(|| self.tasks.clone());
         let respond = Box::new(move |answer: Result<RegistrationBatchResponse, Problem>| match answer {
-            Ok(answer) => finish(other, keeper, kept, answer, respond),
+            Ok(answer) => finish(node, keeper, kept, answer, respond),
             Err(problem) => respond(Err(problem)),
         });
         self.here(service, session, respond).await;
@@ -77,14 +79,14 @@ impl Operation for RegistrationBatch {
 }
 
 async fn register_all(
-    service: &Arc<Service>,
+    service: &Arc<TaskService>,
     session: &Session,
     mut batch: RegistrationBatch,
     first: Place,
     mut room: Room,
     respond: Respond<RegistrationBatch>,
 ) {
-    let mut admission = service.proposer.admission();
+    let mut admission = service.node.proposer.admission();
     let together = batch.tasks.iter().all(|task| task.dedup_key.is_empty() && task.origin.is_none());
     if together && let Some(refused) = admission.busy(first.group) {
         return respond(Err(refused.into()));
@@ -96,7 +98,7 @@ async fn register_all(
     for (at, task) in batch.tasks.iter_mut().enumerate() {
         let place = match &task.origin {
             None => Ok(first.behind(at)),
-            Some(origin) => Place::of(service, session, origin),
+            Some(origin) => Place::of(&service.node, session, origin),
         };
         let gathered = gathered.clone();
         let answer = move |answer: Result<RegistrationResponse, Problem>| {
@@ -108,7 +110,7 @@ async fn register_all(
 }
 
 /// Where the first task goes, unless that has a place of its own.
-fn first_place(batch: &RegistrationBatch, service: &Service, session: &Session) -> Result<Place, Problem> {
+fn first_place(batch: &RegistrationBatch, node: &Node, session: &Session) -> Result<Place, Problem> {
     let count = batch.tasks.len();
     if count > BATCH_TASKS_MAX {
         let text = format!("tasks: {count} in one batch, the limit is {BATCH_TASKS_MAX}");
@@ -123,8 +125,8 @@ fn first_place(batch: &RegistrationBatch, service: &Service, session: &Session) 
         return Err(Invalid::new(text).into());
     }
     match &batch.origin {
-        None => Ok(Place::anywhere(service, count)),
-        Some(origin) => Place::of(service, session, origin),
+        None => Ok(Place::anywhere(node, count)),
+        Some(origin) => Place::of(node, session, origin),
     }
 }
 
@@ -139,14 +141,14 @@ fn number_tasks(batch: &mut RegistrationBatch) {
 }
 
 /// Whether this node can have a try at all of it: a client that follows redirects is told where to go with the rest.
-fn is_for_this_node(batch: &RegistrationBatch, service: &Service, session: &Session) -> bool {
-    let any_here = service.router.leads_any();
+fn is_for_this_node(batch: &RegistrationBatch, node: &Node, session: &Session) -> bool {
+    let any_here = node.router.leads_any();
     if session.redirects {
         return any_here || batch.origin.is_some() || batch.tasks.iter().all(is_known_again);
     }
-    let slots = service.slots();
+    let slots = node.slots();
     batch.tasks.iter().all(|task| match group_of_task(task, Some(session.caller.owner), &slots) {
-        Ok(Some(group)) => service.router.leads(group).is_some(),
+        Ok(Some(group)) => node.router.leads(group).is_some(),
         Ok(None) => any_here,
         // Refused wherever it goes.
         Err(Nowhere) => true,
@@ -159,7 +161,7 @@ fn answered(responses: Vec<RegistrationResponse>) -> RegistrationBatchResponse {
 
 /// What of a batch was refused for want of the leadership goes another way.
 fn finish(
-    service: Arc<Service>,
+    node: Arc<Node>,
     session: Arc<Session>,
     kept: Option<Vec<Task>>,
     mut answer: RegistrationBatchResponse,
@@ -168,15 +170,15 @@ fn finish(
     if !answer.responses.iter().any(is_not_leader) {
         return respond(Ok(answer));
     }
-    service.router.look_again();
+    node.router.look_again();
     let Some(tasks) = kept else {
-        name_leaders(&service, &mut answer.responses);
+        name_leaders(&node, &mut answer.responses);
         return respond(Ok(answer));
     };
     tokio::spawn(async move {
-        let _room = service.router.room().await;
+        let _room = node.router.room().await;
         let again = tasks.into_iter().enumerate().filter(|(place, _)| is_not_leader(&answer.responses[*place]));
-        for (place, found) in store(&service, &session, again.collect()).await {
+        for (place, found) in store(&node, &session, again.collect()).await {
             answer.responses[place] = found;
         }
         respond(Ok(answer));
@@ -185,12 +187,12 @@ fn finish(
 
 /// Has tasks stored by those who lead their shards.
 async fn store(
-    service: &Arc<Service>,
+    node: &Arc<Node>,
     session: &Arc<Session>,
     tasks: BTreeMap<usize, Task>,
 ) -> BTreeMap<usize, RegistrationResponse> {
     let plain: Vec<usize> = tasks.iter().filter(|(_, task)| !is_known_again(task)).map(|(place, _)| *place).collect();
-    let mut answers = ask_each::<RegistrationBatch>(service, session, tasks).await;
+    let mut answers = ask_each::<RegistrationBatch>(node, session, tasks).await;
     for place in plain {
         // A key it has was not the client's.
         answers.entry(place).and_modify(|answer| answer.duplicate = false);
@@ -211,14 +213,14 @@ impl Batch for RegistrationBatch {
     }
 
     /// With a key it can go to a shard that is led elsewhere.
-    fn prepare(service: &Service, task: &mut Task) {
-        if !is_known_again(task) && !service.router.leads_any() {
+    fn prepare(node: &Node, task: &mut Task) {
+        if !is_known_again(task) && !node.router.leads_any() {
             give_key(task);
         }
     }
 
-    fn group(service: &Service, session: &Session, task: &Task) -> Option<GroupId> {
-        group_of_task(task, Some(session.caller.owner), &service.slots()).ok().flatten()
+    fn group(node: &Node, session: &Session, task: &Task) -> Option<GroupId> {
+        group_of_task(task, Some(session.caller.owner), &node.slots()).ok().flatten()
     }
 
     fn item_effect(task: &Task) -> Effect {

@@ -12,10 +12,10 @@ use boomerang_task::{DedupHash, GroupId, TaskId};
 use boomerang_wire::proto::{TriggerTaskRequest, TriggerTaskResponse};
 
 use super::{Wanted, not_found, room_for};
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
+use crate::tasks::TaskService;
 
 /// Time for which the key of a trigger is remembered.
 pub(crate) const TRIGGER_KEY_TTL_MS: u64 = 24 * 3_600_000;
@@ -25,17 +25,17 @@ fn due(id: TaskId, scheduled_time_ms: u64, duplicate: bool) -> Result<TriggerTas
 }
 
 /// What is stored under the key already, where there are quotas: a repeated trigger must use up none. Otherwise `apply` finds it.
-fn known(service: &Service, group: GroupId, key: Option<DedupHash>) -> Result<Option<DedupRow>, Problem> {
+fn known(service: &TaskService, group: GroupId, key: Option<DedupHash>) -> Result<Option<DedupRow>, Problem> {
     let Some(hash) = key.filter(|_| !service.quotas.are_none()) else { return Ok(None) };
-    let row: Option<DedupRow> = blocking::in_place(|| get_row(&service.store, &Key::dedup(group, hash)))?;
-    Ok(row.filter(|row| row.expires_ms > service.clock.now_ms()))
+    let row: Option<DedupRow> = blocking::in_place(|| get_row(&service.node.store, &Key::dedup(group, hash)))?;
+    Ok(row.filter(|row| row.expires_ms > service.node.clock.now_ms()))
 }
 
-impl Operation for TriggerTaskRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<TaskService> for TriggerTaskRequest {
+    async fn here(self, service: &Arc<TaskService>, session: Arc<Session>, respond: Respond<Self>) {
         let found = async {
             let has_key = !self.dedup_key.is_empty();
-            let wanted = Wanted::of(service, &session, &self.task_id).await?;
+            let wanted = Wanted::of(&service.node, &session, &self.task_id).await?;
             let key =
                 has_key.then(|| DedupHash::of_trigger(session.caller.owner, &self.dedup_key, wanted.id)).transpose()?;
             Ok((known(service, wanted.group, key)?, wanted, key))
@@ -66,7 +66,7 @@ impl Operation for TriggerTaskRequest {
             });
         };
         let dedup = key.map(|hash| (hash, TRIGGER_KEY_TTL_MS));
-        service.proposer.submit(group, Ask::Trigger { id, reach, dedup }, Box::new(reply)).await;
+        service.node.proposer.submit(group, Ask::Trigger { id, reach, dedup }, Box::new(reply)).await;
     }
 }
 
@@ -88,7 +88,7 @@ mod tests {
         let id = rig.register().await;
         let now = rig.ask(&rig.client(), trigger(&id)).await.unwrap();
         assert_eq!(now.task_id, id, "it is due once");
-        assert!(now.scheduled_time_ms.abs_diff(rig.service.clock.now_ms()) < 1_000, "{now:?}");
+        assert!(now.scheduled_time_ms.abs_diff(rig.node.clock.now_ms()) < 1_000, "{now:?}");
         let recurring = Task { repeat_interval_ms: 3_600_000, ..in_an_hour() };
         let id = rig.ask(&rig.client(), recurring).await.unwrap().task_id;
         let now = rig.ask(&rig.client(), trigger(&id)).await.unwrap();

@@ -10,21 +10,21 @@ use boomerang_wire::convert::{callback_from, dead_letter_from, headers_from, ret
 use boomerang_wire::proto::{UpdateTaskRequest, UpdateTaskResponse};
 use bytes::Bytes;
 
-use super::{ChangeEvent, Wanted, due, due_or_zero, not_found, room_for};
-use crate::Service;
+use super::{ChangeEvent, Wanted, due_or_zero, not_found, room_for};
 use crate::auth::sessions::Session;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::quotas::Room;
+use crate::tasks::TaskService;
 
-impl Operation for UpdateTaskRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<TaskService> for UpdateTaskRequest {
+    async fn here(self, service: &Arc<TaskService>, session: Arc<Session>, respond: Respond<Self>) {
         let (Wanted { id, group, .. }, ask, room) = match edit(service, &session, self).await {
             Ok(asked) => asked,
             Err(problem) => return respond(Err(problem)),
         };
-        let (metrics, clock) = (service.metrics.clone(), service.clock.clone());
-        let told = ChangeEvent::about(service, &session, What::Changed, group, id);
+        let (metrics, clock) = (service.node.metrics.clone(), service.node.clock.clone());
+        let told = ChangeEvent::about(&service.node, &session, What::Changed, group, id);
         let reply = move |result: Result<Reply, Refused>| {
             drop(room);
             respond(match result {
@@ -43,19 +43,19 @@ impl Operation for UpdateTaskRequest {
                 Err(refused) => Err(refused.into()),
             });
         };
-        service.proposer.submit(group, ask, Box::new(reply)).await;
+        service.node.proposer.submit(group, ask, Box::new(reply)).await;
     }
 }
 
 async fn edit(
-    service: &Service,
+    service: &TaskService,
     session: &Session,
     request: UpdateTaskRequest,
 ) -> Result<(Wanted, Ask, Option<Room>), Problem> {
-    let wanted = Wanted::of(service, session, &request.task_id).await?;
-    let due = due(service, session, request.delay_ms, request.due_ms.map_or(0, |due_ms| due_ms.max(1)))?;
+    let wanted = Wanted::of(&service.node, session, &request.task_id).await?;
+    let due = service.node.due(session, request.delay_ms, request.due_ms.map_or(0, |due_ms| due_ms.max(1)))?;
     if let Some(payload) = &request.payload {
-        service.limits.with(session.limits).check_payload(payload.len())?;
+        service.node.config.limits.with(session.limits).check_payload(payload.len())?;
     }
     let change = Change {
         due_ms: None,
@@ -65,7 +65,7 @@ async fn edit(
             .as_ref()
             .map(callback_from)
             .transpose()?
-            .map(|callback| service.keyring.seal(callback)),
+            .map(|callback| service.node.keyring.seal(callback)),
         retry: request.retry.as_ref().map(retry_from).transpose()?,
         dead_letter: request.dlq.as_ref().map(dead_letter_from).transpose()?,
         headers: headers_from(request.headers.as_ref())?,
@@ -98,7 +98,7 @@ mod tests {
         let id = rig.register().await;
         let first = rig.ask(&rig.client(), postpone(&id)).await.unwrap();
         assert_eq!(first.version, 2);
-        assert!(first.scheduled_time_ms.abs_diff(rig.service.clock.now_ms() + 2 * HOUR_MS) < 1_000, "{first:?}");
+        assert!(first.scheduled_time_ms.abs_diff(rig.node.clock.now_ms() + 2 * HOUR_MS) < 1_000, "{first:?}");
         let second = rig.ask(&rig.admin(), UpdateTaskRequest { expected_version: 2, ..postpone(&id) }).await.unwrap();
         assert_eq!(second.version, 3);
         check("a stranger", &rig.refusal(&rig.stranger(), postpone(&id)).await, Code::NotFound, "is not known");

@@ -14,14 +14,15 @@ use bytes::Bytes;
 
 use super::read::whole;
 use super::state::{self, Run, propose, quotas_of};
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::{WAIT_SLICE, at_most};
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_BYTES, page_bytes};
+use crate::workflows::WorkflowService;
 
 async fn steer(run: &Run<'_>, session: &Session, steer: Steer) -> Result<(), Problem> {
-    match propose(run.service, run.group, RunRequest::Steer(run.id, session.caller.client.clone(), steer)).await? {
+    match propose(run.node, run.group, RunRequest::Steer(run.id, session.caller.client.clone(), steer)).await? {
         RunReply::Refused(refusal) => Err(refusal.into()),
         _ => Ok(()),
     }
@@ -34,18 +35,18 @@ fn unconfirmed(problem: Problem) -> Problem {
 
 /// Answers only when all that it concerns has ended, which for a large run takes several log entries.
 pub(crate) async fn cancel(
-    service: &Service,
+    service: &WorkflowService,
     session: &Session,
     request: proto::CancelWorkflowRunRequest,
 ) -> Result<CancelWorkflowRunResponse, Problem> {
     at_most("reason", request.reason.len(), NOTE_BYTES_MAX)?;
-    let run = Run::open(service, session, &request.run_id, Right::Change)?;
+    let run = Run::open(&service.node, session, &request.run_id, Right::Change)?;
     let only = run.named_if_any(&request.step)?;
     let reason =
         if request.reason.is_empty() { format!("cancelled by {}", session.caller.client) } else { request.reason };
     steer(&run, session, Steer::Cancel(only, reason)).await?;
     let mut now = run.again().map_err(unconfirmed)?;
-    let stopped = now.wait_until(WAIT_SLICE, |run| match only {
+    let stopped = now.wait_until(&service.jobs.tracker, WAIT_SLICE, |run| match only {
         Some(at) => Ok(run.step(at)?.state.has_ended()),
         None => Ok(matches!(run.row.progress.phase, Phase::Closing | Phase::Ended)),
     });
@@ -71,7 +72,7 @@ fn cancelled_steps(run: &Run<'_>, only: Option<At>) -> Result<CancelWorkflowRunR
             let name = at.name(&plan.step.id);
             *count += 1;
             bytes += ITEM_BYTES + name.len();
-            names.extend((bytes <= page_bytes(run.service)).then_some(name));
+            names.extend((bytes <= page_bytes(run.node)).then_some(name));
         }
         Ok(is_meant)
     })?;
@@ -80,22 +81,22 @@ fn cancelled_steps(run: &Run<'_>, only: Option<At>) -> Result<CancelWorkflowRunR
 }
 
 pub(crate) async fn pause(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: proto::PauseWorkflowRunRequest,
 ) -> Result<proto::PauseWorkflowRunResponse, Problem> {
-    let run = Run::open(service, session, &request.run_id, Right::Change)?;
+    let run = Run::open(node, session, &request.run_id, Right::Change)?;
     steer(&run, session, Steer::Pause(request.paused)).await?;
     let run = run.again().and_then(|run| whole(&run)).map_err(unconfirmed)?;
     Ok(proto::PauseWorkflowRunResponse { run: Some(run), ..Default::default() })
 }
 
 pub(crate) async fn retry(
-    service: &Service,
+    service: &WorkflowService,
     session: &Session,
     request: proto::RetryWorkflowRunRequest,
 ) -> Result<proto::RetryWorkflowRunResponse, Problem> {
-    let mut run = Run::open(service, session, &request.run_id, Right::Change)?;
+    let mut run = Run::open(&service.node, session, &request.run_id, Right::Change)?;
     let from = match run.named_if_any(&request.step)? {
         Some(At { step, child: None }) => Some(step),
         Some(child) if [run.step(child)?.state, run.step(child.step.into())?.state].contains(&StepState::Succeeded) => {
@@ -105,10 +106,12 @@ pub(crate) async fn retry(
         _ => None,
     };
     // One byte, so that a full quota of bytes refuses it.
-    let room = service.quotas.room(service, run.row.spec.owner, 1, 1).await.whole()?;
+    let room = service.jobs.quotas.room(&service.node, run.row.spec.owner, 1, 1).await.whole()?;
     steer(&run, session, Steer::Retry(from, quotas_of(service, run.row.spec.owner))).await?;
     drop(room);
-    run.wait_until(WAIT_SLICE, |run| Ok(run.row.progress.rewind.is_none())).await.map_err(unconfirmed)?;
+    run.wait_until(&service.jobs.tracker, WAIT_SLICE, |run| Ok(run.row.progress.rewind.is_none()))
+        .await
+        .map_err(unconfirmed)?;
     Ok(proto::RetryWorkflowRunResponse { run: Some(whole(&run).map_err(unconfirmed)?), ..Default::default() })
 }
 
@@ -119,11 +122,11 @@ fn output(work: &Work, field: &str, text: String) -> Result<Bytes, Problem> {
 }
 
 pub(crate) async fn signal(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: proto::SignalWorkflowRunRequest,
 ) -> Result<proto::SignalWorkflowRunResponse, Problem> {
-    let run = Run::open(service, session, &request.run_id, Right::Change)?;
+    let run = Run::open(node, session, &request.run_id, Right::Change)?;
     let found = blocking::in_place(|| run.find(|step| step.work[0].signal() == Some(request.signal.as_str())))?;
     let (number, step) =
         found.ok_or_else(|| Problem::new(Code::NotFound, "signal: no step of the run waits for this name"))?;
@@ -133,14 +136,13 @@ pub(crate) async fn signal(
 }
 
 pub(crate) async fn approve(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: proto::ApproveStepRequest,
 ) -> Result<proto::ApproveStepResponse, Problem> {
     let proto::ApproveStepRequest { run_id, step, approved, comment } = request;
     at_most("comment", comment.len(), NOTE_BYTES_MAX)?;
-    let run =
-        Run::open_if(service, state::run_id(&run_id)?, |owner| owner.namespace == session.caller.owner.namespace)?;
+    let run = Run::open_if(node, state::run_id(&run_id)?, |owner| owner.namespace == session.caller.owner.namespace)?;
     // A named approver needs no right to the run. To other strangers it does not exist.
     let is_stranger = !session.caller.reach(Right::Change).holds(run.row.spec.owner);
     let (at, step) = match blocking::in_place(|| run.named(&step)) {
@@ -172,14 +174,14 @@ fn parts_of_token(token: &str) -> Option<(TaskId, StepNumber)> {
 }
 
 pub(crate) async fn complete(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: proto::CompleteStepRequest,
 ) -> Result<proto::CompleteStepResponse, Problem> {
     at_most("error", request.error.len(), NOTE_BYTES_MAX)?;
     let unknown = || Problem::new(Code::NotFound, "token: no step has it");
     let (id, number) = parts_of_token(&request.token).ok_or_else(unknown)?;
-    let run = Run::open_if(service, id, |owner| owner.namespace == session.caller.owner.namespace);
+    let run = Run::open_if(node, id, |owner| owner.namespace == session.caller.owner.namespace);
     let run = run.map_err(|problem| if problem.code == Code::NotFound { unknown() } else { problem })?;
     // By their hashes, so that the time it takes says nothing about the right one.
     let is_right = hash_of(&[run.row.spec.token(id, number).as_bytes()]) == hash_of(&[request.token.as_bytes()]);

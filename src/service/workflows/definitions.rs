@@ -20,20 +20,21 @@ use prost::Message;
 
 use super::parse::parse;
 use super::state::propose;
-use crate::Service;
 use crate::audit::done_by;
 use crate::auth::sessions::Session;
 use crate::jobs::page_limit;
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_BYTES, page_bytes};
+use crate::workflows::WorkflowService;
 
-fn read<T: Stored>(service: &Service, key: &RunKey) -> Result<Option<T>, StoreError> {
-    get_row(&service.store, &Key::run(GroupId::CLUSTER, key))
+fn read<T: Stored>(node: &Node, key: &RunKey) -> Result<Option<T>, StoreError> {
+    get_row(&node.store, &Key::run(GroupId::CLUSTER, key))
 }
 
 /// The number of the last change to a namespace's workflows that this node knows.
-pub(super) fn serial(service: &Service, namespace: NamespaceId) -> Result<u64, Problem> {
-    Ok(read::<CatalogRow>(service, &RunKey::Catalog(namespace))?.map_or(0, |catalog| catalog.serial))
+pub(super) fn serial(node: &Node, namespace: NamespaceId) -> Result<u64, Problem> {
+    Ok(read::<CatalogRow>(node, &RunKey::Catalog(namespace))?.map_or(0, |catalog| catalog.serial))
 }
 
 fn unknown(name: &WorkflowName) -> Problem {
@@ -41,13 +42,8 @@ fn unknown(name: &WorkflowName) -> Problem {
 }
 
 /// One version, of which 0 is the latest; and the number of the latest.
-fn kept(
-    service: &Service,
-    namespace: NamespaceId,
-    name: &WorkflowName,
-    version: u64,
-) -> Result<(KeptVersion, u64), Problem> {
-    let row: WorkflowRow = read(service, &RunKey::Workflow(namespace, name.clone()))?.ok_or_else(|| unknown(name))?;
+fn kept(node: &Node, namespace: NamespaceId, name: &WorkflowName, version: u64) -> Result<(KeptVersion, u64), Problem> {
+    let row: WorkflowRow = read(node, &RunKey::Workflow(namespace, name.clone()))?.ok_or_else(|| unknown(name))?;
     let found = row.kept.iter().rfind(|kept| version == 0 || kept.version == version);
     let gone =
         || Problem::new(Code::NotFound, format!("workflow '{name}' has no version {version}, or no longer keeps it"));
@@ -55,34 +51,34 @@ fn kept(
 }
 
 fn compiled(
-    service: &Service,
+    node: &Node,
     namespace: NamespaceId,
     name: &WorkflowName,
     wanted: KeptVersion,
 ) -> Result<(VersionRow, Graph), Problem> {
-    let row: Option<VersionRow> = read(service, &RunKey::Version(namespace, name.clone(), wanted.version))?;
+    let row: Option<VersionRow> = read(node, &RunKey::Version(namespace, name.clone(), wanted.version))?;
     // The workflow may have been deleted and stored anew since.
-    let is_same = kept(service, namespace, name, wanted.version)?.0 == wanted;
+    let is_same = kept(node, namespace, name, wanted.version)?.0 == wanted;
     let row = row.filter(|_| is_same).ok_or(RunRefusal::Busy)?;
     let graph = Document::from_json(&row.document)?.compile(name, row.secret.as_ref())?;
-    Ok((row, graph.with_callback_retry(service.callback_retry)))
+    Ok((row, graph.with_callback_retry(node.config.callback_retry)))
 }
 
 /// A version as runs take it, and what is noted of it.
 pub(super) async fn blueprint(
-    service: &Service,
+    service: &WorkflowService,
     namespace: NamespaceId,
     name: &WorkflowName,
     version: u64,
 ) -> Result<(Arc<Blueprint>, KeptVersion), Problem> {
-    let (kept, _) = kept(service, namespace, name, version)?;
-    let compile = || compiled(service, namespace, name, kept).map(|(_, graph)| Blueprint::from(graph));
-    Ok((service.work.blueprints.get_or_compile((namespace, kept.serial), compile).await?, kept))
+    let (kept, _) = kept(&service.node, namespace, name, version)?;
+    let compile = || compiled(&service.node, namespace, name, kept).map(|(_, graph)| Blueprint::from(graph));
+    Ok((service.blueprints.get_or_compile((namespace, kept.serial), compile).await?, kept))
 }
 
 /// At most `limit` workflows, by name.
 pub(super) fn by_name(
-    service: &Service,
+    node: &Node,
     namespace: NamespaceId,
     behind: Option<WorkflowName>,
     limit: usize,
@@ -93,7 +89,7 @@ pub(super) fn by_name(
         Some((_, Parsed::Run(RunKey::Workflow(_, name)))) => Ok((name, codec::decode::<WorkflowRow>(value)?)),
         _ => Err(StoreError::damaged(WorkflowRow::NAME, "its key cannot be read")),
     };
-    service.store.scan_state(&from, &until, limit)?.iter().map(decode).collect()
+    node.store.scan_state(&from, &until, limit)?.iter().map(decode).collect()
 }
 
 fn shown(name: &WorkflowName, summary: Summary, latest_version: u64) -> proto::Workflow {
@@ -102,43 +98,43 @@ fn shown(name: &WorkflowName, summary: Summary, latest_version: u64) -> proto::W
     proto::Workflow { name, version, latest_version, description, client_id, created_ms, step_count, events }
 }
 
-fn sealed(service: &Service, secret: Option<Secret>) -> Option<Secret> {
+fn sealed(node: &Node, secret: Option<Secret>) -> Option<Secret> {
     let mut callback = Callback::of_client();
     callback.options.secret = secret;
-    service.keyring.seal(callback).options.secret
+    node.keyring.seal(callback).options.secret
 }
 
 /// The entry of the audit log for a change. Entries are kept for long, so a client that makes too many is refused.
 fn audited(
-    service: &Service,
+    service: &WorkflowService,
     session: &Session,
     action: &str,
     name: &WorkflowName,
     note: &str,
 ) -> Result<Box<AuditRow>, Problem> {
     let owner = session.caller.owner;
-    service.throttle.admit(owner.client, "changes of workflows", service.clock.now_ms())?;
+    service.throttle.admit(owner.client, "changes of workflows", service.node.clock.now_ms())?;
     Ok(Box::new(AuditRow { namespace: Some(owner.namespace), ..done_by(&session.caller, action, name, note) }))
 }
 
 pub(crate) async fn put(
-    service: &Arc<Service>,
+    service: &Arc<WorkflowService>,
     session: &Arc<Session>,
     request: proto::PutWorkflowRequest,
 ) -> Result<proto::PutWorkflowResponse, Problem> {
     let name: WorkflowName = request.name.parse()?;
     let plain = (!request.secret.is_empty()).then(|| Secret::new(&request.secret)).transpose()?;
-    let (its_name, secret, validate_only) = (name.clone(), sealed(service, plain.clone()), request.validate_only);
-    let compile = move |service: &Service, session: &Session| {
+    let (its_name, secret, validate_only) = (name.clone(), sealed(&service.node, plain.clone()), request.validate_only);
+    let compile = move |node: &Node, session: &Session| {
         let document = parse(&request.text)?;
         let graph = document.compile(&its_name, secret.as_ref())?;
         let nodes = if validate_only { nodes(&graph) } else { Vec::new() };
         let Head { description, step_count, events, .. } = graph.head;
-        let (client, created_ms) = (session.caller.client.clone(), service.clock.now_ms());
+        let (client, created_ms) = (session.caller.client.clone(), node.clock.now_ms());
         let summary = Summary { version: 0, client, created_ms, description, step_count, events };
         Ok((VersionRow { summary, document: document.as_str().to_owned(), secret }, nodes))
     };
-    let (mut row, graph) = service.read_page(session.clone(), compile).await?;
+    let (mut row, graph) = service.node.read_page(session.clone(), compile).await?;
     let answer = |summary: Summary, created| {
         let latest = summary.version;
         proto::PutWorkflowResponse { workflow: Some(shown(&name, summary, latest)), created, ..Default::default() }
@@ -149,14 +145,15 @@ pub(crate) async fn put(
     let (owner, reach) = (session.caller.owner, session.caller.reach(Right::Change));
     // If another version comes in between, this one is not stored, and is tried again on top of it.
     loop {
-        let known: Option<WorkflowRow> = read(service, &RunKey::Workflow(owner.namespace, name.clone()))?;
+        let known: Option<WorkflowRow> = read(&service.node, &RunKey::Workflow(owner.namespace, name.clone()))?;
         if known.as_ref().is_some_and(|known| !reach.holds(known.owner)) {
             return Err(RunRefusal::Foreign.into());
         }
         let latest = known.map_or(0, |known| known.latest.version);
-        if let Some(before) = read::<VersionRow>(service, &RunKey::Version(owner.namespace, name.clone(), latest))?
+        if let Some(before) =
+            read::<VersionRow>(&service.node, &RunKey::Version(owner.namespace, name.clone(), latest))?
             && before.document == row.document
-            && before.secret.as_ref().and_then(|secret| service.keyring.open(secret).ok()) == plain
+            && before.secret.as_ref().and_then(|secret| service.node.keyring.open(secret).ok()) == plain
         {
             return Ok(answer(before.summary, false));
         }
@@ -164,7 +161,7 @@ pub(crate) async fn put(
         let note = format!("version {}{}", latest + 1, if plain.is_some() { ", with a secret" } else { "" });
         let entry = audited(service, session, "workflow.put", &name, &note)?;
         let put = RunRequest::Put { owner, reach, name: name.clone(), version: Box::new(row.clone()), entry };
-        match propose(service, GroupId::CLUSTER, put).await? {
+        match propose(&service.node, GroupId::CLUSTER, put).await? {
             RunReply::Refused(RunRefusal::Busy) => {}
             RunReply::Refused(refusal) => return Err(refusal.into()),
             _ => return Ok(answer(row.summary, true)),
@@ -173,14 +170,15 @@ pub(crate) async fn put(
 }
 
 pub(crate) async fn delete(
-    service: &Service,
+    service: &WorkflowService,
     session: &Session,
     request: proto::DeleteWorkflowRequest,
 ) -> Result<proto::DeleteWorkflowResponse, Problem> {
     let name: WorkflowName = request.name.parse()?;
     let (namespace, reach) = (session.caller.owner.namespace, session.caller.reach(Right::Change));
     let entry = audited(service, session, "workflow.delete", &name, "")?;
-    match propose(service, GroupId::CLUSTER, RunRequest::Delete { namespace, reach, name: name.clone(), entry }).await?
+    match propose(&service.node, GroupId::CLUSTER, RunRequest::Delete { namespace, reach, name: name.clone(), entry })
+        .await?
     {
         RunReply::Refused(RunRefusal::NotFound) => Err(unknown(&name)),
         RunReply::Refused(refusal) => Err(refusal.into()),
@@ -189,33 +187,31 @@ pub(crate) async fn delete(
 }
 
 pub(crate) fn get(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: &proto::GetWorkflowRequest,
 ) -> Result<proto::GetWorkflowResponse, Problem> {
     let (namespace, name) = (session.caller.owner.namespace, request.name.parse::<WorkflowName>()?);
-    let (wanted, latest) = kept(service, namespace, &name, request.version)?;
-    let (row, graph) = compiled(service, namespace, &name, wanted)?;
+    let (wanted, latest) = kept(node, namespace, &name, request.version)?;
+    let (row, graph) = compiled(node, namespace, &name, wanted)?;
     let workflow = Some(shown(&name, row.summary, latest));
     Ok(proto::GetWorkflowResponse { workflow, definition: row.document, graph: nodes(&graph), ..Default::default() })
 }
 
 pub(crate) fn list(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: &proto::ListWorkflowsRequest,
 ) -> Result<proto::ListWorkflowsResponse, Problem> {
     let behind = (!request.next_token.is_empty()).then(|| request.next_token.parse::<WorkflowName>()).transpose();
     let behind = behind.map_err(|_| Problem::invalid("next_token: is not one of this list"))?;
     let (limit, mut bytes, mut page) = (page_limit(request.limit), 0, proto::ListWorkflowsResponse::default());
-    for (name, WorkflowRow { latest: summary, .. }) in
-        by_name(service, session.caller.owner.namespace, behind, limit + 1)?
+    for (name, WorkflowRow { latest: summary, .. }) in by_name(node, session.caller.owner.namespace, behind, limit + 1)?
     {
         let version = summary.version;
         let workflow = shown(&name, summary, version);
         bytes += ITEM_BYTES + workflow.encoded_len();
-        if let Some(last) =
-            page.workflows.last().filter(|_| page.workflows.len() == limit || bytes > page_bytes(service))
+        if let Some(last) = page.workflows.last().filter(|_| page.workflows.len() == limit || bytes > page_bytes(node))
         {
             page.next_token = last.name.clone();
             break;

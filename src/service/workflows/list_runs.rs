@@ -11,9 +11,9 @@ use boomerang_wire::proto::workflow_run::State;
 use boomerang_wire::proto::{ListWorkflowRunsRequest, ListWorkflowRunsResponse, WorkflowRun};
 use prost::Message;
 
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::page_limit;
+use crate::node::Node;
 use crate::operation::{Operation, PartRead, Respond};
 use crate::problem::Problem;
 use crate::routing::leader::in_the_background;
@@ -27,21 +27,21 @@ const INDEX: char = 'r';
 /// Runs that one node looks at for one page.
 const LOOKED_AT_MAX: usize = 5_000;
 
-impl Operation for ListWorkflowRunsRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let service = service.clone();
+impl Operation<Node> for ListWorkflowRunsRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let node = node.clone();
         // What this connection asks for next does not wait for it.
-        tokio::spawn(async move { respond(read_all(&service, session, self).await.map(answer)) });
+        tokio::spawn(async move { respond(read_all(&node, session, self).await.map(answer)) });
     }
 
-    async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let other = service.clone();
+    async fn among_nodes(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let other = node.clone();
         let work = async move { gather(&other, &session, &self).await.map(answer) };
-        in_the_background(service, respond, work).await;
+        in_the_background(node, respond, work).await;
     }
 
-    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        pages::encoded(service, session, self, groups)
+    fn part(self, node: &Arc<Node>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(node, session, self, groups)
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -52,7 +52,7 @@ impl Operation for ListWorkflowRunsRequest {
 impl InParts for ListWorkflowRunsRequest {
     type Item = WorkflowRun;
 
-    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<WorkflowRun>, Problem> {
+    fn read(&self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<WorkflowRun>, Problem> {
         let wanted = State::try_from(self.state).map_err(|_| Problem::invalid("state: has an unknown number"))?;
         let from = match self.next_token.as_str() {
             "" => Place::new(),
@@ -67,13 +67,13 @@ impl InParts for ListWorkflowRunsRequest {
             from: Place::new(),
             until: None,
         });
-        let owners = Some(service.proposer.slots().as_ref());
-        let mut scan = Scan::new(&service.store, Range { lanes: lanes.collect(), from, owners, with_values: false })?;
-        let (mut part, room, mut bytes) = (Part::default(), self.room(service), 0);
+        let owners = Some(node.proposer.slots().as_ref());
+        let mut scan = Scan::new(&node.store, Range { lanes: lanes.collect(), from, owners, with_values: false })?;
+        let (mut part, room, mut bytes) = (Part::default(), self.room(node), 0);
         for _ in 0..LOOKED_AT_MAX {
             let Some((group, place, _)) = scan.next()? else { return Ok(Part { more_behind: None, ..part }) };
             let id = TaskId::from_stored(place.last_chunk().copied().unwrap_or_default());
-            let row: Option<RunRow> = get_row(&service.store, &Key::run_part(group, workflows::Part::Run, id, 0))?;
+            let row: Option<RunRow> = get_row(&node.store, &Key::run_part(group, workflows::Part::Run, id, 0))?;
             let row = row.filter(|row| {
                 row.progress.phase.is_visible() && session.caller.reach(Right::See).holds(row.spec.owner)
             });
@@ -89,8 +89,8 @@ impl InParts for ListWorkflowRunsRequest {
         Ok(part)
     }
 
-    fn room(&self, service: &Service) -> Room {
-        Room { items: page_limit(self.limit), bytes: page_bytes(service) }
+    fn room(&self, node: &Node) -> Room {
+        Room { items: page_limit(self.limit), bytes: page_bytes(node) }
     }
 }
 

@@ -1,8 +1,6 @@
-//! Workflows on a node: what their operations do. Runs go on by themselves, in [`boomerang_shard::workflows`] and [`boomerang_dispatch`].
+//! Workflow operations: store [`definitions`], and [`start`], [`control`] and [`read`] runs.
 //!
-//! - [`definitions`]: storing and reading them; [`parse`]: JSON and YAML; [`cache`]: the compiled ones
-//! - [`start`]: the way of a new run to its slot; [`steer`]: cancel, pause, retry, signal, approve, complete
-//! - [`show`]: runs, steps and histories for clients; [`state`]: reading and proposing
+//! Runs advance in [`boomerang_shard::workflows`] and [`boomerang_dispatch`], not here.
 
 pub(crate) mod cache;
 pub(crate) mod control;
@@ -15,3 +13,17 @@ pub(crate) mod start;
 mod state;
 #[cfg(test)]
 mod tests;
+
+use std::sync::Arc;
+
+use crate::auth::throttle::Throttle;
+use crate::jobs::JobService;
+use crate::node::Node;
+
+/// Dependencies of the operations on workflows.
+pub(crate) struct WorkflowService {
+    pub node: Arc<Node>,
+    pub jobs: Arc<JobService>,
+    pub blueprints: cache::Blueprints,
+    pub throttle: Arc<Throttle>,
+}

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use boomerang_wire::proto;
 use futures::FutureExt;
 
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::node::Node;
 use crate::operation::{Attended, Operation, Respond};
 use crate::routing::leader::in_the_background;
-use crate::workflows::{control, definitions, read, start};
+use crate::workflows::{WorkflowService, control, definitions, read, start};
 
 /// Operations whose answer may fill a frame. The next request of the connection waits for it, so changes keep their order.
 macro_rules! in_turn {
-    ($($request:ident => $answer:path;)*) => {$(
-        impl Operation for proto::$request {
-            async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+    ($($request:ident, $component:ty => $answer:path;)*) => {$(
+        impl Operation<$component> for proto::$request {
+            async fn here(self, service: &Arc<$component>, session: Arc<Session>, respond: Respond<Self>) {
                 respond($answer(service, &session, self).boxed().await);
             }
 
@@ -28,25 +28,25 @@ macro_rules! in_turn {
 }
 
 in_turn! {
-    PutWorkflowRequest => definitions::put;
-    DeleteWorkflowRequest => definitions::delete;
-    PlaceRunRequest => start::place;
-    CancelWorkflowRunRequest => control::cancel;
-    PauseWorkflowRunRequest => control::pause;
-    RetryWorkflowRunRequest => control::retry;
-    SignalWorkflowRunRequest => control::signal;
-    ApproveStepRequest => control::approve;
-    CompleteStepRequest => control::complete;
+    PutWorkflowRequest, WorkflowService => definitions::put;
+    DeleteWorkflowRequest, WorkflowService => definitions::delete;
+    PlaceRunRequest, WorkflowService => start::place;
+    CancelWorkflowRunRequest, WorkflowService => control::cancel;
+    PauseWorkflowRunRequest, Node => control::pause;
+    RetryWorkflowRunRequest, WorkflowService => control::retry;
+    SignalWorkflowRunRequest, Node => control::signal;
+    ApproveStepRequest, Node => control::approve;
+    CompleteStepRequest, Node => control::complete;
 }
 
 /// Operations that take long to read, which the next request of the connection does not wait for.
 macro_rules! by_readers {
     ($($request:ident => $answer:path;)*) => {$(
-        impl Operation for proto::$request {
-            async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-                let service = service.clone();
-                let read = move |service: &Service, session: &Session| $answer(service, session, &self);
-                tokio::spawn(async move { respond(service.read_page(session, read).await) }.boxed());
+        impl Operation<Node> for proto::$request {
+            async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+                let node = node.clone();
+                let read = move |node: &Node, session: &Session| $answer(node, session, &self);
+                tokio::spawn(async move { respond(node.read_page(session, read).await) }.boxed());
             }
 
 
@@ -67,10 +67,11 @@ by_readers! {
 /// Operations that find their own way to the leaders. No node forwards them, so their caller holds no room among those that are.
 macro_rules! from_any_node {
     ($($request:ident => $answer:path;)*) => {$(
-        impl Operation for proto::$request {
-            async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+        impl Operation<WorkflowService> for proto::$request {
+            async fn here(self, service: &Arc<WorkflowService>, session: Arc<Session>, respond: Respond<Self>) {
                 let other = service.clone();
-                in_the_background(service, respond, async move { $answer(&other, &session, self).await }.boxed()).await;
+                let work = async move { $answer(&other, &session, self).await }.boxed();
+                in_the_background(&service.node, respond, work).await;
             }
         }
     )*};
@@ -81,12 +82,12 @@ from_any_node! {
     PublishEventRequest => start::by_event;
 }
 
-impl Operation for proto::GetWorkflowRunRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<WorkflowService> for proto::GetWorkflowRunRequest {
+    async fn here(self, service: &Arc<WorkflowService>, session: Arc<Session>, respond: Respond<Self>) {
         respond(read::get_here(service, &session, self).boxed().await);
     }
 
-    fn attended(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
+    fn attended(self, service: &Arc<WorkflowService>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
         if self.wait_ms == 0 {
             return Err(self);
         }

@@ -15,12 +15,13 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::state::{Run, run_id};
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::state::from_leader;
 use crate::jobs::{WAIT_SLICE, millis, page_limit, wait};
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_BYTES, page_bytes};
+use crate::workflows::WorkflowService;
 
 /// Steps that are looked at for one page.
 const LOOKED_AT_MAX: usize = 25_000;
@@ -72,29 +73,30 @@ pub(super) fn whole(run: &Run<'_>) -> Result<WorkflowRun, Problem> {
 
 /// Reads a run on the leader of its shard, after at most one slice of the wait for its end.
 pub(crate) async fn get_here(
-    service: &Service,
+    service: &WorkflowService,
     session: &Session,
     request: GetWorkflowRunRequest,
 ) -> Result<GetWorkflowRunResponse, Problem> {
-    let mut run = Run::open(service, session, &request.run_id, Right::See)?;
+    let mut run = Run::open(&service.node, session, &request.run_id, Right::See)?;
     if request.wait_ms > 0 {
         let slice = wait(request.wait_ms)?.min(WAIT_SLICE);
-        run.wait_until(slice, |run| Ok(run.row.progress.phase == Phase::Ended)).await?;
+        run.wait_until(&service.jobs.tracker, slice, |run| Ok(run.row.progress.phase == Phase::Ended)).await?;
     }
     Ok(GetWorkflowRunResponse { run: Some(whole(&run)?), ..Default::default() })
 }
 
 /// Reads a run from any node, after the whole wait for its end.
 pub(crate) async fn get(
-    service: &Arc<Service>,
+    service: &Arc<WorkflowService>,
     session: &Arc<Session>,
     mut request: GetWorkflowRunRequest,
 ) -> Result<GetWorkflowRunResponse, Problem> {
     let (slot, until) = (run_id(&request.run_id)?.slot(), Instant::now() + wait(request.wait_ms)?);
-    let places = if request.wait_ms > 0 { &service.work.waits } else { &service.work.asked };
+    let places = if request.wait_ms > 0 { &service.jobs.tracker.waits } else { &service.jobs.tracker.calls };
     loop {
-        let answer =
-            from_leader(service, session, service.slots().group_of(slot), request.clone(), places).boxed().await?;
+        let answer = from_leader(&service.node, session, service.node.slots().group_of(slot), request.clone(), places)
+            .boxed()
+            .await?;
         request.wait_ms = millis(until.saturating_duration_since(Instant::now()));
         if answer.run.as_ref().is_some_and(|run| run.ended_ms > 0) || request.wait_ms == 0 {
             return Ok(answer);
@@ -123,8 +125,8 @@ struct Page<T> {
 }
 
 impl<T: Message> Page<T> {
-    fn new(service: &Service, limit: u32) -> Self {
-        Self { items: Vec::new(), limit: page_limit(limit), bytes_left: page_bytes(service) }
+    fn new(node: &Node, limit: u32) -> Self {
+        Self { items: Vec::new(), limit: page_limit(limit), bytes_left: page_bytes(node) }
     }
 
     /// False if the item does not fit. The first always does.
@@ -156,7 +158,7 @@ fn shown_step(
     mut row: StepRow,
 ) -> Result<proto::WorkflowStep, Problem> {
     if let Some(task) = row.task.filter(|_| row.state == StepState::Running)
-        && let Some((_, cursor)) = boomerang_shard::read_task(&run.service.store, run.group, task)?
+        && let Some((_, cursor)) = boomerang_shard::read_task(&run.node.store, run.group, task)?
     {
         row.attempts = cursor.attempt;
         row.reason =
@@ -185,17 +187,17 @@ fn shown_step(
 }
 
 pub(crate) fn steps(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: &proto::ListWorkflowStepsRequest,
 ) -> Result<proto::ListWorkflowStepsResponse, Problem> {
     let wanted =
         workflow_step::State::try_from(request.state).map_err(|_| Problem::invalid("state: has an unknown number"))?;
     let (step, child) = cursor(&request.next_token)?;
-    let run = Run::open(service, session, &request.run_id, Right::See)?;
+    let run = Run::open(node, session, &request.run_id, Right::See)?;
     let only = (!request.step.is_empty()).then(|| run.named(&request.step)).transpose()?.map(|(at, _)| at);
     let mut looks = 0..if only.is_some() { 1 } else { LOOKED_AT_MAX };
-    let (mut page, mut names) = (Page::new(service, request.limit), Names::default());
+    let (mut page, mut names) = (Page::new(node, request.limit), Names::default());
     let next = run.scan(only.unwrap_or(At { step, child: child.checked_sub(1) }), |at, plan, row| {
         if looks.next().is_none() {
             return Ok(false);
@@ -214,13 +216,13 @@ pub(crate) fn steps(
 }
 
 pub(crate) fn history(
-    service: &Service,
+    node: &Node,
     session: &Session,
     request: &proto::WorkflowHistoryRequest,
 ) -> Result<proto::WorkflowHistoryResponse, Problem> {
     let from = cursor(&request.next_token)?;
-    let run = Run::open(service, session, &request.run_id, Right::See)?;
-    let (mut page, mut names, mut next_token) = (Page::new(service, request.limit), Names::default(), String::new());
+    let run = Run::open(node, session, &request.run_id, Right::See)?;
+    let (mut page, mut names, mut next_token) = (Page::new(node, request.limit), Names::default(), String::new());
     'rows: for number in from.0..run.row.progress.history_pages {
         let RunHistoryRow(at_ms, happenings) = run.need(Part::History, number)?;
         for (position, happening) in (0..).zip(happenings).filter(|(position, _)| (number, *position) >= from) {

@@ -20,13 +20,14 @@ use rand::RngExt;
 
 use super::definitions::{blueprint, by_name, serial};
 use super::state::{propose, quotas_of};
-use crate::Service;
 use crate::auth::authenticator::random_bytes;
 use crate::auth::sessions::Session;
 use crate::jobs::at_most;
 use crate::jobs::queues::caught_up;
 use crate::jobs::state::from_leader;
+use crate::node::Node;
 use crate::problem::Problem;
+use crate::workflows::WorkflowService;
 
 const KEY_BYTES_MAX: usize = 256;
 /// The beginning of `started_by` for a run that an event starts. Clients cannot choose that field.
@@ -44,7 +45,7 @@ struct Checked {
     gate: Option<Gate>,
 }
 
-async fn check(service: &Service, session: &Session, request: &PlaceRunRequest) -> Result<Checked, Problem> {
+async fn check(service: &WorkflowService, session: &Session, request: &PlaceRunRequest) -> Result<Checked, Problem> {
     if request.depth > NESTING_MAX {
         return Err(Problem::invalid(format!("workflow: sub-workflows are nested more than {NESTING_MAX} deep")));
     }
@@ -80,41 +81,44 @@ fn slot(number: u32) -> Result<Slot, Problem> {
 }
 
 /// A slot of the shard whose turn it is, so that runs that come together share log entries.
-fn any_slot(service: &Service) -> Slot {
-    let (group, slots, mut random) = (service.any_shard(1), service.slots(), random::source());
+fn any_slot(node: &Node) -> Slot {
+    let (group, slots, mut random) = (node.any_shard(1), node.slots(), random::source());
     let mut drawn = (0..SLOTS).map(|_| Slot(random.random_range(0..SLOTS)));
     drawn.find(|slot| slots.group_of(*slot) == group).unwrap_or(Slot(0))
 }
 
 /// Returns when this node knows every definition that was acknowledged before.
-async fn refresh(service: &Arc<Service>, session: &Arc<Session>) -> Result<(), Problem> {
-    if service.router.is_alone() {
+async fn refresh(service: &Arc<WorkflowService>, session: &Arc<Session>) -> Result<(), Problem> {
+    if service.node.router.is_alone() {
         return Ok(());
     }
     let request = PlaceRunRequest { ask: Ask::Catalog.into(), ..Default::default() };
-    let answer = from_leader(service, session, GroupId::CLUSTER, request, &service.work.asked).boxed().await?;
+    let answer =
+        from_leader(&service.node, session, GroupId::CLUSTER, request, &service.jobs.tracker.calls).boxed().await?;
     catch_up(service, session, answer.serial).await
 }
 
-async fn catch_up(service: &Service, session: &Session, wanted: u64) -> Result<(), Problem> {
+async fn catch_up(service: &WorkflowService, session: &Session, wanted: u64) -> Result<(), Problem> {
     let namespace = session.caller.owner.namespace;
-    caught_up(service, namespace, || Ok(serial(service, namespace)? >= wanted)).await
+    caught_up(&service.jobs, namespace, || Ok(serial(&service.node, namespace)? >= wanted)).await
 }
 
 async fn ask_at(
-    service: &Arc<Service>,
+    service: &Arc<WorkflowService>,
     session: &Arc<Session>,
     slot: Slot,
     ask: Ask,
     request: &PlaceRunRequest,
 ) -> Result<PlaceRunResponse, Problem> {
     let request = PlaceRunRequest { ask: ask.into(), slot: slot.0.into(), ..request.clone() };
-    from_leader(service, session, service.slots().group_of(slot), request, &service.work.asked).boxed().await
+    from_leader(&service.node, session, service.node.slots().group_of(slot), request, &service.jobs.tracker.calls)
+        .boxed()
+        .await
 }
 
 /// The run that an answer names, or the one in the slot that it points to.
 async fn run_behind(
-    service: &Arc<Service>,
+    service: &Arc<WorkflowService>,
     session: &Arc<Session>,
     request: &PlaceRunRequest,
     mut answer: PlaceRunResponse,
@@ -128,7 +132,7 @@ async fn run_behind(
 
 /// The run that has the request's idempotency key, if any has.
 async fn find(
-    service: &Arc<Service>,
+    service: &Arc<WorkflowService>,
     session: &Arc<Session>,
     request: &PlaceRunRequest,
 ) -> Result<Option<StartWorkflowResponse>, Problem> {
@@ -139,7 +143,7 @@ async fn find(
 
 /// Starts a run from any node. The request says what is to run; where is found out here.
 pub(crate) async fn start(
-    service: &Arc<Service>,
+    service: &Arc<WorkflowService>,
     session: &Arc<Session>,
     mut request: PlaceRunRequest,
 ) -> Result<StartWorkflowResponse, Problem> {
@@ -150,9 +154,9 @@ pub(crate) async fn start(
         // The run may have started before the definition changed.
         Err(problem) => return find(service, session, &request).await?.ok_or(problem),
     };
-    (request.version, request.serial) = (version, serial(service, session.caller.owner.namespace)?);
+    (request.version, request.serial) = (version, serial(&service.node, session.caller.owner.namespace)?);
     let key_slot = idempotency_key(session, &request).map(DedupHash::slot);
-    let run_slot = gate.map(|gate| gate.hash.slot()).or(key_slot).unwrap_or_else(|| any_slot(service));
+    let run_slot = gate.map(|gate| gate.hash.slot()).or(key_slot).unwrap_or_else(|| any_slot(&service.node));
     let mut earlier = None;
     if let Some(key_slot) = key_slot.filter(|key_slot| *key_slot != run_slot) {
         request.reserve = Some(run_slot.0.into());
@@ -168,7 +172,7 @@ pub(crate) async fn start(
 }
 
 pub(crate) async fn by_request(
-    service: &Arc<Service>,
+    service: &Arc<WorkflowService>,
     session: &Arc<Session>,
     request: StartWorkflowRequest,
 ) -> Result<StartWorkflowResponse, Problem> {
@@ -178,7 +182,7 @@ pub(crate) async fn by_request(
 }
 
 pub(crate) async fn by_event(
-    service: &Arc<Service>,
+    service: &Arc<WorkflowService>,
     session: &Arc<Session>,
     request: proto::PublishEventRequest,
 ) -> Result<proto::PublishEventResponse, Problem> {
@@ -187,7 +191,8 @@ pub(crate) async fn by_event(
     at_most("dedup_key", dedup_key.len(), KEY_BYTES_MAX)?;
     Json::value("input", input.as_bytes())?;
     refresh(service, session).await?;
-    let mut workflows = blocking::in_place(|| by_name(service, session.caller.owner.namespace, None, usize::MAX))?;
+    let mut workflows =
+        blocking::in_place(|| by_name(&service.node, session.caller.owner.namespace, None, usize::MAX))?;
     workflows.retain(|(_, row)| row.hears(&event, session.caller.owner));
     let common = PlaceRunRequest {
         input: input.into(),
@@ -228,19 +233,19 @@ pub(crate) fn is_definite(problem: &Problem) -> bool {
 
 /// The part of a start that one leader does.
 pub(crate) async fn place(
-    service: &Service,
+    service: &WorkflowService,
     session: &Session,
     request: PlaceRunRequest,
 ) -> Result<PlaceRunResponse, Problem> {
     let (here, mut answer) = (slot(request.slot)?, PlaceRunResponse::default());
     let reply = match request.ask() {
         Ask::Catalog => {
-            return Ok(PlaceRunResponse { serial: serial(service, session.caller.owner.namespace)?, ..answer });
+            return Ok(PlaceRunResponse { serial: serial(&service.node, session.caller.owner.namespace)?, ..answer });
         }
         Ask::Find => {
             let key = idempotency_key(session, &request).ok_or_else(|| Problem::invalid("dedup_key: is empty"))?;
             let find = RunRequest::Find { slot: here, key, reserve: request.reserve.map(slot).transpose()? };
-            propose(service, service.slots().group_of(here), find).await?
+            propose(&service.node, service.node.slots().group_of(here), find).await?
         }
         Ask::Start => store(service, session, here, request).await?,
     };
@@ -256,7 +261,7 @@ pub(crate) async fn place(
 }
 
 async fn store(
-    service: &Service,
+    service: &WorkflowService,
     session: &Session,
     slot: Slot,
     request: PlaceRunRequest,
@@ -267,7 +272,7 @@ async fn store(
     let checked = checked.filter(|checked| checked.gate.as_ref().is_none_or(|gate| gate.hash.slot() == slot));
     let Checked { workflow, version, mut blueprint, mut input, gate } = checked.ok_or(RunRefusal::Busy)?;
     let (owner, bytes) = (session.caller.owner, blueprint.bytes + input.as_str().len());
-    let mut room = service.quotas.room(service, owner, 1, bytes).await;
+    let mut room = service.jobs.quotas.room(&service.node, owner, 1, bytes).await;
     let place = room.place(bytes);
     if place.is_err() && request.recalled {
         blueprint = Arc::new(Blueprint::from(Document::from_json(PLACEHOLDER)?.compile(&workflow, None)?));
@@ -297,12 +302,14 @@ async fn store(
         without_room: place.is_err() && !request.recalled,
         is_recalled: request.recalled,
     };
-    let (group, id) =
-        (service.slots().group_of(slot), TaskId::new(service.clock.now_ms(), slot, random::source().random()));
-    let mut reply = propose(service, group, RunRequest::Start(id, Box::new(new))).await?;
+    let (group, id) = (
+        service.node.slots().group_of(slot),
+        TaskId::new(service.node.clock.now_ms(), slot, random::source().random()),
+    );
+    let mut reply = propose(&service.node, group, RunRequest::Start(id, Box::new(new))).await?;
     for part in &blueprint.parts[1..] {
         if reply == RunReply::Done {
-            reply = propose(service, group, RunRequest::Load(id, part.clone())).await?;
+            reply = propose(&service.node, group, RunRequest::Load(id, part.clone())).await?;
         }
     }
     match (reply, place) {
@@ -312,8 +319,8 @@ async fn store(
 }
 
 /// Notes the job or run that a step's task has started. It is only for people to see, so a failure is passed over.
-pub(crate) async fn link(service: &Service, task: TaskId, to: &str) {
+pub(crate) async fn link(node: &Node, task: TaskId, to: &str) {
     if let Ok(to) = to.parse() {
-        let _ = propose(service, service.slots().group_of(task.slot()), RunRequest::Link { task, to }).await;
+        let _ = propose(node, node.slots().group_of(task.slot()), RunRequest::Link { task, to }).await;
     }
 }

@@ -16,9 +16,11 @@ use boomerang_task::{GroupId, Invalid, Owner, Right, TaskId};
 use boomerang_wire::problems::Code;
 use tokio::time::{Instant, timeout_at};
 
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::JobTracker;
+use crate::node::Node;
 use crate::problem::Problem;
+use crate::workflows::WorkflowService;
 
 const BUSY_RETRY: Duration = Duration::from_millis(100);
 
@@ -41,15 +43,18 @@ impl From<RunRefusal> for Problem {
 }
 
 /// Proposes a request to a group that this node leads.
-pub(super) async fn propose(service: &Service, group: GroupId, request: RunRequest) -> Result<RunReply, Problem> {
-    match service.proposer.ask(group, Ask::Plain(Request::Run(Box::new(request)))).await? {
+pub(super) async fn propose(node: &Node, group: GroupId, request: RunRequest) -> Result<RunReply, Problem> {
+    match node.proposer.ask(group, Ask::Plain(Request::Run(Box::new(request)))).await? {
         Reply::Run(reply) => Ok(reply),
         other => unreachable!("a request about workflows is never answered with {other:?}"),
     }
 }
 
-pub(super) fn quotas_of(service: &Service, owner: Owner) -> RunQuotas {
-    RunQuotas { client: service.quotas.of(owner), namespace: service.quotas.of(Owner::everybody_in(owner.namespace)) }
+pub(super) fn quotas_of(service: &WorkflowService, owner: Owner) -> RunQuotas {
+    RunQuotas {
+        client: service.jobs.quotas.of(owner),
+        namespace: service.jobs.quotas.of(Owner::everybody_in(owner.namespace)),
+    }
 }
 
 pub(super) fn run_id(text: &str) -> Result<TaskId, Problem> {
@@ -58,7 +63,7 @@ pub(super) fn run_id(text: &str) -> Result<TaskId, Problem> {
 
 /// A run on the leader of its shard. Its rows are read one after another, and it may go on meanwhile.
 pub(super) struct Run<'a> {
-    pub service: &'a Service,
+    pub node: &'a Node,
     pub group: GroupId,
     pub id: TaskId,
     pub row: RunRow,
@@ -66,23 +71,23 @@ pub(super) struct Run<'a> {
 
 impl<'a> Run<'a> {
     /// A run that is within the caller's reach for this right.
-    pub fn open(service: &'a Service, session: &Session, id: &str, right: Right) -> Result<Self, Problem> {
-        Self::open_if(service, run_id(id)?, |owner| session.caller.reach(right).holds(owner))
+    pub fn open(node: &'a Node, session: &Session, id: &str, right: Right) -> Result<Self, Problem> {
+        Self::open_if(node, run_id(id)?, |owner| session.caller.reach(right).holds(owner))
     }
 
-    pub fn open_if(service: &'a Service, id: TaskId, is_reached: impl Fn(Owner) -> bool) -> Result<Self, Problem> {
-        let group = service.slots().group_of(id.slot());
-        service.still_owns(group, id.slot())?;
-        let row: Option<RunRow> = get_row(&service.store, &Key::run_part(group, Part::Run, id, 0))?;
-        service.still_owns(group, id.slot())?;
+    pub fn open_if(node: &'a Node, id: TaskId, is_reached: impl Fn(Owner) -> bool) -> Result<Self, Problem> {
+        let group = node.slots().group_of(id.slot());
+        node.still_owns(group, id.slot())?;
+        let row: Option<RunRow> = get_row(&node.store, &Key::run_part(group, Part::Run, id, 0))?;
+        node.still_owns(group, id.slot())?;
         let row = row.filter(|row| row.progress.phase.is_visible() && is_reached(row.spec.owner));
-        Ok(Self { service, group, id, row: row.ok_or(RunRefusal::NotFound)? })
+        Ok(Self { node, group, id, row: row.ok_or(RunRefusal::NotFound)? })
     }
 
     /// The run as it is now.
     pub fn again(&self) -> Result<Self, Problem> {
-        self.service.still_owns(self.group, self.id.slot())?;
-        Self::open_if(self.service, self.id, |_| true)
+        self.node.still_owns(self.group, self.id.slot())?;
+        Self::open_if(self.node, self.id, |_| true)
     }
 
     /// Refuses what was read since the run was opened, if rows may have been missed because it has moved, expired or been retried.
@@ -97,13 +102,14 @@ impl<'a> Run<'a> {
     /// Waits until the run is as wanted; false if the time runs out first.
     pub async fn wait_until(
         &mut self,
+        tracker: &JobTracker,
         within: Duration,
         is_wanted: impl Fn(&Run<'_>) -> Result<bool, Problem>,
     ) -> Result<bool, Problem> {
         let until = Instant::now() + within;
         loop {
             // Before it is read, or a change could be missed.
-            let mut changed = self.service.work.await_news(self.id);
+            let mut changed = tracker.await_news(self.id);
             *self = self.again()?;
             let is_so = is_wanted(self)?;
             if is_so || Instant::now() >= until {
@@ -114,7 +120,7 @@ impl<'a> Run<'a> {
     }
 
     fn get<T: Stored>(&self, part: Part, at: impl Into<At>) -> Result<Option<T>, Problem> {
-        Ok(get_row(&self.service.store, &Key::run_part(self.group, part, self.id, at))?)
+        Ok(get_row(&self.node.store, &Key::run_part(self.group, part, self.id, at))?)
     }
 
     /// A row that is only missing if the run has moved, expired or been retried since it was opened.

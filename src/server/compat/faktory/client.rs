@@ -14,13 +14,13 @@ use boomerang_base::certs::contents::Certified;
 use boomerang_service::api;
 use boomerang_service::auth::Origin;
 use boomerang_service::auth::sessions::Session;
-use boomerang_service::jobs::{cut, queues, read};
+use boomerang_service::jobs::cut;
 use boomerang_service::login::handshake::authenticate;
-use boomerang_service::operation::Operation;
 use boomerang_service::problem::Problem;
 use boomerang_task::when::format_instant;
 use boomerang_task::{ClientNumber, InstantMs, QueueName, Right, WorkerId};
 use boomerang_wire::answers::Answer;
+use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::{PROTOCOL, proto};
@@ -64,7 +64,7 @@ pub(super) struct Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        self.shared.service.sessions.end(&self.session_id);
+        self.shared.service.sessions().end(&self.session_id);
     }
 }
 
@@ -83,8 +83,8 @@ impl Client {
     /// Keeps the session alive, or opens another: a change of the registered client's roles, or its removal, counts from the next command.
     pub async fn renew(&mut self) -> Result<(), Problem> {
         let service = &self.shared.service;
-        if service.sessions.refresh(&self.session_id, service.clock.now_ms()).is_err() {
-            service.sessions.end(&self.session_id);
+        if service.sessions().refresh(&self.session_id, service.now_ms()).is_err() {
+            service.sessions().end(&self.session_id);
             (self.session_id, self.session) = open_session(&self.shared, self.peer).await?;
         }
         Ok(())
@@ -125,7 +125,7 @@ impl Client {
     }
 
     async fn ask_once<O: Operation>(&self, request: O) -> Result<O::Answer, Problem> {
-        Problem::unless_done(api::asked(&self.shared.service, self.session.clone(), request).await?)
+        Problem::unless_done(api::call(&self.shared.service, self.session.clone(), request).await?)
     }
 
     /// For requests that may be sent twice.
@@ -188,8 +188,8 @@ impl Client {
     fn translate(&self, job: Pushed) -> Result<(QueueName, proto::NewJob), Problem> {
         let service = &self.shared.service;
         let queue: QueueName = job.queue().parse()?;
-        let settings = queues::settings(service, self.session.caller.owner.namespace, &queue)?.unwrap_or_default();
-        Ok((queue, job.translate(settings.priorities, service.clock.now_ms())?))
+        let settings = service.queue_settings(self.session.caller.owner.namespace, &queue)?.unwrap_or_default();
+        Ok((queue, job.translate(settings.priorities, service.now_ms())?))
     }
 
     async fn fetch(&self, queues: Vec<String>, gone: impl Future<Output = ()>) -> Result<Reply, Problem> {
@@ -317,7 +317,7 @@ impl Client {
     /// Not by the operation, which takes a right that workers lack.
     async fn get(&self, job_id: &str, all_runs: bool) -> Result<proto::Job, Problem> {
         let request = proto::GetJobRequest { job_id: job_id.to_owned(), all_runs, wait_ms: 0 };
-        Box::pin(read::get(&self.shared.service, &self.session, request)).await
+        Box::pin(self.shared.service.get_job(&self.session, request)).await
     }
 
     async fn beat(&self, beat: Beat) -> Result<Reply, Problem> {
@@ -355,7 +355,7 @@ impl Client {
         let sum = |count: fn(proto::QueueCounts) -> u64| counts.clone().map(|(_, of)| count(of)).sum::<u64>();
         let waiting: BTreeMap<_, _> = counts.clone().map(|(name, of)| (name, of.waiting)).collect();
         let Shared { service, started, commands, .. } = &*self.shared;
-        let now = format_instant(service.clock.now_ms());
+        let now = format_instant(service.now_ms());
         let info = json!({
             "now": now,
             "server_utc_time": format!("{} UTC", now.get(11..19).unwrap_or_default()),
@@ -371,7 +371,7 @@ impl Client {
                 "description": "Boomerang",
                 "faktory_version": env!("CARGO_PKG_VERSION"),
                 "uptime": started.elapsed().as_secs(),
-                "connections": service.metrics.connections.get(),
+                "connections": service.metrics().connections.get(),
                 "command_count": commands.load(Ordering::Relaxed),
                 "used_memory_mb": 0,
             },
@@ -413,13 +413,13 @@ async fn open_session(shared: &Shared, address: SocketAddr) -> Result<(String, A
     let from = Origin { address, certified: Some(Certified { client: client.clone(), expires_at_ms: InstantMs::MAX }) };
     let namespace = settings.namespace.as_ref().map(ToString::to_string).unwrap_or_default();
     let handshake = proto::AuthHandshake { namespace, protocol: PROTOCOL, ..Default::default() };
-    let opened = authenticate(service, handshake, &from).await.map_err(|problem| match problem.code {
+    let opened = authenticate(service.login(), handshake, &from).await.map_err(|problem| match problem.code {
         Code::Unauthorized => Problem::unauthorized(format!(
             "client '{client}' of --faktory-client is not registered, or has no role in its namespace"
         )),
         _ => problem,
     })?;
-    let session = service.sessions.get(&opened.session_id, service.clock.now_ms())?;
+    let session = service.sessions().get(&opened.session_id, service.now_ms())?;
     Ok((opened.session_id, session))
 }
 

@@ -26,7 +26,7 @@ const SALT_BYTES: usize = 16;
 const HASH_ROUNDS: u32 = 256;
 
 pub(super) async fn serve(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr, mut guest: ConnectionPermit) {
-    shared.service.metrics.connections.inc();
+    shared.service.metrics().connections.inc();
     let shown_out = guest.shown_out();
     tokio::select! {
         () = shown_out => tracing::debug!(%peer, "closed: others need the room"),
@@ -34,7 +34,7 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: TcpStream, peer: SocketAd
             tracing::debug!(%peer, %error, "closed");
         },
     }
-    shared.service.metrics.connections.dec();
+    shared.service.metrics().connections.dec();
 }
 
 async fn converse(
@@ -100,13 +100,9 @@ fn check_secret(shared: &Shared, hello: &Hello, salt: &str, peer: SocketAddr) ->
     let shown = hello.pwdhash.as_ref().and_then(|hex| HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok());
     let shown = shown.and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
     let is_right = || shown.is_some_and(|shown| same(&shown, &hash(secret, salt)));
-    let now_ms = service.clock.now_ms();
-    service.auth.throttled(peer.ip(), now_ms, is_right).map_err(|error| {
-        service.audit_buffer.login_refused(peer.ip(), settings.client.as_str(), now_ms);
-        match error {
-            AuthError::WrongPassword => Problem::unauthorized("Invalid password"),
-            other => other.into(),
-        }
+    service.login().check_secret(peer.ip(), settings.client.as_str(), is_right).map_err(|error| match error {
+        AuthError::WrongPassword => Problem::unauthorized("Invalid password"),
+        other => other.into(),
     })
 }
 

@@ -82,7 +82,7 @@ pub(super) async fn create(
         ..Default::default()
     };
     for _ in 0..DRAWS_MAX {
-        job.dedup_key = draw_id(rest.service.clock.now_ms()).to_string();
+        job.dedup_key = draw_id(rest.service.now_ms()).to_string();
         let line = job.labels.get(SCHEDULE);
         let submitted = match line {
             Some(line) => Box::pin(recurring::register(&caller, &job, line)).await,

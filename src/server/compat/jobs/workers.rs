@@ -108,7 +108,7 @@ pub(super) async fn register(
     for (run, job) in open_runs(&caller, &worker_id).await? {
         unless_stale(caller.insist(failing(job.job_id, run.token, "the worker has started anew")).await)?;
     }
-    let now = Instant(rest.service.clock.now_ms());
+    let now = Instant(rest.service.now_ms());
     Ok(ok(&json!({"worker_id": worker_id, "status": "active", "last_seen": now, "registered_at": now})))
 }
 
@@ -125,7 +125,7 @@ pub(super) async fn heartbeat(
         if was_handed_out(&run.token, &job.progress) {
             load.job_ids.push(job.job_id.clone());
             beats.push(caller.insist(HeartbeatRequest { job_id: job.job_id, token: run.token, progress: None }));
-        } else if rest.service.clock.now_ms().saturating_sub(run.started_ms) > HANDED_OUT_WITHIN_MS {
+        } else if rest.service.now_ms().saturating_sub(run.started_ms) > HANDED_OUT_WITHIN_MS {
             releases.push(caller.insist(releasing(job.job_id, run.token)));
         }
     }
@@ -264,7 +264,7 @@ pub(super) async fn report(
     body: axum::body::Body,
 ) -> Result<Response, Wrong> {
     let read =
-        timeout(REPORT_WITHIN, Box::pin(read_report(&caller, id, body, rest.service.frame_bytes_max, room))).await;
+        timeout(REPORT_WITHIN, Box::pin(read_report(&caller, id, body, rest.service.frame_bytes_max(), room))).await;
     let (report, _permit) =
         read.map_err(|_| Failure::invalid(format!("the body did not come within {REPORT_WITHIN:?}")))??;
     let missing = "Worker ID and status are required";
@@ -305,6 +305,6 @@ pub(super) async fn report(
     // A job that was cancelled or has timed out may not count as a success.
     let succeeded = caller.insist(request).await?.state() == job::State::Succeeded;
     let state = if succeeded { run::State::Succeeded } else { run::State::Failed };
-    let ended = proto::Run { state: state.into(), ended_ms: rest.service.clock.now_ms(), exit_code, result, ..run };
+    let ended = proto::Run { state: state.into(), ended_ms: rest.service.now_ms(), exit_code, result, ..run };
     Ok(ok(&Run::of(id, &ended, &job)))
 }

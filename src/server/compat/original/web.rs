@@ -20,9 +20,9 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use boomerang_service::auth::sessions::Session;
 use boomerang_service::login::handshake::authenticate;
-use boomerang_service::operation::Operation;
 use boomerang_service::problem::Problem;
 use boomerang_service::{Service, api};
+use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{AuthHandshake, CancellationRequest, GetTaskRequest, ListTasksRequest, Task, TaskDetails};
 use http_body_util::Limited;
@@ -84,7 +84,7 @@ impl FromRequestParts<Rest> for Panel {
 
     async fn from_request_parts(parts: &mut Parts, rest: &Rest) -> Result<Self, Wrong> {
         let id = parts.headers.get(SESSION).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let found = rest.service.sessions.get(id, rest.service.clock.now_ms());
+        let found = rest.service.sessions().get(id, rest.service.now_ms());
         let session = found.map_err(|error| Wrong(StatusCode::UNAUTHORIZED, error.to_string()))?;
         Ok(Self { service: rest.service.clone(), session })
     }
@@ -92,7 +92,7 @@ impl FromRequestParts<Rest> for Panel {
 
 impl Panel {
     async fn ask<O: Operation>(&self, request: O) -> Result<O::Answer, Problem> {
-        api::asked(&self.service, self.session.clone(), request).await
+        api::call(&self.service, self.session.clone(), request).await
     }
 }
 
@@ -121,7 +121,7 @@ async fn login(
         }
     }
     let handshake = AuthHandshake { client_id: client_id.clone(), password, ..Default::default() };
-    let let_in = authenticate(&rest.service, handshake, &connected.from).await?;
+    let let_in = authenticate(rest.service.login(), handshake, &connected.from).await?;
     Ok(ok(&LetIn { session_id: let_in.session_id, client_id }))
 }
 
@@ -248,7 +248,7 @@ struct Wanted {
 async fn list(panel: Panel, wanted: Result<Query<Wanted>, Failure>) -> Result<Response, Wrong> {
     let Query(wanted) = wanted?;
     // Spans from now.
-    let now_ms = panel.service.clock.now_ms();
+    let now_ms = panel.service.now_ms();
     let instant = |span_ms: u64| if span_ms == 0 { 0 } else { now_ms.saturating_add(span_ms) };
     let request = ListTasksRequest {
         client_id: wanted.client_id,

@@ -136,7 +136,7 @@ impl AlarmCollector {
     responses((status = 200, description = "As the answering node sees it", body = Alarms), Refusals)
 )]
 pub(crate) async fn list(State(rest): State<Rest>, asker: Asker) -> Result<Response, Failure> {
-    let (asker, router, mut found) = (asker.of_many(), &rest.service.router, AlarmCollector::default());
+    let (asker, router, mut found) = (asker.of_many(), rest.service.router(), AlarmCollector::default());
     let groups = router.all_shards().chain([GroupId::CLUSTER]);
     let leaderless = groups.filter(|group| router.shown_leader(*group).node.is_none()).count();
     if leaderless > 0 {
@@ -147,7 +147,7 @@ pub(crate) async fn list(State(rest): State<Rest>, asker: Asker) -> Result<Respo
         found.check_cluster(&asker).await?;
     }
     if asker.session().caller.check(Right::See).is_ok() {
-        let checked = timeout(ANSWERS_WITHIN, Box::pin(found.check_tasks(&asker, rest.service.clock.now_ms()))).await;
+        let checked = timeout(ANSWERS_WITHIN, Box::pin(found.check_tasks(&asker, rest.service.now_ms()))).await;
         if !matches!(checked, Ok(Ok(()))) {
             found.raise(AlarmKind::Incomplete, None, "Not all shards have answered, so more may be wrong.".into());
         }

@@ -42,7 +42,7 @@ pub(crate) async fn count(
 ) -> Result<Response, Failure> {
     let (buckets, bucket_ms, begin_ms) = match (asked.buckets, asked.bucket) {
         (None, None) => (0, 0, 0),
-        (Some(buckets @ 1..), Some(Span(ms @ 1..=BUCKET_MS_MAX))) => (buckets, ms, rest.service.clock.now_ms()),
+        (Some(buckets @ 1..), Some(Span(ms @ 1..=BUCKET_MS_MAX))) => (buckets, ms, rest.service.now_ms()),
         _ => return Err(Failure::invalid("bucket, buckets: give both, from 1ms to 366d and from 1 to 200")),
     };
     let from_ms = asked.due_after.map_or(begin_ms, |due| due.0);

@@ -18,12 +18,12 @@ use boomerang_service::auth::Origin;
 use boomerang_service::auth::sessions::Session;
 use boomerang_service::login::handshake::authenticate;
 use boomerang_service::login::logins::Login;
-use boomerang_service::operation::Operation;
 use boomerang_service::problem::Problem;
 use boomerang_service::{Service, api};
 use boomerang_task::locks::Mutex;
 use boomerang_task::{ClientId, ClientNumber, NamespaceId};
 use boomerang_wire::PROTOCOL;
+use boomerang_wire::operations::Request as Operation;
 use boomerang_wire::proto::AuthHandshake;
 use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit, Mac};
@@ -103,30 +103,30 @@ impl Askers {
         let known = self.sessions.lock().get(&mark).cloned();
         // As long as it is used it stays, and whatever goes on for long begins with all of its time.
         let session = |id: &String| {
-            let now_ms = service.clock.now_ms();
-            service.sessions.refresh(id, now_ms).and_then(|_| service.sessions.get(id, now_ms)).ok()
+            let now_ms = service.now_ms();
+            service.sessions().refresh(id, now_ms).and_then(|_| service.sessions().get(id, now_ms)).ok()
         };
         if let Some(known) = known.and_then(|id| session(&id).map(|session| (id, session))) {
             return Ok(known);
         }
         let handshake = AuthHandshake { namespace, protocol: PROTOCOL, ..self.handshake(from, shown)? };
-        let id = authenticate(service, handshake, from).await?.session_id;
-        let session = service.sessions.get(&id, service.clock.now_ms())?;
+        let id = authenticate(service.login(), handshake, from).await?.session_id;
+        let session = service.sessions().get(&id, service.now_ms())?;
         let mut sessions = self.sessions.lock();
         // What is not remembered here is used by nobody, and would count against its client.
         match sessions.get(&mark).cloned() {
-            Some(before) => match service.sessions.get(&before, service.clock.now_ms()) {
+            Some(before) => match service.sessions().get(&before, service.now_ms()) {
                 // Another request has opened it meanwhile, and may go on with it for long.
                 Ok(live) => {
-                    service.sessions.end(&id);
+                    service.sessions().end(&id);
                     return Ok((before, live));
                 }
-                Err(_) => service.sessions.end(&before),
+                Err(_) => service.sessions().end(&before),
             },
             None if sessions.len() >= REMEMBERED_MAX => {
                 let some = sessions.keys().next().copied();
                 if let Some(other) = some.and_then(|some| sessions.remove(&some)) {
-                    service.sessions.end(&other);
+                    service.sessions().end(&other);
                 }
             }
             None => {}
@@ -237,7 +237,7 @@ impl Asker {
             let takes_cookie = shown.is_empty() && !rest.askers.is_open && is_for_panel;
             if takes_cookie && let Some(login) = Jar::new(rest, connected.scheme, parts).get::<Login>()? {
                 check_own_page(rest, parts)?;
-                let session = login.session(&rest.service, &namespace(parts)?, connected.from.address.ip())?;
+                let session = login.session(rest.service.login(), &namespace(parts)?, connected.from.address.ip())?;
                 return Ok(Self::new(rest, connected, Arc::new(session), Proof::Login(Arc::new(login))));
             }
             if !parts.method.is_safe() && is_of_a_foreign_page(parts, &rest.origins) {
@@ -284,9 +284,9 @@ impl Asker {
     pub fn is_still_known(&self) -> Result<(), Failure> {
         let found = match &self.proof {
             Proof::Session(id) => {
-                self.service.sessions.refresh(id, self.service.clock.now_ms()).map(drop).map_err(Problem::from)
+                self.service.sessions().refresh(id, self.service.now_ms()).map(drop).map_err(Problem::from)
             }
-            Proof::Login(login) => login.identity(&self.service).map(drop),
+            Proof::Login(login) => login.identity(self.service.login()).map(drop),
         };
         found.map_err(Failure::of_asker)
     }
@@ -310,21 +310,21 @@ impl Asker {
 
     /// So many registrations were refused.
     pub fn count_refused(&self, tasks: usize) {
-        self.service.metrics.refusals.inc_by(tasks as u64);
+        self.service.metrics().refusals.inc_by(tasks as u64);
     }
 
     /// Changes whenever this node has something to tell.
     pub fn news(&self) -> watch::Receiver<u64> {
-        self.service.metrics.events.last()
+        self.service.metrics().events.last()
     }
 
     /// There are no other nodes that may have something to tell.
     pub fn is_alone(&self) -> bool {
-        self.service.router.is_alone()
+        self.service.router().is_alone()
     }
 
     pub async fn ask<O: Operation>(&self, request: O) -> Result<O::Answer, Failure> {
-        let answer = api::asked(&self.service, self.session.clone(), request).await;
+        let answer = api::call(&self.service, self.session.clone(), request).await;
         answer.map_err(|problem| match self.location(&problem) {
             Some(location) => Failure::elsewhere(problem, location),
             None => problem.into(),
@@ -336,7 +336,7 @@ impl Asker {
         let Redirected { scheme, path, .. } = self.redirected.as_ref()?;
         let leader =
             problem.detail.as_ref().map(|detail| &detail.leader_address).filter(|address| !address.is_empty())?;
-        let node = self.service.cluster.nodes().into_iter().find(|node| node.tcp == *leader)?;
+        let node = self.service.router().cluster().nodes().into_iter().find(|node| node.tcp == *leader)?;
         (!node.http.is_empty()).then(|| format!("{scheme}://{}{path}", node.http))
     }
 }

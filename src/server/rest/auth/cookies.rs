@@ -27,8 +27,13 @@ impl<'a> Jar<'a> {
 
     /// With `__Host-` no sibling domain can plant one. The name of the cluster keeps several on one host apart.
     fn name<T: Signed>(&self) -> String {
-        let cluster =
-            self.service.cluster.network().cluster().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+        let cluster = self
+            .service
+            .router()
+            .cluster()
+            .network()
+            .cluster()
+            .replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
         format!("{}{cluster}-{}", if self.is_secure { "__Host-" } else { "" }, T::KIND)
     }
 
@@ -40,12 +45,12 @@ impl<'a> Jar<'a> {
         let headers = self.parts.headers.get_all(COOKIE).into_iter();
         let cookies = headers.flat_map(|header| Cookie::split_parse(header.as_bytes().escape_ascii().to_string()));
         let found = cookies.flatten().find(|cookie| cookie.name() == name);
-        found.map_or(Ok(None), |cookie| T::verified(self.service, cookie.value()))
+        found.map_or(Ok(None), |cookie| T::verified(self.service.login(), cookie.value()))
     }
 
     pub fn set<T: Signed>(&self, value: &T) -> Result<(HeaderName, String), Problem> {
-        let seconds = value.expires_ms().saturating_sub(self.service.clock.now_ms()).div_ceil(1_000);
-        Ok(self.header::<T>(&value.signed(self.service)?, seconds))
+        let seconds = value.expires_ms().saturating_sub(self.service.now_ms()).div_ceil(1_000);
+        Ok(self.header::<T>(&value.signed(self.service.login())?, seconds))
     }
 
     pub fn remove<T: Signed>(&self) -> (HeaderName, String) {

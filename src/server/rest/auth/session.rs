@@ -32,12 +32,12 @@ const ROUTE_BYTES_MAX: usize = 1024;
     responses((status = 200, description = "Besides passwords and keys", body = LoginWays))
 )]
 pub(crate) async fn ways(State(rest): State<Rest>) -> Response {
-    ok(&LoginWays { open: rest.service.auth.is_open(), oidc: provider(&rest).is_ok() })
+    ok(&LoginWays { open: rest.service.login().is_open(), oidc: provider(&rest).is_ok() })
 }
 
 fn shown(rest: &Rest, session: &sessions::Session, login: Option<&Login>) -> Result<Response, Problem> {
     let caller = &session.caller;
-    let mut namespaces = rest.service.auth.namespaces()?;
+    let mut namespaces = rest.service.directory().namespaces()?;
     namespaces.retain(|_, row| !session.grants.roles_in(row.id).is_empty());
     let here = namespaces.iter().find(|(_, row)| row.id == caller.owner.namespace);
     let may = |right| caller.check(right).is_ok();
@@ -70,7 +70,7 @@ pub(crate) async fn show(State(rest): State<Rest>, asker: Asker) -> Result<Respo
 }
 
 fn check_takes_logins(rest: &Rest) -> Result<(), Problem> {
-    if rest.panel.is_off || rest.service.auth.is_open() {
+    if rest.panel.is_off || rest.service.login().is_open() {
         return Err(Problem::new(Code::NotFound, "this node takes no logins: it is open to all, or has --panel off"));
     }
     Ok(())
@@ -99,9 +99,10 @@ pub(crate) async fn log_in(
         (None, None, Some(token)) if !token.is_empty() => AuthHandshake { token, ..Default::default() },
         _ => return Err(Failure::invalid("client, password, key: give the first two, or the last")),
     };
-    let login = Login::by_handshake(&rest.service, &handshake, &connected.from).await.map_err(Failure::of_asker)?;
+    let login =
+        Login::by_handshake(rest.service.login(), &handshake, &connected.from).await.map_err(Failure::of_asker)?;
     let cookie = Jar::new(&rest, connected.scheme, &parts).set(&login)?;
-    let session = login.session(&rest.service, "", connected.from.address.ip())?;
+    let session = login.session(rest.service.login(), "", connected.from.address.ip())?;
     Ok(([cookie], shown(&rest, &session, Some(&login))?).into_response())
 }
 
@@ -118,7 +119,7 @@ pub(crate) async fn refresh(
     asker: Asker,
     parts: Parts,
 ) -> Result<Response, Failure> {
-    let login = asker.login().map(|login| login.refreshed(&rest.service));
+    let login = asker.login().map(|login| login.refreshed(rest.service.login()));
     let cookie = login.as_ref().map(|login| Jar::new(&rest, connected.scheme, &parts).set(login)).transpose()?;
     let answer = shown(&rest, asker.of_many().session(), login.as_ref())?;
     Ok((AppendHeaders(cookie), answer).into_response())
@@ -168,7 +169,7 @@ pub(crate) async fn to_provider(
 ) -> Result<Response, Failure> {
     let (provider, panel) = provider(&rest)?;
     let to = departure.to.filter(|to| to.len() <= ROUTE_BYTES_MAX).unwrap_or_default();
-    match provider.begin(to, rest.service.clock.now_ms()).await {
+    match provider.begin(to, rest.service.now_ms()).await {
         Ok((url, flow)) => {
             let cookie = Jar::new(&rest, connected.scheme, &parts).set(&flow)?;
             Ok(([cookie], Redirect::to(url.as_str())).into_response())
@@ -197,7 +198,7 @@ pub(crate) async fn from_provider(
         return Ok(back_with_error(&panel, "expired"));
     };
     let Some(code) = arrival.code else { return Ok(back_with_error(&panel, "refused")) };
-    match provider.finish(&rest.service, &flow, &code, connected.from.address.ip()).await {
+    match provider.finish(rest.service.login(), &flow, &code, connected.from.address.ip()).await {
         Ok(login) => {
             // As a fragment, no route leads away from the panel.
             panel.set_fragment(Some(&flow.to));

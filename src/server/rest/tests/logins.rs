@@ -45,7 +45,7 @@ impl World {
             entry: done_by_node("", "", ""),
             within: None,
         }));
-        self.rig.service.proposer.ask(GroupId::CLUSTER, Ask::Plain(request)).await.unwrap();
+        self.rig.proposer().ask(GroupId::CLUSTER, Ask::Plain(request)).await.unwrap();
         self
     }
 
@@ -134,7 +134,7 @@ async fn a_login_ends_with_logout_key_client_and_time() {
     for path in [format!("/v1/keys/{}", key["id"].as_str().unwrap()), "/v1/clients/visitor".to_owned()] {
         world.ask("keeper", Method::DELETE, &path, &[], &Value::Null).await;
     }
-    let most_of_its_time = Duration::from_millis(world.rig.service.sessions.lifetime_ms() * 2 / 3);
+    let most_of_its_time = Duration::from_millis(world.rig.service.sessions().lifetime_ms() * 2 / 3);
     tokio::time::advance(most_of_its_time).await;
     assert_eq!(statuses().await, [401, 401, 401, 200]);
     let refreshed =
@@ -204,7 +204,7 @@ async fn oidc_lets_in_only_the_browser_that_set_out_with_the_token_made_for_it()
     let set_out = world.browse("GET /v1/login/oidc?to=//evil.example", &[], Value::Null).await;
     let asked = fields(Url::parse(set_out.header("location")).unwrap().query().unwrap());
     let (flow, state, challenge) = (set_out.cookie(), asked["state"].as_str(), asked["code_challenge"].as_str());
-    let expires = world.rig.service.clock.now_ms() / 1_000 + 600;
+    let expires = world.rig.service.now_ms() / 1_000 + 600;
     let claims = json!({"iss": issuer, "aud": "panel", "sub": "ada", "exp": expires, "nonce": asked["nonce"], "roles": ["viewer"]});
     let come_back = async |cookie: &str, state: &str, challenge: &str, other: Value| {
         let token = signer.token(&with(claims.clone(), other));
@@ -251,7 +251,7 @@ async fn a_login_by_token_ends_when_its_roles_are_mapped_differently() {
         Box::pin(World::trusting(tokens, PanelSettings::default())).await
     };
     let first = Box::pin(node("admin@*")).await;
-    let expires = first.rig.service.clock.now_ms() / 1_000 + 600;
+    let expires = first.rig.service.now_ms() / 1_000 + 600;
     let claims = json!({"iss": issuer, "aud": "api", "sub": "ada", "exp": expires, "roles": ["sre"]});
     let cookie = first.log_in(json!({"key": signer.token(&claims)})).await.cookie();
     for (role, status) in [("admin@*", 200), ("viewer", 401)] {

@@ -530,7 +530,7 @@ async fn a_cursor_goes_with_its_own_filter_only() {
 #[tokio::test(start_paused = true)]
 async fn many_tasks_are_changed_by_a_filter() {
     let world = World::start().await;
-    tokio::spawn(boomerang_service::bulk::runner::run(world.rig.service.clone()));
+    world.rig.spawn_bulk_runner();
     let outcome = |change: &Value| json!([change["state"], change["found"], change["done"]]);
     let of = |team: &str| with(task(), json!({"labels": {"team": team}}));
     world.post("/v1/tasks/batch", json!({"tasks": [of("blue"), of("blue"), of("red")]})).await;
@@ -598,7 +598,7 @@ async fn a_batch_says_what_became_of_each() {
     assert_eq!((done.status, &done.body["refused"]), (StatusCode::OK, &json!(1)), "{}", done.body);
     assert!(done.body["results"][0]["id"].is_string());
     assert_eq!(done.body["results"][1]["problem"]["code"], "invalid_request");
-    assert_eq!(world.rig.service.metrics.refusals.get(), 1);
+    assert_eq!(world.rig.service.metrics().refusals.get(), 1);
 }
 
 #[tokio::test(start_paused = true)]

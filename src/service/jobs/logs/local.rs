@@ -24,8 +24,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::directory::LogDirectory;
 use super::{BYTES_MAX, LogId, LogSettings, QueueId, length};
-use crate::Service;
-use crate::jobs::queues;
+use crate::jobs::{JobService, queues};
+use crate::node::Node;
 use crate::problem::Problem;
 
 /// Of all logs of a node, unless a tenth of its disk is less.
@@ -100,12 +100,12 @@ pub(crate) fn check(offset: u64, chunks: &[LogChunk]) -> Result<(), Problem> {
 }
 
 /// A queue that this node has not heard of yet has the default settings.
-fn settings(service: &Service, (namespace, name): &QueueId) -> Result<QueueSettings, Problem> {
-    Ok(queues::settings(service, *namespace, name)?.unwrap_or_default())
+fn settings(node: &Node, (namespace, name): &QueueId) -> Result<QueueSettings, Problem> {
+    Ok(queues::settings(node, *namespace, name)?.unwrap_or_default())
 }
 
 /// Appends or reads on this node.
-pub async fn serve(service: &Service, request: LogRequest) -> Result<LogPiece, Problem> {
+pub(crate) async fn serve(service: &JobService, request: LogRequest) -> Result<LogPiece, Problem> {
     let LogRequest { namespace, queue, job_id, run, offset, append, limit_bytes, wait_ms, .. } = request;
     let log = LogId { queue: (NamespaceId(namespace), queue.parse()?), job: job_id.parse()?, run };
     if append.is_empty() {
@@ -117,7 +117,7 @@ pub async fn serve(service: &Service, request: LogRequest) -> Result<LogPiece, P
     if let DiskState::Low(why) | DiskState::Full(why) = disk {
         return Err(Problem::overloaded(why, RETRY_AFTER));
     }
-    let (job, settings, now_ms) = (log.job, settings(service, &log.queue)?, service.clock.now_ms());
+    let (job, settings, now_ms) = (log.job, settings(&service.node, &log.queue)?, service.node.clock.now_ms());
     service.logs.with_folder(move |folder| folder.append(&log, offset, append, &settings, now_ms)).await?;
     service.logs.grown(job).send_replace(());
     Ok(LogPiece::default())
@@ -136,7 +136,7 @@ async fn read(logs: &Logs, log: LogId, offset: u64, limit: usize, wait: Duration
 }
 
 /// Removes what is no longer kept, for as long as the node runs.
-pub async fn rotate(service: Arc<Service>) {
+pub(crate) async fn rotate(service: Arc<JobService>) {
     loop {
         tokio::time::sleep(ROTATE_EVERY).await;
         let queues = service.logs.folder.lock().await.queues();
@@ -147,7 +147,7 @@ pub async fn rotate(service: Arc<Service>) {
     }
 }
 
-async fn rotate_some(service: &Service, queue: QueueId) -> Result<bool, Problem> {
-    let (settings, now_ms) = (settings(service, &queue)?, service.clock.now_ms());
+async fn rotate_some(service: &JobService, queue: QueueId) -> Result<bool, Problem> {
+    let (settings, now_ms) = (settings(&service.node, &queue)?, service.node.clock.now_ms());
     service.logs.with_folder(move |folder| folder.rotate(&queue, &settings, now_ms)).await
 }

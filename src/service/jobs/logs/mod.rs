@@ -1,9 +1,7 @@
-//! The logs of jobs: files in the data folders of some nodes, outside Raft. `docs/JOB-LOGS.md` says what is promised.
+//! Job logs, kept in files on a few nodes, outside Raft. `docs/JOB-LOGS.md` lists the guarantees.
 //!
-//! Nothing here knows of leases or rights; the operations check those.
-//!
-//! - [`segment`]: one file; [`folder`]: all files of this node, and which are removed first
-//! - [`local`]: requests for this node's files; [`replicas`]: which nodes are asked
+//! [`replicas`] chooses the nodes, and [`local`] serves this node's files. Callers must check
+//! leases and permissions.
 
 mod directory;
 pub mod local;

@@ -14,7 +14,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::LogId;
 use super::local::{self, RETRY_AFTER};
-use crate::Service;
+use crate::jobs::JobService;
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::forward;
 
@@ -24,9 +25,9 @@ const PASSED_OVER_FOR: Duration = Duration::from_secs(5);
 /// Readers do without the bytes of a node that has been silent for so long.
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(30);
 
-fn ranked(service: &Service, job: TaskId) -> Vec<u64> {
-    let here = service.cluster.node_id();
-    let others = service.cluster.nodes().into_iter().map(|node| node.node_id).filter(|node| *node != here);
+fn ranked(node: &Node, job: TaskId) -> Vec<u64> {
+    let here = node.cluster.node_id();
+    let others = node.cluster.nodes().into_iter().map(|node| node.node_id).filter(|node| *node != here);
     let mut nodes: Vec<u64> = others.chain([here]).collect();
     nodes.sort_by_cached_key(|node| -> [u8; 32] {
         Sha256::new().chain_update(job.as_bytes()).chain_update(node.to_be_bytes()).finalize().into()
@@ -34,22 +35,22 @@ fn ranked(service: &Service, job: TaskId) -> Vec<u64> {
     nodes
 }
 
-fn heard_at(service: &Service, node: u64) -> Option<Instant> {
-    if node == service.cluster.node_id() {
+fn heard_at(node: &Node, node_id: u64) -> Option<Instant> {
+    if node_id == node.cluster.node_id() {
         return Some(Instant::now());
     }
-    service.cluster.status(node).map(|heard| heard.at)
+    node.cluster.status(node_id).map(|heard| heard.at)
 }
 
-fn is_passed_over(service: &Service, node: u64) -> bool {
+fn is_passed_over(service: &JobService, node: u64) -> bool {
     let failed = service.logs.failed.lock().get(&node).copied();
-    failed.is_some_and(|failed| heard_at(service, node).is_none_or(|heard| heard < failed + PASSED_OVER_FOR))
+    failed.is_some_and(|failed| heard_at(&service.node, node).is_none_or(|heard| heard < failed + PASSED_OVER_FOR))
 }
 
-fn request(service: &Service, log: &LogId, offset: u64) -> LogRequest {
+fn request(node: &Node, log: &LogId, offset: u64) -> LogRequest {
     let (namespace, queue) = &log.queue;
     LogRequest {
-        cluster: service.cluster.network().cluster().to_owned(),
+        cluster: node.cluster.network().cluster().to_owned(),
         namespace: namespace.0,
         queue: queue.to_string(),
         job_id: log.job.to_string(),
@@ -59,14 +60,14 @@ fn request(service: &Service, log: &LogId, offset: u64) -> LogRequest {
     }
 }
 
-fn ask(service: &Service, node: u64, request: LogRequest) -> BoxFuture<'_, Result<LogPiece, Problem>> {
+fn ask(service: &JobService, node: u64, request: LogRequest) -> BoxFuture<'_, Result<LogPiece, Problem>> {
     Box::pin(async move {
         if !is_passed_over(service, node) {
             let within = ANSWER_WITHIN + Duration::from_millis(request.wait_ms.into());
             let answer = Box::pin(async {
-                match node == service.cluster.node_id() {
+                match node == service.node.cluster.node_id() {
                     true => Some(local::serve(service, request).await),
-                    false => forward::log(service, node, request).await,
+                    false => forward::log(&service.node, node, request).await,
                 }
             });
             if let Ok(Some(answer)) = timeout(within, answer).await {
@@ -79,9 +80,14 @@ fn ask(service: &Service, node: u64, request: LogRequest) -> BoxFuture<'_, Resul
 }
 
 /// Stores bytes on as many nodes as are wanted. Fails only if no node takes them.
-pub(crate) async fn append(service: &Service, log: &LogId, offset: u64, chunks: Vec<LogChunk>) -> Result<(), Problem> {
-    let request = LogRequest { append: chunks, ..request(service, log, offset) };
-    let mut nodes = ranked(service, log.job).into_iter();
+pub(crate) async fn append(
+    service: &JobService,
+    log: &LogId,
+    offset: u64,
+    chunks: Vec<LogChunk>,
+) -> Result<(), Problem> {
+    let request = LogRequest { append: chunks, ..request(&service.node, log, offset) };
+    let mut nodes = ranked(&service.node, log.job).into_iter();
     let (mut stored, mut refusal) = (0, None);
     loop {
         let next = nodes.by_ref().take(service.logs.replicas - stored);
@@ -99,15 +105,15 @@ pub(crate) async fn append(service: &Service, log: &LogId, offset: u64, chunks: 
 }
 
 /// The first bytes that any node has at or behind `offset`, at most `limit`.
-pub(crate) async fn read(service: &Service, log: &LogId, offset: u64, limit: usize) -> Result<LogPiece, Problem> {
-    let request = LogRequest { limit_bytes: limit as u32, ..request(service, log, offset) };
+pub(crate) async fn read(service: &JobService, log: &LogId, offset: u64, limit: usize) -> Result<LogPiece, Problem> {
+    let request = LogRequest { limit_bytes: limit as u32, ..request(&service.node, log, offset) };
     let piece = search(service, log.job, &request).await?;
     // What looks like a gap may have reached a node just after that node was asked.
     if piece.offset > offset { search(service, log.job, &request).await } else { Ok(piece) }
 }
 
-async fn search(service: &Service, job: TaskId, request: &LogRequest) -> Result<LogPiece, Problem> {
-    let nodes = ranked(service, job);
+async fn search(service: &JobService, job: TaskId, request: &LogRequest) -> Result<LogPiece, Problem> {
+    let nodes = ranked(&service.node, job);
     let copies = service.logs.replicas.min(nodes.len());
     let (mut best, mut unanswered, mut passing_problem) = (LogPiece::default(), 0, None);
     for node in nodes {
@@ -118,7 +124,7 @@ async fn search(service: &Service, job: TaskId, request: &LogRequest) -> Result<
             Ok(_) => {}
             Err(problem) => {
                 unanswered += 1;
-                if heard_at(service, node).is_some_and(|heard| heard.elapsed() < GIVEN_UP_AFTER) {
+                if heard_at(&service.node, node).is_some_and(|heard| heard.elapsed() < GIVEN_UP_AFTER) {
                     passing_problem = Some(problem);
                 }
             }
@@ -129,14 +135,14 @@ async fn search(service: &Service, job: TaskId, request: &LogRequest) -> Result<
 }
 
 /// Returns when the node that appends go to has bytes at or behind `offset`, or after `at_most`.
-pub(crate) async fn wait(service: &Service, log: &LogId, offset: u64, at_most: Duration) {
+pub(crate) async fn wait(service: &JobService, log: &LogId, offset: u64, at_most: Duration) {
     let until = Instant::now() + at_most;
-    let first = ranked(service, log.job).into_iter().find(|node| !is_passed_over(service, *node));
+    let first = ranked(&service.node, log.job).into_iter().find(|node| !is_passed_over(service, *node));
     if let Some(node) = first
-        && let Ok(_room) = service.logs.waiting.try_acquire_many((node != service.cluster.node_id()).into())
+        && let Ok(_room) = service.logs.waiting.try_acquire_many((node != service.node.cluster.node_id()).into())
     {
         let wait_ms = at_most.as_millis() as u32;
-        let request = LogRequest { limit_bytes: 1, wait_ms, ..request(service, log, offset) };
+        let request = LogRequest { limit_bytes: 1, wait_ms, ..request(&service.node, log, offset) };
         if ask(service, node, request).await.is_ok_and(|piece| !piece.chunks.is_empty()) {
             return;
         }

@@ -6,11 +6,10 @@ use boomerang_task::{Fence, Role, Roles};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{AppendLogRequest, AppendLogResponse, GetJobRequest, LogChunk, run};
 
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::logs::local::{RETRY_AFTER, check};
 use crate::jobs::logs::{LogId, length, replicas};
-use crate::jobs::read;
+use crate::jobs::{JobService, read};
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::leader::spawn_holding;
@@ -18,8 +17,8 @@ use crate::routing::leader::spawn_holding;
 /// Memory of an append under way, besides its chunks.
 const REQUEST_BYTES: usize = 16 * 1024;
 
-impl Operation for AppendLogRequest {
-    async fn here(mut self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<JobService> for AppendLogRequest {
+    async fn here(mut self, service: &Arc<JobService>, session: Arc<Session>, respond: Respond<Self>) {
         if let Err(problem) = check(self.offset, &self.chunks) {
             return respond(Err(problem));
         }
@@ -34,7 +33,7 @@ impl Operation for AppendLogRequest {
 }
 
 async fn append(
-    service: Arc<Service>,
+    service: Arc<JobService>,
     session: Arc<Session>,
     request: AppendLogRequest,
 ) -> Result<AppendLogResponse, Problem> {

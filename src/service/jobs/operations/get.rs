@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use boomerang_wire::proto::{GetJobRequest, GetJobResponse, Job};
 
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::JobService;
 use crate::jobs::read::{get, get_here};
 use crate::operation::{Attended, Operation, Respond};
 
-impl Operation for GetJobRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<JobService> for GetJobRequest {
+    async fn here(self, service: &Arc<JobService>, session: Arc<Session>, respond: Respond<Self>) {
         respond(get_here(service, &session, &self).await.map(answer));
     }
 
-    fn attended(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
+    fn attended(self, service: &Arc<JobService>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
         if self.wait_ms == 0 {
             return Err(self);
         }

@@ -5,27 +5,26 @@ use std::sync::Arc;
 use boomerang_shard::jobs::{WorkReply, WorkRequest};
 use boomerang_wire::proto::{HeartbeatRequest, HeartbeatResponse};
 
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::at_most;
 use crate::jobs::read::lease;
 use crate::jobs::state::propose;
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
 const PROGRESS_BYTES_MAX: usize = 4 * 1024;
 
-impl Operation for HeartbeatRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<Node> for HeartbeatRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         let checked =
             at_most("progress", self.progress.as_ref().map_or(0, |progress| progress.len()), PROGRESS_BYTES_MAX);
         let lease = match checked.map_err(Problem::from).and_then(|()| lease(&session, &self.job_id, &self.token)) {
             Ok(lease) => lease,
             Err(problem) => return respond(Err(problem)),
         };
-        let (group, request) =
-            (service.slots().group_of(lease.id.slot()), WorkRequest::Heartbeat(lease, self.progress));
-        propose(service, group, request, move |reply| respond(reply.map(answer))).await;
+        let (group, request) = (node.slots().group_of(lease.id.slot()), WorkRequest::Heartbeat(lease, self.progress));
+        propose(node, group, request, move |reply| respond(reply.map(answer))).await;
     }
 }
 

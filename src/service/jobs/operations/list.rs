@@ -10,18 +10,17 @@ use boomerang_task::{GroupId, JobState, Partition, QueueName, Right, TaskId};
 use boomerang_wire::proto::{Job, ListJobsRequest, ListJobsResponse, job};
 use prost::Message;
 
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::page_limit;
 use crate::jobs::read::{correlation_id, is_visible, shown, shown_state, work_of};
 use crate::jobs::state::{read, scan};
+use crate::node::Node;
 use crate::operation::{Operation, PartRead, Respond};
 use crate::problem::Problem;
 use crate::routing::leader::in_the_background;
 use crate::routing::pages;
 use crate::routing::pages::{ITEM_BYTES, InParts, gather, page_bytes, read_all};
 use crate::scan::{Lane, Part, Place, Range, Room, Scan, place_behind, token};
-use crate::tasks::whose;
 
 /// Of the cursors.
 const INDEX: char = 'j';
@@ -30,21 +29,21 @@ const LOOKED_AT_MAX: usize = 5_000;
 
 type Partitions = BTreeMap<Partition, (GroupId, PartitionRow)>;
 
-impl Operation for ListJobsRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let service = service.clone();
+impl Operation<Node> for ListJobsRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let node = node.clone();
         // What this connection asks for next does not wait for it.
-        tokio::spawn(async move { respond(read_all(&service, session, self).await.map(answer)) });
+        tokio::spawn(async move { respond(read_all(&node, session, self).await.map(answer)) });
     }
 
-    async fn among_nodes(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        let other = service.clone();
+    async fn among_nodes(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        let other = node.clone();
         let work = async move { gather(&other, &session, &self).await.map(answer) };
-        in_the_background(service, respond, work).await;
+        in_the_background(node, respond, work).await;
     }
 
-    fn part(self, service: &Arc<Service>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
-        pages::encoded(service, session, self, groups)
+    fn part(self, node: &Arc<Node>, session: Arc<Session>, groups: Vec<GroupId>) -> PartRead {
+        pages::encoded(node, session, self, groups)
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -55,14 +54,15 @@ impl Operation for ListJobsRequest {
 impl InParts for ListJobsRequest {
     type Item = Job;
 
-    fn read(&self, service: &Service, session: &Session, groups: &[GroupId]) -> Result<Part<Job>, Problem> {
+    fn read(&self, node: &Node, session: &Session, groups: &[GroupId]) -> Result<Part<Job>, Problem> {
         job::State::try_from(self.state).map_err(|_| Problem::invalid("state: has an unknown number"))?;
-        let client =
-            (!self.client_id.is_empty()).then(|| whose(service, session, &self.client_id, Right::See)).transpose()?;
+        let client = (!self.client_id.is_empty())
+            .then(|| node.directory.scope(session, &self.client_id, Right::See))
+            .transpose()?;
         let task: Option<TaskId> = (!self.task_id.is_empty()).then(|| self.task_id.parse()).transpose()?;
-        let partitions = partitions(service, session, &self.queue, groups)?;
-        let (mut part, room, mut bytes) = (Part::default(), self.room(service), 0);
-        for (looked_at, candidate) in candidates(service, self, &partitions)?.enumerate() {
+        let partitions = partitions(node, session, &self.queue, groups)?;
+        let (mut part, room, mut bytes) = (Part::default(), self.room(node), 0);
+        for (looked_at, candidate) in candidates(node, self, &partitions)?.enumerate() {
             if part.items.len() == room.items || looked_at == LOOKED_AT_MAX {
                 return Ok(part);
             }
@@ -70,14 +70,13 @@ impl InParts for ListJobsRequest {
             let place = inverted(id.as_bytes()).to_vec();
             // A job that changes its state meanwhile may be met under both.
             if part.more_behind.as_ref() != Some(&place)
-                && let Some(job) =
-                    read(&service.store, group, &WorkKey::Job(id))?.filter(|job| is_visible(session, job))
+                && let Some(job) = read(&node.store, group, &WorkKey::Job(id))?.filter(|job| is_visible(session, job))
                 && client.is_none_or(|client| client.holds(job.owner))
                 && task.is_none_or(|task| job.spec.task == Some(task))
                 && matches(self, id, &job)
             {
                 let (_, of) = &partitions[&job.partition];
-                let work = if self.with_work { work_of(service, group, [id])?.remove(0) } else { None };
+                let work = if self.with_work { work_of(node, group, [id])?.remove(0) } else { None };
                 let job = Job { work, ..shown(id, job, &of.queue, of.number) };
                 bytes += ITEM_BYTES + job.encoded_len();
                 if bytes > room.bytes && !part.items.is_empty() {
@@ -90,18 +89,18 @@ impl InParts for ListJobsRequest {
         Ok(Part { more_behind: None, ..part })
     }
 
-    fn room(&self, service: &Service) -> Room {
-        Room { items: page_limit(self.limit), bytes: page_bytes(service) }
+    fn room(&self, node: &Node) -> Room {
+        Room { items: page_limit(self.limit), bytes: page_bytes(node) }
     }
 }
 
 /// Those of the caller's namespace that `groups` own; of one queue, if one is named.
-fn partitions(service: &Service, session: &Session, queue: &str, groups: &[GroupId]) -> Result<Partitions, Problem> {
+fn partitions(node: &Node, session: &Session, queue: &str, groups: &[GroupId]) -> Result<Partitions, Problem> {
     let queue: Option<QueueName> = (!queue.is_empty()).then(|| queue.parse()).transpose()?;
     let (prefix, mut found) = (WorkPrefix::Partitions(Some(session.caller.owner.namespace)), Partitions::new());
     for &group in groups {
-        let owned = service.proposer.slots().owned(group)?;
-        for (key, row) in scan::<PartitionRow>(&service.store, &Key::work_range(group, prefix), usize::MAX)? {
+        let owned = node.proposer.slots().owned(group)?;
+        for (key, row) in scan::<PartitionRow>(&node.store, &Key::work_range(group, prefix), usize::MAX)? {
             if let WorkKey::Partition(of) = key
                 && owned.contains(of.slot)
                 && queue.as_ref().is_none_or(|queue| *queue == row.queue)
@@ -117,7 +116,7 @@ type Candidates<'a> = Box<dyn Iterator<Item = Result<(GroupId, TaskId), Problem>
 
 /// The jobs that may match, newest first, from the cursor on.
 fn candidates<'a>(
-    service: &'a Service,
+    node: &'a Node,
     request: &ListJobsRequest,
     partitions: &Partitions,
 ) -> Result<Candidates<'a>, Problem> {
@@ -128,7 +127,7 @@ fn candidates<'a>(
     if let Some(key) = KeyKind::Dedup.of(&request.dedup_key) {
         let mut found = BTreeMap::new();
         for (of, (group, _)) in partitions {
-            let holder = read(&service.store, *group, &WorkKey::Holder(*of, key))?;
+            let holder = read(&node.store, *group, &WorkKey::Holder(*of, key))?;
             found.extend(holder.map(|HolderRow(id)| (inverted(id.as_bytes()).to_vec(), (*group, id))));
         }
         return Ok(Box::new(found.split_off(&from).into_values().map(Ok)));
@@ -146,7 +145,7 @@ fn candidates<'a>(
             }
         }
     }
-    let mut scan = Scan::new(&service.store, Range { lanes, from, owners: None, with_values: false })?;
+    let mut scan = Scan::new(&node.store, Range { lanes, from, owners: None, with_values: false })?;
     let job = |(group, place, _): (_, Place, _)| Some((group, TaskId::from_stored(inverted(place.first_chunk()?))));
     Ok(Box::new(std::iter::from_fn(move || {
         scan.next().map(|row| row.and_then(job)).map_err(Problem::from).transpose()

@@ -11,18 +11,18 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::{ListWorkersRequest, ListWorkersResponse};
 use prost::Message;
 
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::page_limit;
 use crate::jobs::state::scan;
 use crate::jobs::workers::{registered, resources_to, state};
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_BYTES, page_bytes};
 
-impl Operation for ListWorkersRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
-        respond(service.read_page(session, move |service, session| page(service, session, &self)).await);
+impl Operation<Node> for ListWorkersRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
+        respond(node.read_page(session, move |node, session| page(node, session, &self)).await);
     }
 
     fn answer_bytes_max(&self, frame_bytes_max: usize) -> usize {
@@ -30,21 +30,21 @@ impl Operation for ListWorkersRequest {
     }
 }
 
-fn page(service: &Service, session: &Session, request: &ListWorkersRequest) -> Result<ListWorkersResponse, Problem> {
+fn page(node: &Node, session: &Session, request: &ListWorkersRequest) -> Result<ListWorkersResponse, Problem> {
     let (namespace, mut page) = (session.caller.owner.namespace, ListWorkersResponse::default());
     if !request.worker_id.is_empty() {
         let id = request.worker_id.parse()?;
         let unknown = || Problem::new(Code::NotFound, format!("worker '{id}' is not registered"));
-        page.workers.push(shown(&id, registered(&service.store, namespace, &id)?.ok_or_else(unknown)?));
+        page.workers.push(shown(&id, registered(&node.store, namespace, &id)?.ok_or_else(unknown)?));
         return Ok(page);
     }
     let (from, until) = Key::work_range(GroupId::CLUSTER, WorkPrefix::Workers(Some(namespace)));
     let (limit, mut bytes) = (page_limit(request.limit), 0);
-    for (key, row) in scan(&service.store, &(from.join(request.next_token.as_bytes()), until), limit + 1)? {
+    for (key, row) in scan(&node.store, &(from.join(request.next_token.as_bytes()), until), limit + 1)? {
         let WorkKey::Worker(_, id) = key else { continue };
         let worker = shown(&id, row);
         bytes += ITEM_BYTES + worker.encoded_len();
-        if page.workers.len() == limit || bytes > page_bytes(service) && !page.workers.is_empty() {
+        if page.workers.len() == limit || bytes > page_bytes(node) && !page.workers.is_empty() {
             page.next_token = worker.worker_id;
             break;
         }

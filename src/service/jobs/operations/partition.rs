@@ -13,19 +13,19 @@ use boomerang_wire::proto::partition_request::Ask;
 use boomerang_wire::proto::{PartitionRequest, PartitionResponse, QueueCounts};
 use tokio::time::Instant;
 
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::queues::Queue;
 use crate::jobs::state::{behind, change, read, scan};
-use crate::jobs::{matcher, pointers, queues, submit};
+use crate::jobs::{JobService, matcher, pointers, queues, submit};
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
 const PURGE_FOR: Duration = Duration::from_secs(3);
 const PURGED_AT_ONCE: usize = 512;
 
-impl Operation for PartitionRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<JobService> for PartitionRequest {
+    async fn here(self, service: &Arc<JobService>, session: Arc<Session>, respond: Respond<Self>) {
         respond(Box::pin(answer(service, &session, self)).await);
     }
 
@@ -35,34 +35,34 @@ impl Operation for PartitionRequest {
 }
 
 async fn answer(
-    service: &Arc<Service>,
+    service: &Arc<JobService>,
     session: &Session,
     request: PartitionRequest,
 ) -> Result<PartitionResponse, Problem> {
     let (namespace, mut answer) = (session.caller.owner.namespace, PartitionResponse::default());
     let find = async || {
         queues::catch_up(service, namespace, request.version).await?;
-        let queue = Queue::existing(service, namespace, &request.queue.parse()?)?;
+        let queue = Queue::existing(&service.node, namespace, &request.queue.parse()?)?;
         let number = u8::try_from(request.partition).ok().filter(|number| *number < queue.settings.partitions);
         let number = number.ok_or_else(|| Problem::invalid("partition: the queue has none of this number"))?;
         let partition = queue.partition(number);
-        let group = service.slots().group_of(partition.slot);
-        service.still_owns(group, partition.slot)?;
+        let group = service.node.slots().group_of(partition.slot);
+        service.node.still_owns(group, partition.slot)?;
         Ok::<_, Problem>((queue, group, number))
     };
     match request.ask.ok_or_else(|| Problem::invalid("ask: is missing"))? {
         Ask::Put(settings) => {
-            queues::store(service, namespace, &request.queue.parse()?, &settings).await?;
-            answer.version = queues::version(service, namespace)?;
+            queues::store(&service.node, namespace, &request.queue.parse()?, &settings).await?;
+            answer.version = queues::version(&service.node, namespace)?;
         }
-        Ask::LookUp(_) => answer.version = queues::version(service, namespace)?,
+        Ask::LookUp(_) => answer.version = queues::version(&service.node, namespace)?,
         Ask::Submit(jobs) => {
             let (queue, group, number) = find().await?;
             answer = submit::store(service, session, queue, (group, number), jobs).await?;
         }
         Ask::Keys(keys) => {
             let (queue, group, number) = find().await?;
-            answer.keys = pointers::answer(service, queue, (group, number), keys).await?;
+            answer.keys = pointers::answer(&service.node, queue, (group, number), keys).await?;
         }
         Ask::Claim(claim) => {
             let (queue, group, number) = find().await?;
@@ -70,14 +70,15 @@ async fn answer(
         }
         Ask::Count(_) => {
             let (queue, group, number) = find().await?;
-            let row: Option<PartitionRow> = read(&service.store, group, &WorkKey::Partition(queue.partition(number)))?;
+            let row: Option<PartitionRow> =
+                read(&service.node.store, group, &WorkKey::Partition(queue.partition(number)))?;
             let [waiting, running, succeeded, failed, cancelled] = row.map_or([0; 5], |row| row.counts);
             answer.counts = Some(QueueCounts { waiting, running, succeeded, failed, cancelled });
             if waiting > 0 {
                 let (from, until) =
                     Key::work_range(group, WorkPrefix::ByState(queue.partition(number), JobState::Waiting));
                 // The newest lie first.
-                let last = blocking::in_place(|| service.store.scan_state_back(&from, &until, 1))?.pop();
+                let last = blocking::in_place(|| service.node.store.scan_state_back(&from, &until, 1))?.pop();
                 if let Some((_, Parsed::Work(WorkKey::ByState(.., id)))) = last.and_then(|(key, _)| parse_state(&key)) {
                     answer.oldest_ms = Some(id.made_at());
                 }
@@ -85,19 +86,20 @@ async fn answer(
         }
         Ask::Purge(asked) => {
             let (queue, group, number) = find().await?;
-            (answer.purged, answer.more) = purge(service, group, queue.partition(number), asked.everything).await?;
+            (answer.purged, answer.more) =
+                purge(&service.node, group, queue.partition(number), asked.everything).await?;
         }
     }
     Ok(answer)
 }
 
 /// How many were purged, and whether the time ran out.
-async fn purge(service: &Service, group: GroupId, of: Partition, everything: bool) -> Result<(u64, bool), Problem> {
+async fn purge(node: &Node, group: GroupId, of: Partition, everything: bool) -> Result<(u64, bool), Problem> {
     let (began, mut purged) = (Instant::now(), 0);
     for &state in if everything { &JobState::ALL[..] } else { &[JobState::Waiting] } {
         let mut range = Key::work_range(group, WorkPrefix::ByState(of, state));
         loop {
-            let rows = blocking::in_place(|| scan::<()>(&service.store, &range, PURGED_AT_ONCE))?;
+            let rows = blocking::in_place(|| scan::<()>(&node.store, &range, PURGED_AT_ONCE))?;
             let Some((last, ())) = rows.last() else { break };
             // Not before something was done, or asking again might never get further.
             if purged > 0 && began.elapsed() > PURGE_FOR {
@@ -105,7 +107,7 @@ async fn purge(service: &Service, group: GroupId, of: Partition, everything: boo
             }
             range.0 = behind(group, last);
             let request = WorkRequest::Purge(of, state, rows.iter().filter_map(|(key, ())| key.job()).collect());
-            if let WorkReply::Changed(count) = change(service, group, request).await? {
+            if let WorkReply::Changed(count) = change(node, group, request).await? {
                 purged += count;
             }
         }

@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use boomerang_wire::proto::PollRequest;
 
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::JobService;
 use crate::jobs::poll::poll;
 use crate::operation::{Attended, Operation, Respond};
 
-impl Operation for PollRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<JobService> for PollRequest {
+    async fn here(self, service: &Arc<JobService>, session: Arc<Session>, respond: Respond<Self>) {
         respond(Box::pin(poll(service.clone(), session, self)).await);
     }
 
-    fn attended(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
+    fn attended(self, service: &Arc<JobService>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
         Ok(Box::pin(poll(service.clone(), session.clone(), self)))
     }
 

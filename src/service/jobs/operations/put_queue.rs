@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use boomerang_wire::proto::{PutQueueRequest, PutQueueResponse};
 
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::JobService;
 use crate::jobs::queues::Queue;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::leader::in_the_background;
 
-impl Operation for PutQueueRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<JobService> for PutQueueRequest {
+    async fn here(self, service: &Arc<JobService>, session: Arc<Session>, respond: Respond<Self>) {
         let other = service.clone();
         let work = async move {
             let queue = Queue::put(&other, &session, &self.name.parse()?, self.settings.unwrap_or_default()).await?;
@@ -28,6 +28,6 @@ impl Operation for PutQueueRequest {
             })
         };
         // No node forwards this request, so its caller holds no room among those that are.
-        in_the_background(service, respond, Box::pin(work)).await;
+        in_the_background(&service.node, respond, Box::pin(work)).await;
     }
 }

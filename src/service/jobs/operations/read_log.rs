@@ -7,10 +7,9 @@ use boomerang_wire::proto::{GetJobRequest, Job, LogChunk, ReadLogRequest, ReadLo
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::logs::{BYTES_MAX, LogId, length, replicas};
-use crate::jobs::read;
+use crate::jobs::{JobService, read};
 use crate::operation::{Attended, Operation, Respond};
 use crate::problem::Problem;
 use crate::routing::pages::page_bytes;
@@ -20,12 +19,12 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// More than a chunk takes in an answer besides its data.
 const CHUNK_BYTES: usize = 64;
 
-impl Operation for ReadLogRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<JobService> for ReadLogRequest {
+    async fn here(self, service: &Arc<JobService>, session: Arc<Session>, respond: Respond<Self>) {
         respond(Box::pin(read(service.clone(), session, self)).await);
     }
 
-    fn attended(self, service: &Arc<Service>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
+    fn attended(self, service: &Arc<JobService>, session: &Arc<Session>) -> Result<Attended<Self>, Self> {
         Ok(Box::pin(read(service.clone(), session.clone(), self)))
     }
 
@@ -35,7 +34,7 @@ impl Operation for ReadLogRequest {
 }
 
 async fn read(
-    service: Arc<Service>,
+    service: Arc<JobService>,
     session: Arc<Session>,
     mut request: ReadLogRequest,
 ) -> Result<ReadLogResponse, Problem> {
@@ -61,7 +60,7 @@ async fn read(
 }
 
 /// The job, with the run that is asked for if that is still kept.
-async fn job_of(service: &Arc<Service>, session: &Arc<Session>, request: &ReadLogRequest) -> Result<Job, Problem> {
+async fn job_of(service: &Arc<JobService>, session: &Arc<Session>, request: &ReadLogRequest) -> Result<Job, Problem> {
     let get = |all_runs| GetJobRequest { job_id: request.job_id.clone(), all_runs, ..Default::default() };
     let job = Box::pin(read::get(service, session, get(false))).await?;
     if job.runs.first().is_some_and(|last| (1..last.number).contains(&request.run)) {
@@ -72,7 +71,7 @@ async fn job_of(service: &Arc<Service>, session: &Arc<Session>, request: &ReadLo
 
 /// The answer as of now, and the log if its run has begun.
 async fn look(
-    service: &Arc<Service>,
+    service: &Arc<JobService>,
     session: &Arc<Session>,
     request: &ReadLogRequest,
 ) -> Result<(ReadLogResponse, Option<LogId>), Problem> {
@@ -99,13 +98,13 @@ async fn look(
 
 /// Adds bytes up to the limit, the next gap or the end. A run has a `tail`, perhaps an empty one, once it has ended.
 async fn fill(
-    service: &Service,
+    service: &JobService,
     log: &LogId,
     limit: usize,
     tail: Option<Bytes>,
     answer: &mut ReadLogResponse,
 ) -> Result<(), Problem> {
-    let half = page_bytes(service) / 2;
+    let half = page_bytes(&service.node) / 2;
     let (mut left, chunks_max) = (limit.min(half), half / CHUNK_BYTES);
     while left > 0 && answer.chunks.len() < chunks_max {
         let mut piece = replicas::read(service, log, answer.next_offset, left).await?;
@@ -195,7 +194,7 @@ mod tests {
         async fn read(&self, run: u32, offset: u64, limit_bytes: u32, wait_ms: u64) -> String {
             let request = ReadLogRequest { job_id: self.job_id.clone(), run, offset, limit_bytes, wait_ms };
             let answer = self.rig.ask(&self.rig.client(), request).await.unwrap();
-            assert!(answer.encoded_len() < page_bytes(&self.rig.service), "the answer does not fit into a frame");
+            assert!(answer.encoded_len() < page_bytes(&self.rig.node), "the answer does not fit into a frame");
             assert_eq!(answer.correlation_id, self.job_id);
             let mut shown = format!("{} {}..{} ", answer.run, answer.offset, answer.next_offset);
             for chunk in &answer.chunks {

@@ -8,16 +8,16 @@ use boomerang_shard::jobs::WorkRequest;
 use boomerang_task::{Reach, Right, TaskId};
 use boomerang_wire::proto::{RetryJobRequest, RetryJobResponse};
 
-use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::JobService;
 use crate::jobs::read::{change_job, job_id};
 use crate::jobs::state::read;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::quotas::Room;
 
-impl Operation for RetryJobRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<JobService> for RetryJobRequest {
+    async fn here(self, service: &Arc<JobService>, session: Arc<Session>, respond: Respond<Self>) {
         let reach = session.caller.reach(Right::Change);
         let (id, room) = match Box::pin(room(service, &self.job_id, reach)).await {
             Ok(found) => found,
@@ -27,7 +27,7 @@ impl Operation for RetryJobRequest {
             drop(room);
             respond(answer);
         });
-        change_job(service, Ok(WorkRequest::Retry(id, reach)), respond, |job, _| RetryJobResponse {
+        change_job(&service.node, Ok(WorkRequest::Retry(id, reach)), respond, |job, _| RetryJobResponse {
             due_ms: job.due_ms,
             ..Default::default()
         })
@@ -36,9 +36,9 @@ impl Operation for RetryJobRequest {
 }
 
 /// The job counts for its owner's quota again.
-async fn room(service: &Service, id: &str, reach: Reach) -> Result<(TaskId, Room), Problem> {
+async fn room(service: &JobService, id: &str, reach: Reach) -> Result<(TaskId, Room), Problem> {
     let id = job_id(id)?;
-    let job: Option<JobRow> = read(&service.store, service.slots().group_of(id.slot()), &WorkKey::Job(id))?;
+    let job: Option<JobRow> = read(&service.node.store, service.node.slots().group_of(id.slot()), &WorkKey::Job(id))?;
     let Some(job) = job.filter(|job| reach.holds(job.owner)) else { return Ok((id, Room::unlimited())) };
-    Ok((id, service.quotas.room(service, job.owner, 1, job.work_bytes as usize).await.whole()?))
+    Ok((id, service.quotas.room(&service.node, job.owner, 1, job.work_bytes as usize).await.whole()?))
 }

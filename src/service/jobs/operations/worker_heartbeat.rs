@@ -9,25 +9,25 @@ use boomerang_task::{GroupId, WorkerId};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{WorkerBeatRequest, WorkerBeatResponse, worker};
 
-use crate::Service;
 use crate::auth::sessions::Session;
 use crate::jobs::at_most;
 use crate::jobs::read::job_id;
 use crate::jobs::state::propose;
 use crate::jobs::workers::{QUEUES_MAX, resources_from};
+use crate::node::Node;
 use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 
 const TEXT_BYTES_MAX: usize = 128;
 const JOBS_KEPT: usize = 256;
 
-impl Operation for WorkerBeatRequest {
-    async fn here(self, service: &Arc<Service>, session: Arc<Session>, respond: Respond<Self>) {
+impl Operation<Node> for WorkerBeatRequest {
+    async fn here(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         let (id, step) = match checked(&session, self) {
             Ok(checked) => checked,
             Err(problem) => return respond(Err(problem)),
         };
-        let (owner, other) = (session.caller.owner, service.clone());
+        let (owner, other) = (session.caller.owner, node.clone());
         let request = WorkRequest::Worker(owner, id.clone(), step);
         let answer = move |reply| {
             let WorkReply::Alive { drain, is_back } = reply else { return WorkerBeatResponse::default() };
@@ -37,7 +37,7 @@ impl Operation for WorkerBeatRequest {
             let state = if drain.is_some() { worker::State::Draining } else { worker::State::Active };
             WorkerBeatResponse { state: state.into(), terminate: drain == Some(Drain::Exit), ..Default::default() }
         };
-        propose(service, GroupId::CLUSTER, request, move |reply| respond(reply.map(answer))).await;
+        propose(node, GroupId::CLUSTER, request, move |reply| respond(reply.map(answer))).await;
     }
 }
 
