@@ -133,7 +133,8 @@ fn wide(name: &str, value: &Value) -> String {
             values.iter().enumerate().map(|(at, value)| within(&at.to_string(), value)).collect()
         }
         Value::Null => Vec::new(),
-        value => vec![format!("{name}={value}")],
+        // Names include the keys of payloads, which are untrusted.
+        value => vec![format!("{}={value}", name.chars().flat_map(shown_char).collect::<String>())],
     };
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
 }
@@ -211,6 +212,11 @@ mod tests {
 
     use super::super::tests::Printed;
     use super::*;
+
+    #[test]
+    fn wide_output_escapes_keys() {
+        assert_eq!(wide("payload", &serde_json::json!({ "\u{1b}[2J\nid": 1 })), r"payload.\u{1b}[2J\nid=1");
+    }
 
     #[test]
     fn one_result_in_each_format() {

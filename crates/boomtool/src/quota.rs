@@ -16,9 +16,10 @@ pub(super) async fn run(command: QuotaCommand, context: &Context) -> Result<(), 
             let quota = Quota { tasks, payload_bytes, dead_letters, registrations_per_second: rate };
             client.put_quota(client_id.as_ref(), quota).await?;
             context.hang_up(client).await;
-            let of = client_id.map_or_else(|| "all clients together".to_owned(), |client| client.to_string());
+            let client_id = client_id.map(|client| client.to_string());
+            let of = client_id.as_deref().unwrap_or("all clients together");
             let result = if quota.is_none() { "not limited" } else { "limited" };
-            context.output.line(|| format!("{of}  {result}"), || json!({ "client": of, "result": result }))
+            context.output.line(|| format!("{of}  {result}"), || json!({ "client": client_id, "result": result }))
         }
         QuotaCommand::Show { client_id, each } => {
             let found = client.usage(client_id.as_ref(), each).await?;

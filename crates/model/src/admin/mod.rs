@@ -116,6 +116,9 @@ pub struct Groups {
 pub struct Group {
     /// 0 is the cluster's own; group n holds shard n - 1
     pub id: u32,
+    /// The shard that the group holds; absent for group 0
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shard: Option<u32>,
     /// `ok`, `moving`, `under_replicated` or `no_leader`
     pub state: String,
     /// The node that leads it
@@ -152,6 +155,7 @@ impl From<ClusterGroup> for Group {
         });
         Self {
             id: group.group,
+            shard: group.group.checked_sub(1),
             state: match group.state() {
                 State::Ok => "ok",
                 State::Moving => "moving",
@@ -239,6 +243,9 @@ pub struct Rebalance {
 #[derive(Serialize, ToSchema)]
 pub struct Verdict {
     pub group: u32,
+    /// The shard that the group holds; absent for group 0
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shard: Option<u32>,
     /// All have answered, and with the same digest
     pub agree: bool,
     /// Why they could not be compared
@@ -249,8 +256,9 @@ pub struct Verdict {
 
 impl From<proto::ClusterVerdict> for Verdict {
     fn from(found: proto::ClusterVerdict) -> Self {
+        let state = |one: &proto::ReplicaDigest| (one.digest.clone(), one.rows, one.applied_index);
         let is_like_first =
-            |one: &proto::ReplicaDigest| one.failed.is_empty() && one.digest == found.replicas[0].digest;
+            |one: &proto::ReplicaDigest| one.failed.is_empty() && state(one) == state(&found.replicas[0]);
         let agree = found.failed.is_empty() && !found.replicas.is_empty() && found.replicas.iter().all(is_like_first);
         let if_any = |text: String| Some(text).filter(|text| !text.is_empty());
         let replicas = found.replicas.into_iter().map(|one| ReplicaDigest {
@@ -261,7 +269,13 @@ impl From<proto::ClusterVerdict> for Verdict {
             digest: HEXLOWER.encode(&one.digest),
             failed: if_any(one.failed),
         });
-        Self { group: found.group, agree, failed: if_any(found.failed), replicas: replicas.collect() }
+        Self {
+            group: found.group,
+            shard: found.group.checked_sub(1),
+            agree,
+            failed: if_any(found.failed),
+            replicas: replicas.collect(),
+        }
     }
 }
 
