@@ -2,7 +2,7 @@
 //! process. Otherwise the node would live on and never sync its log again, or never hear another node. Nothing that was
 //! acknowledged is lost by that, as by any crash.
 //!
-//! Whoever has the groups at hand uses [`Groups::alarmed`](boomerang_raft::Groups::alarmed), by which the node ends with an error.
+//! Whoever has the groups at hand uses `Groups::alarmed`, by which the node ends with an error.
 
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};

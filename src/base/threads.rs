@@ -4,7 +4,7 @@
 //! lists. The system gives a thread that mostly sleeps its turn soon, however busy the others are. So these have their own:
 //!
 //! - `urgent`: what nodes say to each other about leading (requests to be bound, beats, votes, transfers), the clock that
-//!   has it said ([`boomerang_raft`]'s pacer) and the listener that hears it: a lease lasts 450 ms and is not asked why a beat
+//!   has it said (`boomerang_raft`'s pacer) and the listener that hears it: a lease lasts 450 ms and is not asked why a beat
 //!   is late. Log entries come by the same listener and are read here as well, since others wait for their answers; they
 //!   are stored elsewhere. Snapshots and forwarded requests are read elsewhere
 //! - `front`: connections of clients. What they ask for is read, checked, and refused if there is too much of it, while

@@ -3,7 +3,7 @@
 //! For each batch of due ids: is the lease valid, what does the state say, and only what still stands at that due instant
 //! goes out. The fence (term, count of deliveries in this term) is given here.
 //!
-//! When the lease is not valid, leading is suspended ([`LeaderState::suspend`](crate::Ledger)) and this looks every few
+//! When the lease is not valid, leading is suspended ([`LeaderState::suspend`](crate::LeaderState)) and this looks every few
 //! milliseconds whether it is valid again; nothing else does anything meanwhile. Outcomes that cannot be stored wait for
 //! that, and are stored then. The end of the term is not noticed here, but by `window`.
 //!

@@ -87,7 +87,7 @@ pub struct DispatchSettings {
     pub in_flight_max: usize,
     /// After a hand-over, the next leader waits so long to be told how an attempt ended, and then delivers it again.
     pub awaited_ms: u64,
-    /// Tasks a second at which bursts leave while other clients have tasks coming due; see [`lines`].
+    /// Tasks a second at which bursts leave while other clients have tasks coming due; see [`fair_queue`].
     pub burst_rate: u64,
     /// How long it is kept what became of occurrences; 0 keeps nothing.
     pub history_ms: u64,

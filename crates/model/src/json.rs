@@ -17,7 +17,6 @@ pub fn given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<Ra
     Box::<RawValue>::deserialize(deserializer).map(Some)
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
 pub fn is_false(value: &bool) -> bool {
     !value
 }

@@ -1,8 +1,8 @@
 //! Certificates: made, read, and used as their files are now.
 //!
-//! - [`make`]: `boomerang certs`
+//! - [`generate`]: `boomerang certs`
 //! - [`files`]: files in PEM, each with the flag that names it
-//! - [`current`]: what is made of them, and made anew when they change
+//! - [`reload`]: what is made of them, and made anew when they change
 //! - [`contents`]: whom a certificate names, and how long it is valid
 //!
 //! Who is let in by a certificate is decided by whoever listens: `raft::peer_tls` for nodes, `server::tls` for clients.

@@ -9,7 +9,7 @@
 //! way.
 //!
 //! - [`steps`]: the steps of one move, whoever is asked for them
-//! - [`leaders`]: asks the leader of a shard, wherever that is; [`here`]: does what is asked, and reads what lies in slots
+//! - [`leaders`]: asks the leader of a shard, wherever that is; [`local`]: does what is asked, and reads what lies in slots
 
 pub mod leaders;
 pub mod local;

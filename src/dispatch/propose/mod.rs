@@ -6,7 +6,7 @@
 //! are in the log.
 //!
 //! Bounds: asks waiting per group, payload bytes waiting per node, requests and bytes per entry, and the time it takes to
-//! get through them ([`pressure`]); see [`admission`]. New work that finds no room is refused; what belongs to old work
+//! get through them ([`backpressure`]); see [`admission`]. New work that finds no room is refused; what belongs to old work
 //! waits for it.
 //!
 //! A refusal says whether the request may have been stored: [`Refused::Unknown`] and, when it comes to those who

@@ -13,7 +13,7 @@
 //! does not read its answers is not read from any more, and after [`TcpSettings::write_timeout`] it is disconnected.
 //!
 //! Until it has authenticated, a connection is read one small frame at a time, for [`TcpSettings::handshake_timeout`] at
-//! most, and goes first when there are too many. What clients of the original protocol need besides is in [`original`] and [`quick`].
+//! most, and goes first when there are too many. What clients of the original protocol need besides is in [`crate::compat::original::tcp`] and [`quick_ack`].
 
 mod envelopes;
 mod quick_ack;

@@ -1,6 +1,6 @@
 //! Carries out bulk changes, on the node that leads group 0.
 //!
-//! A step lists one page of tasks and changes them by the operations of [`api`], in the name of the client that started it; then
+//! A step lists one page of tasks and changes them by the operations of [`crate::api`], in the name of the client that started it; then
 //! it stores the cursor and the counts. The next leader goes on from there, and so may do one page again. That is harmless: cancel,
 //! pause and resume find nothing left to do, and each trigger carries a deduplication key. Only the counts may lack that page.
 //!

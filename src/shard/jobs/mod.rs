@@ -13,13 +13,13 @@
 //! The leader chooses which jobs a worker gets, because that takes a look at many rows. Whether a worker may have them is decided
 //! here, so nothing that a leader keeps in memory can give a job to two workers.
 //!
-//! - [`jobs`]: submit, cancel, retry, remove; [`leases`]: claim, heartbeat, finish, expire
+//! - [`lifecycle`]: submit, cancel, retry, remove; [`leases`]: claim, heartbeat, finish, expire
 //! - [`indexes`]: the rows that follow from a job's state; [`registry`]: queues and workers, in group 0
 //! - [`pointers`]: how the home of a deduplication key knows of a job in another partition
 
 mod indexes;
-mod jobs;
 mod leases;
+mod lifecycle;
 pub mod pointers;
 mod registry;
 #[cfg(test)]

@@ -5,8 +5,8 @@
 //! step's row calls for, so one too many does no harm.
 //!
 //! - [`catalog`]: definitions, in group 0; [`start`]: new runs, with their idempotency and concurrency keys
-//! - [`steer`]: what clients do to a run; [`tasks`]: the tasks of steps, and their ends
-//! - [`course`]: a run from its start to its end; [`visit`]: a step likewise; [`fan`]: a step's children
+//! - [`control`]: what clients do to a run; [`tasks`]: the tasks of steps, and their ends
+//! - [`lifecycle`]: a run from its start to its end; [`step`]: a step likewise; [`fan_out`]: a step's children
 //! - [`rewind`]: setting steps back for a retry, and removing an expired run; [`quota`]: how much a run may hold
 
 mod catalog;

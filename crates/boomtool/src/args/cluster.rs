@@ -15,7 +15,7 @@ pub enum ClusterCommand {
         after_help = "\
 Examples:
   boomtool cluster status
-  boomtool cluster status --json | jq 'select((.answers | not) or .disk_low or .draining)'"
+  boomtool cluster status --json | jq 'select(.answers == false or .disk_low or .draining)'"
     )]
     Status,
     /// Show the replicas of each shard: who leads, how far behind the others are
@@ -51,7 +51,7 @@ Examples:
         after_help = "\
 Examples:
   boomtool cluster verify
-  boomtool cluster verify --json | jq 'select(.agree | not)'"
+  boomtool cluster verify --json | jq 'select(.agree == false)'"
     )]
     Verify,
     /// Move one replica of a shard to another node

@@ -237,6 +237,7 @@ class Occurrence(TypedDict):
     last_due: NotRequired[Instant | None]
     spread: NotRequired[Span | None]
     fired: NotRequired[Instant | None]
+    dispatched: NotRequired[Instant | None]
     reason: NotRequired[OccurrenceReason | None]
     ended: Instant
     attempts: int
@@ -424,6 +425,7 @@ class Task(TypedDict):
     first_due: Instant
     every: NotRequired[Span | None]
     missed: NotRequired[Missed | None]
+    missed_max: NotRequired[int | None]
     overlap: NotRequired[bool]
     count: NotRequired[int | None]
     until: NotRequired[Instant | None]

@@ -3,7 +3,7 @@
 //!
 //! Nothing that matters is kept here: any command may come over any connection, to any node.
 //!
-//! - [`connection`]: the greeting, the secret, and one command after the other; [`lines`]: bytes in and out
+//! - [`connection`]: the greeting, the secret, and one command after the other; [`framing`]: bytes in and out
 //! - [`command`]: what a line asks for; [`client`]: what is done for it
 //! - [`job`]: a job in both vocabularies; [`flags`]: the settings
 

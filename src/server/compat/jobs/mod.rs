@@ -5,8 +5,8 @@
 //! The node remembers nothing between requests. The jobs are ordinary ones in a queue of their own, the integer id of each is its
 //! deduplication key, and the token that a worker never sees is looked up among the running jobs.
 //!
-//! - [`jobs`]: what clients ask for; [`workers`]: what workers do; [`recurring`]: jobs with a schedule
-//! - [`requests`]: what both need; [`shown`]: jobs and runs in this API's words
+//! - [`clients`]: what clients ask for; [`workers`]: what workers do; [`recurring`]: jobs with a schedule
+//! - [`requests`]: what both need; [`model`]: jobs and runs in this API's words
 
 mod clients;
 mod model;
