@@ -40,7 +40,7 @@ macro_rules! injected_faults {
 
 injected_faults! {
     skip_fsync: SkipFsync, ["lost"], 0, 0..60;
-    ignore_watermark: IgnoreWatermark, ["answers"], 26, 0..120;
+    ignore_watermark: IgnoreWatermark, ["answers"], 36, 0..120;
     skip_lease: SkipLease, ["reads"], 19, 0..60;
     applied_apart: AppliedApart, ["digests", "occurrences", "lost", "reads"], 2, 0..120;
     fire_early: FireEarly, ["early"], 0, 0..20;
