@@ -111,6 +111,7 @@ async fn remove(client_id: &ClientId, tasks: Option<TasksLeft>, context: &Contex
     bar.finish_and_clear();
     context.hang_up(client).await;
     let number = removed.number.to_string();
+    let gone = model::ClientGone { tasks: count, more: removed.more };
     let at_least = if removed.more { "at least " } else { "" };
     context.output.line(
         || match tasks {
@@ -120,7 +121,7 @@ async fn remove(client_id: &ClientId, tasks: Option<TasksLeft>, context: &Contex
             Some(TasksLeft::Cancel) if count > 0 => format!("{client_id}  removed, and {count} tasks cancelled"),
             _ => format!("{client_id}  removed"),
         },
-        || json!({ "name": client_id.to_string(), "result": "removed", "tasks": count, "number": number }),
+        || merged(gone, json!({ "name": client_id.to_string(), "result": "removed", "number": number })),
     )
 }
 

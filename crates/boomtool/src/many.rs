@@ -6,14 +6,16 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::{StreamExt, stream};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::args::task::TaskChoice;
-use super::output::{note, progress};
+use super::output::{merged, note, progress};
 use super::pages::{each_page, print_page};
 use super::show::due_text;
 use super::{Context, ToolError};
 use boomerang_client::{Cancelled, Client, TaskFilter, Triggered};
+use boomerang_model::tasks as model;
 use boomerang_model::times::Instant;
 use boomerang_task::{Invalid, TaskRef};
 
@@ -52,8 +54,8 @@ impl TaskResult {
         Self { is_done: false, text: format!("{id}  failed: {error}"), object }
     }
 
-    fn done(text: String, object: Value) -> Self {
-        Self { is_done: true, text, object }
+    fn done(text: String, object: impl Serialize) -> Self {
+        Self { is_done: true, text, object: json!(object) }
     }
 }
 
@@ -75,29 +77,38 @@ impl Act {
                 Triggered::Triggered { task_id, due_ms } => {
                     let now = task_id.to_string();
                     let text = if now == id { format!("{id}  due now") } else { format!("{id}  due now as {now}") };
-                    let object = json!({ "id": id, "result": "triggered", "due_as": now, "due": Instant(due_ms) });
-                    TaskResult::done(text, object)
+                    let triggered = model::occurrences::Triggered { id: now, due: Instant(due_ms) };
+                    TaskResult::done(text, merged(triggered, json!({ "target": id, "result": "triggered" })))
                 }
                 Triggered::TooLate { occurrence, attempt } => TaskResult::too_late(&id, occurrence, attempt),
                 Triggered::NotFound => TaskResult::not_found(&id),
             },
             Act::Pause => match client.pause_with_note(task, pause_note).await?.map(|paused| paused.maybe_out) {
-                Some(None) => TaskResult::done(format!("{id}  paused"), json!({ "id": id, "result": "paused" })),
-                Some(Some((occurrence, attempt))) => TaskResult::done(
-                    format!("{id}  paused; attempt {attempt} of occurrence {occurrence} may be out"),
-                    json!({ "id": id, "result": "paused", "occurrence": occurrence, "attempt": attempt }),
-                ),
+                Some(maybe_out) => {
+                    let text = match maybe_out {
+                        None => format!("{id}  paused"),
+                        Some((occurrence, attempt)) => {
+                            format!("{id}  paused; attempt {attempt} of occurrence {occurrence} may be out")
+                        }
+                    };
+                    let attempt_out = maybe_out.map(|(_, attempt)| attempt);
+                    let paused = model::Paused { paused: true, due: None, attempt_out };
+                    TaskResult::done(text, merged(paused, json!({ "id": id, "result": "paused" })))
+                }
                 None => TaskResult::not_found(&id),
             },
             Act::Resume => match client.resume(task).await?.map(|resumed| resumed.due_ms) {
-                Some(0) => TaskResult::done(
-                    format!("{id}  resumed, and has ended: its last due instant passed while it was paused"),
-                    json!({ "id": id, "result": "ended" }),
-                ),
                 Some(due_ms) => {
-                    let due = due_text(due_ms);
-                    let object = json!({ "id": id, "result": "resumed", "due": Instant(due_ms) });
-                    TaskResult::done(format!("{id}  resumed  due {due}  {due_ms} ms"), object)
+                    let (result, text) = if due_ms == 0 {
+                        (
+                            "ended",
+                            format!("{id}  resumed, and has ended: its last due instant passed while it was paused"),
+                        )
+                    } else {
+                        ("resumed", format!("{id}  resumed  due {}  {due_ms} ms", due_text(due_ms)))
+                    };
+                    let resumed = model::Paused { paused: false, due: Instant::unless_zero(due_ms), attempt_out: None };
+                    TaskResult::done(text, merged(resumed, json!({ "id": id, "result": result })))
                 }
                 None => TaskResult::not_found(&id),
             },

@@ -536,7 +536,15 @@ mod tests {
         let (printed, result) = boomtool(&format!("task resume {good} --json --addr {address}")).await;
         result.unwrap();
         let object: Value = serde_json::from_str(&printed).unwrap();
-        assert_eq!((&object["result"], &object["due"]), (&json!("resumed"), &json!("2030-01-31T08:00:00.000Z")));
+        let id = good.to_string();
+        assert_eq!(
+            object,
+            json!({ "id": id, "result": "resumed", "paused": false, "due": "2030-01-31T08:00:00.000Z" })
+        );
+        let (printed, result) = boomtool(&format!("task pause {good} --json --addr {address}")).await;
+        result.unwrap();
+        let object: Value = serde_json::from_str(&printed).unwrap();
+        assert_eq!(object, json!({ "id": id, "result": "paused", "paused": true, "attempt_out": 1 }));
     }
 
     /// A node that knows one task, for so many looks; then only how it ended.

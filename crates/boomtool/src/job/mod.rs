@@ -9,11 +9,12 @@ use serde_json::json;
 
 use super::args::job::{JobCommand, JobIds, JobList, Submit};
 use super::args::millis;
-use super::output::note;
+use super::output::{merged, note};
 use super::task::{payload, registered_text};
 use super::{Context, ToolError};
 use boomerang_client::{Client, ClientError, Registered};
 use boomerang_model as model;
+use boomerang_model::jobs::{JobChanged, JobState};
 use boomerang_task::TaskId;
 use boomerang_wire::answers::Verdict;
 use boomerang_wire::convert::task_of_job;
@@ -113,17 +114,18 @@ async fn list(client: &Client, args: JobList, context: &Context) -> Result<(), T
     Ok(())
 }
 
-async fn cancel(client: &Client, id: TaskId) -> Result<&'static str, ClientError> {
+async fn cancel(client: &Client, id: TaskId) -> Result<(&'static str, JobState), ClientError> {
     let answer = client.call(proto::CancelJobRequest { job_id: id.to_string() }).await?;
-    Ok(if answer.state() == State::Running { "cancelling" } else { "cancelled" })
+    let result = if answer.state() == State::Running { "cancelling" } else { "cancelled" };
+    Ok((result, answer.state().into()))
 }
 
-async fn retry(client: &Client, id: TaskId) -> Result<&'static str, ClientError> {
-    client.call(proto::RetryJobRequest { job_id: id.to_string() }).await.map(|_| "retried")
+async fn retry(client: &Client, id: TaskId) -> Result<(&'static str, JobState), ClientError> {
+    client.call(proto::RetryJobRequest { job_id: id.to_string() }).await.map(|_| ("retried", JobState::Waiting))
 }
 
 /// Prints what `act` did with each job. A refusal that concerns one job does not stop the others.
-async fn each<F: Future<Output = Result<&'static str, ClientError>>>(
+async fn each<F: Future<Output = Result<(&'static str, JobState), ClientError>>>(
     ids: &[TaskId],
     done: &str,
     act: impl Fn(TaskId) -> F,
@@ -131,21 +133,21 @@ async fn each<F: Future<Output = Result<&'static str, ClientError>>>(
 ) -> Result<(), ToolError> {
     let mut refused = 0;
     for id in ids {
-        let (result, why) = match act(*id).await {
-            Ok(result) => (result, None),
+        let (result, changed, why) = match act(*id).await {
+            Ok((result, state)) => (result, Some(JobChanged { state }), None),
             Err(ClientError::Server {
                 code: code @ (Code::NotFound | Code::TooLate | Code::Conflict),
                 message,
                 ..
             }) => {
                 refused += 1;
-                (code.name(), Some(message))
+                (code.name(), None, Some(message))
             }
             Err(error) => return Err(error.into()),
         };
         context.output.line(
             || format!("{id}  {}", why.as_deref().unwrap_or(result)),
-            || json!({ "id": id.to_string(), "result": result, "error": why }),
+            || merged(changed, json!({ "id": id.to_string(), "result": result, "error": why })),
         )?;
     }
     if refused == 0 {

@@ -6,8 +6,9 @@ use crate::ToolError;
 use crate::args::workflow::Steer;
 use crate::output::{Output, merged};
 use crate::show::{or_dash, pairs};
-use boomerang_client::Client;
+use boomerang_client::{Client, ClientError};
 use boomerang_model::workflows::control::WorkflowCancelled;
+use boomerang_model::workflows::runs::WorkflowRun;
 use boomerang_wire::proto;
 
 pub(super) async fn run(client: &Client, command: Steer, output: &Output) -> Result<(), ToolError> {
@@ -23,16 +24,17 @@ pub(super) async fn run(client: &Client, command: Steer, output: &Output) -> Res
             return output.line(|| text, || object);
         }
         Steer::Pause { run } => {
-            client.call(proto::PauseWorkflowRunRequest { run_id: run.clone(), paused: true }).await?;
-            (run, "paused")
+            let response = client.call(proto::PauseWorkflowRunRequest { run_id: run.clone(), paused: true }).await?;
+            return print_run(&run, response.run, "paused", output);
         }
         Steer::Resume { run } => {
-            client.call(proto::PauseWorkflowRunRequest { run_id: run.clone(), paused: false }).await?;
-            (run, "resumed")
+            let response = client.call(proto::PauseWorkflowRunRequest { run_id: run.clone(), paused: false }).await?;
+            return print_run(&run, response.run, "resumed", output);
         }
         Steer::Retry { run, from } => {
-            client.call(proto::RetryWorkflowRunRequest { run_id: run.clone(), step: from.unwrap_or_default() }).await?;
-            (run, "retried")
+            let request = proto::RetryWorkflowRunRequest { run_id: run.clone(), step: from.unwrap_or_default() };
+            let response = client.call(request).await?;
+            return print_run(&run, response.run, "retried", output);
         }
         Steer::Signal { run, signal, payload } => {
             client.call(proto::SignalWorkflowRunRequest { run_id: run.clone(), signal, payload }).await?;
@@ -50,6 +52,11 @@ pub(super) async fn run(client: &Client, command: Steer, output: &Output) -> Res
         }
     };
     output.line(|| format!("{run}  {result}"), || json!({ "id": run, "result": result }))
+}
+
+fn print_run(id: &str, run: Option<proto::WorkflowRun>, result: &str, output: &Output) -> Result<(), ToolError> {
+    let run = run.ok_or_else(|| ClientError::Protocol("the response has no run".into()))?;
+    output.line(|| format!("{id}  {result}"), || merged(WorkflowRun::from(run), json!({ "result": result })))
 }
 
 /// A list that the node may have cut short.
