@@ -268,8 +268,8 @@ impl Node {
         network.run_urgent_on(urgent.handle());
         let marks = Marks::new(store.clone());
         let digests = RunningDigests(marks.clone());
-        let sessions = Arc::new(Sessions::new(settings.server.session_lifetime_ms, settings.server.sessions_max));
-        let keyring = settings.server.keyring.clone();
+        let sessions = Arc::new(Sessions::new(settings.service.session_lifetime_ms, settings.service.sessions_max));
+        let keyring = settings.service.keyring.clone();
         let ending = Ending { sessions: sessions.clone(), store: store.clone(), keyring: keyring.clone() };
         let (quotas, notices) = (Quotas::new(store.clone())?, Arc::new(Alerts::default()));
         let queues = JobTracker::new();
@@ -304,7 +304,7 @@ impl Node {
         disk::tell(&foundation.groups, &disk.borrow());
         let watched = guard.watch(disk_out, metrics.clone(), foundation.groups.clone());
         foundation.help("who watches the disk", watched);
-        let logs = Logs::open(folder.path(), settings.server.logs, disk.clone())?;
+        let logs = Logs::open(folder.path(), settings.service.logs, disk.clone())?;
         let (stop, stop_peers) = (CancellationToken::new(), CancellationToken::new());
         let (forwarding, moves) = (Forwarding::new(), Answering::new());
         // Before placement: those who begin a group together speak to each other.
@@ -337,7 +337,7 @@ impl Node {
         let leaders = Everywhere::new(Arc::new(here), cluster.clone());
         moves.begin(leaders.clone());
         let auth = Authenticator::new(store.clone(), readers.handle().clone(), settings.open);
-        let tokens = settings.server.tokens.clone().map(Tokens::new).transpose()?;
+        let tokens = settings.service.tokens.clone().map(Tokens::new).transpose()?;
         let ready = async {
             wait_until_ready(&groups, settings.placement == Placement::Alone).await?;
             ensure_admin(&settings, &auth, &cluster, &proposer).await
@@ -352,8 +352,8 @@ impl Node {
         }
         let service = Service::new(ServiceParts {
             config: Config {
-                limits: settings.server.limits,
-                callback_retry: settings.server.callback_retry,
+                limits: settings.service.limits,
+                callback_retry: settings.service.callback_retry,
                 history_ms: settings.firing.history_ms,
                 frame_bytes_max: settings.server.tcp.frame_bytes_max,
             },
@@ -415,7 +415,7 @@ impl Node {
         let listeners = Listening { stop, running: listeners };
         let peers = Listening { stop: stop_peers, running: peers.into_iter().collect() };
         helpers.spawn(groups.alarmed("who moves slots", rebalance::run(leaders)));
-        for task in service.background_tasks(settings.server.audit, to_audit) {
+        for task in service.background_tasks(settings.service.audit, to_audit) {
             helpers.spawn(task);
         }
         helpers.spawn(groups.alarmed("who keeps house", keep_house(service, system_clock)));
@@ -643,7 +643,7 @@ async fn begin_with_newest(cluster: Cluster, proposer: Proposer) {
 
 /// Returns whether it was not there before.
 async fn make_admin(settings: &Settings, auth: &Authenticator, proposer: &Proposer) -> Result<bool, NodeError> {
-    let password = match &settings.server.admin_password {
+    let password = match &settings.service.admin_password {
         Some(password) => password.clone(),
         None => {
             let password = random_hex(ADMIN_PASSWORD_BYTES);

@@ -26,6 +26,7 @@ use boomerang_schema::format::Format;
 use boomerang_server::compat::faktory::flags::{FaktoryFlags, FaktorySettings};
 use boomerang_server::flags::{ServerFlags, ServerSettings};
 use boomerang_server::tls::TlsSettings;
+use boomerang_service::flags::ServiceSettings;
 use boomerang_store::flags::{StoreFlags, StoreSettings};
 use boomerang_task::SHARDS_MAX;
 use clap::parser::ValueSource;
@@ -84,8 +85,9 @@ pub struct Given {
     /// node of a cluster has others who know it, and does not take this
     #[arg(long, env = "BOOMERANG_ACCEPT_LOSS")]
     pub accept_loss: bool,
-    /// For tests: a file that says how wrong the clocks of this machine are
-    #[arg(long, value_name = "FILE", env = "BOOMERANG_TEST_CLOCK", hide = true)]
+    /// For tests: a file with the offset and drift of this node's clocks
+    // Not behind `fault-injection`, so that the fault tests can run against the shipped binary.
+    #[arg(long, value_name = "FILE", hide = true)]
     pub test_clock: Option<PathBuf>,
     /// For tests: the newest storage format this node supports, to simulate the next release
     #[cfg(feature = "next-format")]
@@ -171,6 +173,7 @@ pub struct Settings {
     /// Lets every name in as administrator, on loopback only.
     pub open: bool,
     pub server: ServerSettings,
+    pub service: ServiceSettings,
     pub firing: DispatchSettings,
     pub callback: CallbackSettings,
     /// What callbacks may go to besides the public network.
@@ -215,6 +218,7 @@ impl Settings {
         });
         let peers = given.peers.check(hosts.as_ref().map(|hosts| hosts.iter().map(String::as_str)))?;
         let nodes_ca = peers.tls.as_ref().and_then(|files| files.callers_ca.clone());
+        let (server, service) = given.server.check(nodes_ca)?;
         let settings = Self {
             node_id,
             data_dir,
@@ -236,7 +240,8 @@ impl Settings {
             advertise_host,
             shards: given.shards,
             open,
-            server: given.server.check(nodes_ca)?,
+            server,
+            service,
             firing,
             callback_allowed: given.callback.allowed(open)?,
             callback: given.callback.settings(firing.in_flight_max),
@@ -326,9 +331,9 @@ mod tests {
     fn callback_retry_window_sets_attempts() {
         let with = |window: &str| build(&format!("--callback-retry-window {window}"));
         for (window, attempts) in [("0s", 1), ("15s", 5), ("16s", 6), ("24h", 36), ("30d", 732)] {
-            assert_eq!(with(window).unwrap().server.callback_retry.attempts_max, attempts, "{window}");
+            assert_eq!(with(window).unwrap().service.callback_retry.attempts_max, attempts, "{window}");
         }
-        assert_eq!(build("").unwrap().server.callback_retry, boomerang_task::Retry::CALLBACK);
+        assert_eq!(build("").unwrap().service.callback_retry, boomerang_task::Retry::CALLBACK);
         for window in ["31d", "soon"] {
             let error = with(window).unwrap_err().to_string();
             assert!(error.contains("for '--callback-retry-window "), "{error}");
@@ -369,6 +374,7 @@ mod tests {
             ("--tick-ms 0", "--tick-ms"),
             ("--cluster a/b", "--cluster"),
             ("--payload-max 1048576", "--payload-max"),
+            ("--delay-max 50ms", "--interval-min: 100ms exceeds --delay-max 50ms; lower --interval-min"),
             ("--tcp-addr 0.0.0.0:1", "--tcp-addr: 0.0.0.0:1 is reached by others"),
             ("--http-addr [::]:1 --tls-cert c", "--tls-cert, --tls-key: are needed together"),
             ("--http-addr [::]:1", "--insecure-plaintext"),

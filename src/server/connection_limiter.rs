@@ -20,8 +20,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Connections of one listener that were shown out and are still open, at most. They use the spare files of `node::files`, of
-/// which there are at least 32.
+/// Connections of one listener that were shown out and are still open, at most. They use the spare files of
+/// `node::file_limits`, of which there are at least 32.
 const CLOSING_MAX: usize = 8;
 /// After `accept` failed: most likely there are no file descriptors left.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);

@@ -10,7 +10,7 @@
 //! 5. [`routing`]: gets a request to the leader
 //! 6. The features: [`audit`], [`login`], [`quotas`], [`jobs`], [`workflows`], [`targets`],
 //!    [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`], [`alerts`]
-//! 7. The entry points: [`Service`] with its dispatcher [`api`], and [`peer`]
+//! 7. The entry points: [`Service`] with its dispatcher [`api`], and [`peer`]; and the settings, [`flags`]
 //!
 //! A handler takes [`Node`], or its feature's component (such as [`JobService`]) if it needs more.
 
@@ -22,6 +22,7 @@ pub mod auth;
 mod bulk;
 mod dead_letters;
 mod events;
+pub mod flags;
 pub mod jobs;
 pub mod login;
 pub mod node;
@@ -50,7 +51,7 @@ use boomerang_dispatch::propose::{Dispatches, Proposer};
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::sealing::Keyring;
 use boomerang_store::Store;
-use boomerang_task::{InstantMs, NamespaceId, QueueName, QueueSettings};
+use boomerang_task::{InstantMs, NamespaceId, QueueName, QueueSettings, Right};
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::proto::{GetJobRequest, Job};
 use futures::FutureExt;
@@ -59,6 +60,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::AdminService;
+use crate::admin::alarms::Alarm;
 use crate::admin::sealing_key::{self, SealingKeyError};
 use crate::alerts::Alerts;
 use crate::audit::{AuditLimits, AuditService};
@@ -261,8 +263,15 @@ impl Service {
         jobs::queues::settings(&self.node, namespace, name)
     }
 
-    /// Reads a job from its leader, without the role check of [`api::call`].
-    pub async fn get_job(&self, session: &Arc<Session>, request: GetJobRequest) -> Result<Job, Problem> {
+    /// The alarms that the caller is permitted to see, critical ones first.
+    pub async fn alarms(&self, session: &Arc<Session>) -> Result<Vec<Alarm>, Problem> {
+        admin::alarms::list(&self.node, session).await
+    }
+
+    /// Reads a job from its leader. Requires [`Right::Work`], whereas the same request through
+    /// [`api::call`] requires [`Right::See`], which workers lack.
+    pub async fn get_job_for_worker(&self, session: &Arc<Session>, request: GetJobRequest) -> Result<Job, Problem> {
+        session.caller.check(Right::Work)?;
         jobs::read::get(&self.jobs, session, request).await
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! [`administer`] commits a change and its audit entry atomically.
 
+pub mod alarms;
 pub(crate) mod cluster;
 mod create_key;
 mod list_audit;

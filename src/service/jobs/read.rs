@@ -166,7 +166,7 @@ pub(crate) async fn get_here(
     let id = job_id(&request.job_id)?;
     let group = service.node.slots().group_of(id.slot());
     if request.wait_ms > 0 {
-        // Before it is read, or its end could be missed. `upkeep` removes what nobody waits for any more.
+        // Before it is read, or its end could be missed. `maintenance` removes what nobody waits for any more.
         let mut ended = service.tracker.await_news(id);
         let job: Option<JobRow> = read(&service.node.store, group, &WorkKey::Job(id))?;
         if job.is_some_and(|job| is_visible(session, &job) && !job.state.has_ended()) {

@@ -1,4 +1,4 @@
-//! How room is asked for and given. What each kind of quota limits is tested in `api/put_quota.rs`.
+//! How room is asked for and given. What each kind of quota limits is tested in `src/service/admin/put_quota.rs`.
 
 use std::time::Duration;
 

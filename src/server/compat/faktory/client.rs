@@ -314,10 +314,9 @@ impl Client {
         is_ours.then(|| Claim { job_id: job.job_id.clone(), token: run.token.clone() })
     }
 
-    /// Not by the operation, which takes a right that workers lack.
     async fn get(&self, job_id: &str, all_runs: bool) -> Result<proto::Job, Problem> {
         let request = proto::GetJobRequest { job_id: job_id.to_owned(), all_runs, wait_ms: 0 };
-        Box::pin(self.shared.service.get_job(&self.session, request)).await
+        Box::pin(self.shared.service.get_job_for_worker(&self.session, request)).await
     }
 
     async fn beat(&self, beat: Beat) -> Result<Reply, Problem> {

@@ -260,7 +260,7 @@ impl Asker {
         }
     }
 
-    pub fn session(&self) -> &Session {
+    pub fn session(&self) -> &Arc<Session> {
         &self.session
     }
 

@@ -1,0 +1,187 @@
+//! Computes the current alarms on request, from data that the caller is permitted to read. Works
+//! without a quorum: shards that do not respond produce an [`AlarmKind::Incomplete`] alarm.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use boomerang_task::{GroupId, Right};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto;
+use boomerang_wire::proto::cluster_group;
+use boomerang_wire::proto::cluster_request::Ask;
+use boomerang_wire::proto::cluster_response::Answer;
+use tokio::time::timeout;
+
+use crate::auth::sessions::Session;
+use crate::node::Node;
+use crate::problem::Problem;
+use crate::routing::erased::call;
+
+/// Timeout for the task and quota checks, which query every shard.
+const SHARD_TIMEOUT: Duration = Duration::from_secs(2);
+const OVERDUE_MS: u64 = 60_000;
+const CLOCK_SKEW_MS: u64 = 500;
+
+#[derive(Debug)]
+pub struct Alarm {
+    pub kind: AlarmKind,
+    pub severity: Severity,
+    pub text: String,
+    pub advice: &'static str,
+    /// The node ID or quota name, if the alarm concerns one.
+    pub subject: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub enum AlarmKind {
+    NoLeader,
+    NodeDown,
+    DiskLow,
+    ClockSkew,
+    UnderReplicated,
+    Overdue,
+    DeadLetters,
+    Quota,
+    Incomplete,
+}
+
+/// Sorts the most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    Critical,
+    Warning,
+}
+
+/// Every caller sees missing leaders. Node and replica alarms require [`Right::Steer`], and task
+/// and quota alarms require [`Right::See`].
+pub(crate) async fn list(node: &Node, session: &Arc<Session>) -> Result<Vec<Alarm>, Problem> {
+    let mut found = AlarmCollector::default();
+    let groups = node.router.all_shards().chain([GroupId::CLUSTER]);
+    let leaderless = groups.filter(|group| node.router.shown_leader(*group).node.is_none()).count();
+    if leaderless > 0 {
+        let groups = counted(leaderless as u64, "group has", "groups have");
+        found.raise(AlarmKind::NoLeader, None, format!("{groups} no leader: nothing is stored or fired there."));
+    }
+    if session.caller.check(Right::Steer).is_ok() {
+        found.check_cluster(node, session).await?;
+    }
+    if session.caller.check(Right::See).is_ok() {
+        let checked = timeout(SHARD_TIMEOUT, Box::pin(found.check_tasks(node, session))).await;
+        if !matches!(checked, Ok(Ok(()))) {
+            found.raise(AlarmKind::Incomplete, None, "Not all shards have answered, so more may be wrong.".into());
+        }
+    }
+    found.alarms.sort_by_key(|alarm| alarm.severity);
+    Ok(found.alarms)
+}
+
+async fn query_cluster(node: &Node, session: &Arc<Session>, ask: Ask) -> Result<Answer, Problem> {
+    let response = call(node, session.clone(), proto::ClusterRequest { ask: Some(ask) }).await?;
+    response.answer.ok_or_else(|| Problem::new(Code::Failed, "the cluster status response is empty"))
+}
+
+fn counted(count: u64, one: &str, many: &str) -> String {
+    format!("{count} {}", if count == 1 { one } else { many })
+}
+
+#[derive(Default)]
+struct AlarmCollector {
+    alarms: Vec<Alarm>,
+}
+
+impl AlarmCollector {
+    fn raise(&mut self, kind: AlarmKind, subject: Option<String>, text: String) {
+        use Severity::{Critical, Warning};
+        let (severity, advice) = match kind {
+            AlarmKind::NoLeader => (Critical, "If this lasts, bring a majority of the nodes back."),
+            AlarmKind::NodeDown => (Critical, "Start it again, or drain it if it is gone for good."),
+            AlarmKind::DiskLow => (Critical, "Make room on its disk."),
+            AlarmKind::ClockSkew => (Warning, "Check the time service of both machines."),
+            AlarmKind::UnderReplicated => (Warning, "Bring the missing nodes back, or add others."),
+            AlarmKind::Overdue => (Warning, "Check whether their receivers are slow or down."),
+            AlarmKind::DeadLetters => (Warning, "Fix the cause, then replay or purge them."),
+            AlarmKind::Quota => (Warning, "Raise the quota or remove what is not needed."),
+            AlarmKind::Incomplete => (Warning, "Look again in a moment."),
+        };
+        self.alarms.push(Alarm { kind, severity, text, advice, subject });
+    }
+
+    fn check_node(&mut self, node: &proto::ClusterNode) {
+        let (id, skew_ms) = (node.node_id, node.clock_ahead_us.unsigned_abs() / 1_000);
+        let mut raise = |kind, text| self.raise(kind, Some(id.to_string()), text);
+        let is_drained = node.draining && node.replicas == 0;
+        if !node.answers && !is_drained {
+            raise(AlarmKind::NodeDown, format!("Node {id} does not answer."));
+        }
+        if node.disk_low {
+            raise(AlarmKind::DiskLow, format!("Node {id} is short of disk space and takes no new tasks."));
+        }
+        if node.answers && skew_ms >= CLOCK_SKEW_MS {
+            raise(AlarmKind::ClockSkew, format!("The clock of node {id} is {skew_ms} ms off that of this node."));
+        }
+    }
+
+    fn check_quota(&mut self, whose: &str, usage: &proto::Usage) {
+        let Some(quota) = &usage.quota else { return };
+        let parts = [
+            ("tasks", usage.tasks, quota.tasks),
+            ("payload_bytes", usage.payload_bytes, quota.payload_bytes),
+            ("dead_letters", usage.dead_letters, quota.dead_letters),
+        ];
+        for (name, used, most) in parts {
+            if most > 0 && used >= most - most / 10 {
+                let text = format!("{whose} has {used} of the {most} {} that it may have.", name.replace('_', " "));
+                self.raise(AlarmKind::Quota, Some(name.to_owned()), text);
+            }
+        }
+    }
+
+    async fn check_cluster(&mut self, node: &Node, session: &Arc<Session>) -> Result<(), Problem> {
+        if let Answer::Nodes(found) = query_cluster(node, session, Ask::Nodes(proto::ClusterNodesRequest {})).await? {
+            found.nodes.iter().for_each(|node| self.check_node(node));
+        }
+        if let Answer::Groups(found) = query_cluster(node, session, Ask::Groups(proto::ClusterGroupsRequest {})).await?
+        {
+            let weak =
+                found.groups.iter().filter(|group| group.state() == cluster_group::State::UnderReplicated).count();
+            if weak > 0 {
+                let text = format!("{} too few replicas.", counted(weak as u64, "group has", "groups have"));
+                self.raise(AlarmKind::UnderReplicated, None, text);
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_tasks(&mut self, node: &Node, session: &Arc<Session>) -> Result<(), Problem> {
+        let now_ms = node.clock.now_ms();
+        let usage = call(node, session.clone(), proto::UsageRequest::default()).await?;
+        usage.client.iter().for_each(|usage| self.check_quota("This client", usage));
+        usage.namespace.iter().for_each(|usage| self.check_quota("This namespace", usage));
+        let dead = usage.namespace.or(usage.client).map_or(0, |usage| usage.dead_letters);
+        if dead > 0 {
+            self.raise(
+                AlarmKind::DeadLetters,
+                None,
+                format!("{} waiting.", counted(dead, "dead letter is", "dead letters are")),
+            );
+        }
+        let due = |state: proto::TaskState| {
+            let scheduled_before = now_ms.saturating_sub(OVERDUE_MS);
+            let filter = Some(proto::ListTasksRequest { scheduled_before, state: state.into(), ..Default::default() });
+            proto::CountTasksRequest { filter, ..Default::default() }
+        };
+        let mut late = call(node, session.clone(), due(proto::TaskState::Unspecified)).await?.count;
+        if late > 0 {
+            // Exclude attempts in flight: they can run for a long time, especially jobs.
+            late = late.saturating_sub(call(node, session.clone(), due(proto::TaskState::Out)).await?.count);
+        }
+        if late > 0 {
+            self.raise(
+                AlarmKind::Overdue,
+                None,
+                format!("{} more than a minute late.", counted(late, "task is", "tasks are")),
+            );
+        }
+        Ok(())
+    }
+}

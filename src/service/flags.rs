@@ -1,0 +1,166 @@
+//! Flags for the service: credentials, retention and task limits.
+//!
+//! The flags form several groups because `--help` lists transport flags between them.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use boomerang_base::flags::{DurationMs, WrongFlag, duration, range, within, wrong};
+use boomerang_schema::sealing::Keyring;
+use boomerang_task::{Limits, Retry};
+
+use crate::audit::AuditLimits;
+use crate::auth::authenticator::PASSWORD_BYTES_MAX;
+use crate::auth::flags::TokenFlags;
+use crate::auth::jwt::TokenSettings;
+use crate::jobs::logs::LogSettings;
+
+/// Maximum concurrent sessions per node.
+const SESSIONS_MAX: usize = 100_000;
+/// Space in a frame that is reserved for the task's fields other than the payload.
+pub const FRAME_OVERHEAD_BYTES: usize = 2 * 1024;
+/// Leaves room to add a duration to a timestamp without overflow.
+const DURATION_MAX: DurationMs = DurationMs(u64::MAX / 4);
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct AdminFlags {
+    /// Password of the client `admin`, set at the first start. Without one, it is made up and left in
+    /// `<data-dir>/admin-password`
+    #[arg(long, value_name = "PASSWORD", env = "BOOMERANG_ADMIN_PASSWORD", hide_env_values = true)]
+    pub admin_password: Option<String>,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct StateFlags {
+    /// File with a key that webhook secrets are sealed with before they are stored: 64 hexadecimal digits, as 'openssl rand -hex
+    /// 32' makes them, the same for all nodes. To change it, put the new key on a line before the old one, restart all nodes,
+    /// then take the old one away. The text can be given in BOOMERANG_SECRETS_KEY as well. Without, they are stored as they are
+    #[arg(long, value_name = "FILE", env = "BOOMERANG_SECRETS_KEY_FILE")]
+    pub secrets_key_file: Option<PathBuf>,
+    /// Not in --help: whoever is on the machine can read arguments.
+    #[arg(long, value_name = "TEXT", env = "BOOMERANG_SECRETS_KEY", hide = true)]
+    pub secrets_key: Option<String>,
+    /// How long to keep audit log entries; see 'boomtool audit'
+    #[arg(long, value_name = "DURATION", env = "BOOMERANG_AUDIT_KEEP")]
+    #[arg(default_value_t = DurationMs(AuditLimits::default().kept_ms))]
+    #[arg(value_parser = range(DurationMs(60_000), DURATION_MAX))]
+    pub audit_keep: DurationMs,
+    /// Maximum audit log entries for rejected logins
+    #[arg(long, value_name = "N", env = "BOOMERANG_AUDIT_MAX")]
+    #[arg(default_value_t = AuditLimits::default().refused_max, value_parser = range::<u64>(1, 100_000_000))]
+    pub audit_max: u64,
+    /// Number of nodes that store each job's log; must match on all nodes
+    #[arg(long, value_name = "N", env = "BOOMERANG_LOG_REPLICAS")]
+    #[arg(default_value_t = LogSettings::default().replicas, value_parser = range::<usize>(1, 16))]
+    pub log_replicas: usize,
+    /// Disk space, in MiB, for the logs of all jobs on this node; the oldest make room [default: 10240, or a tenth of the disk if
+    /// that is less]
+    #[arg(long, value_name = "MIB", env = "BOOMERANG_JOB_LOGS_MAX", value_parser = range::<u64>(1, 200_000))]
+    pub job_logs_max: Option<u64>,
+    /// How long a session lasts without being refreshed
+    #[arg(long, value_name = "DURATION", env = "BOOMERANG_SESSION_TIMEOUT")]
+    #[arg(default_value = "30m", value_parser = duration("100ms", "365d"))]
+    pub session_timeout: DurationMs,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct TaskFlags {
+    /// How far ahead a task may be due
+    #[arg(long, value_name = "DURATION", env = "BOOMERANG_DELAY_MAX")]
+    #[arg(default_value_t = DurationMs(Limits::default().delay_max_ms))]
+    #[arg(value_parser = range(DurationMs(1), DURATION_MAX))]
+    pub delay_max: DurationMs,
+    /// Shortest interval of a recurring task, unless overridden for its client
+    #[arg(long, value_name = "DURATION", env = "BOOMERANG_INTERVAL_MIN")]
+    #[arg(default_value_t = DurationMs(Limits::default().interval_min_ms))]
+    pub interval_min: DurationMs,
+    /// How long to retry a callback that has no retry policy, from 0s (no retries) to 30d. Applies
+    /// to new tasks and workflow runs
+    #[arg(long, value_name = "DURATION", env = "BOOMERANG_CALLBACK_RETRY_WINDOW")]
+    #[arg(default_value = "24h", value_parser = duration("0s", "30d"))]
+    // 30 days of hourly retries stay below the limit of 1,000 attempts.
+    pub callback_retry_window: DurationMs,
+    #[arg(long, value_name = "BYTES", env = "BOOMERANG_PAYLOAD_MAX")]
+    #[arg(help = format!(
+        "Largest payload, in bytes [default: {}, or half of --frame-max if that is less]",
+        Limits::default().payload_bytes_max
+    ))]
+    pub payload_max: Option<usize>,
+}
+
+#[derive(Debug, Clone)]
+pub struct ServiceSettings {
+    pub admin_password: Option<String>,
+    pub session_lifetime_ms: u64,
+    pub sessions_max: usize,
+    pub limits: Limits,
+    pub callback_retry: Retry,
+    pub audit: AuditLimits,
+    pub logs: LogSettings,
+    /// Empty if secrets are stored unencrypted.
+    pub keyring: Arc<Keyring>,
+    /// `None` disables JWT authentication.
+    pub tokens: Option<TokenSettings>,
+}
+
+impl ServiceSettings {
+    /// Validates the flags. `frame_bytes_max` is the value of `--frame-max`.
+    pub fn from_flags(
+        admin: AdminFlags,
+        state: StateFlags,
+        tasks: TaskFlags,
+        tokens: TokenFlags,
+        frame_bytes_max: usize,
+    ) -> Result<Self, WrongFlag> {
+        let limits = tasks.limits(frame_bytes_max)?;
+        let admin_password = admin.admin_password.filter(|password| !password.is_empty());
+        if admin_password.as_ref().is_some_and(|password| password.len() > PASSWORD_BYTES_MAX) {
+            return Err(wrong("--admin-password", format!("is longer than {PASSWORD_BYTES_MAX} bytes")));
+        }
+        Ok(Self {
+            admin_password,
+            session_lifetime_ms: state.session_timeout.0,
+            sessions_max: SESSIONS_MAX,
+            limits,
+            callback_retry: Retry::CALLBACK.spanning(tasks.callback_retry_window.0),
+            audit: AuditLimits { kept_ms: state.audit_keep.0, refused_max: state.audit_max },
+            logs: LogSettings { replicas: state.log_replicas, bytes_max: state.job_logs_max.map(|mib| mib << 20) },
+            keyring: keyring(state.secrets_key_file, state.secrets_key.filter(|text| !text.is_empty()))?,
+            tokens: tokens.check()?,
+        })
+    }
+}
+
+impl TaskFlags {
+    fn limits(&self, frame_bytes_max: usize) -> Result<Limits, WrongFlag> {
+        let (interval_min, delay_max) = (self.interval_min, self.delay_max);
+        if interval_min > delay_max {
+            let why =
+                format!("{interval_min} exceeds --delay-max {delay_max}; lower --interval-min or raise --delay-max");
+            return Err(wrong("--interval-min", why));
+        }
+        let payload = self.payload_max.unwrap_or(Limits::default().payload_bytes_max.min(frame_bytes_max / 2));
+        Ok(Limits {
+            delay_max_ms: delay_max.0,
+            interval_min_ms: within("--interval-min", interval_min, DurationMs(1), delay_max)?.0,
+            payload_bytes_max: within(
+                "--payload-max",
+                payload,
+                0,
+                frame_bytes_max.saturating_sub(FRAME_OVERHEAD_BYTES),
+            )?,
+        })
+    }
+}
+
+fn keyring(file: Option<PathBuf>, text: Option<String>) -> Result<Arc<Keyring>, WrongFlag> {
+    const FLAG: &str = "--secrets-key-file";
+    let text = match (file, text) {
+        (None, None) => return Ok(Arc::default()),
+        (Some(_), Some(_)) => return Err(wrong(FLAG, "cannot be given together with BOOMERANG_SECRETS_KEY")),
+        (None, Some(text)) => text,
+        (Some(path), None) => std::fs::read_to_string(&path)
+            .map_err(|error| wrong(FLAG, format!("cannot read {}: {error}", path.display())))?,
+    };
+    Keyring::read(&text).map(Arc::new).map_err(|error| wrong(FLAG, error.to_string()))
+}
