@@ -48,10 +48,10 @@ fn run(what: impl Future<Output = ()>) {
     runtime.block_on(what);
 }
 
-/// Not a test of its own: what the children run. Without their environment it does nothing.
 #[test]
-fn child_process() {
-    let Ok(mode) = std::env::var(MODE) else { return };
+#[ignore = "manual: entry point of the child processes that the crash tests kill"]
+fn manual_child_process() {
+    let mode = std::env::var(MODE).expect("only Child::start runs this");
     let (folder, seed) = (std::env::var(FOLDER).unwrap(), std::env::var(CHILD_SEED).unwrap().parse().unwrap());
     let (_, what) = MODES.iter().find(|(name, _)| *name == mode).expect("a known mode");
     what(Path::new(&folder), seed);
@@ -77,7 +77,7 @@ pub struct Child {
 impl Child {
     pub fn start(mode: &str, folder: &Path, seed: u64) -> Self {
         let mut process = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "tests::crash::child_process", "--nocapture", "--test-threads=1"])
+            .args(["--exact", "tests::crash::manual_child_process", "--ignored", "--nocapture", "--test-threads=1"])
             .env(MODE, mode)
             .env(FOLDER, folder)
             .env(CHILD_SEED, seed.to_string())
