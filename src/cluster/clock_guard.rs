@@ -170,7 +170,7 @@ fn median_ahead_us(mut others_us: Vec<i64>) -> Option<i64> {
 }
 
 /// Without the courtesies of a hand-over: nothing is dispatched or stored here any more. Where it does not work, this
-/// node falls silent as a leader (see `raft::pacer`), and the others elect one.
+/// node falls silent as a leader (see `raft::ticker`), and the others elect one.
 async fn give_away(groups: &Groups) {
     for group in groups.all() {
         if let Some(heir) = group.best_heir(&BTreeSet::new())

@@ -1,5 +1,5 @@
-//! What a dispatcher does with what it is handed, in single steps. Nothing here waits: `dispatch` takes one step after
-//! another, and the simulation of races takes them as they are, with anything between two of them.
+//! What a dispatcher does with what it is handed, in single steps. Nothing here waits: `dispatcher` takes one step
+//! after another, and the simulation of races takes them as they are, with anything between two of them.
 //!
 //! ```text
 //!   due -------> mark -> read -> judge -+-> begin -> leaves

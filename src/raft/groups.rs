@@ -933,7 +933,7 @@ fn millis(duration: Duration) -> u64 {
 fn config(cluster: &str, id: GroupId) -> Config {
     let config = Config {
         cluster_name: format!("{cluster}/{id}"),
-        // Heartbeats and elections come from `pacer`; these say how long a message may take, and the lease.
+        // Heartbeats and elections come from `ticker`; these say how long a message may take, and the lease.
         enable_tick: false,
         heartbeat_interval: millis(HEARTBEAT),
         election_timeout_min: millis(LEASE) * 3 / 4,

@@ -1,6 +1,6 @@
 //! The heartbeats of all groups to one node share a message.
 //!
-//! `pacer` has them sent at one moment, and each is gathered here for the blink that this moment lasts. One message
+//! `ticker` has them sent at one moment, and each is gathered here for the blink that this moment lasts. One message
 //! instead of one per group is most of what an idle cluster saves: there is little to compute in a heartbeat, and much
 //! to wake up.
 

@@ -108,7 +108,7 @@ pub enum BulkStep {
     Forget,
 }
 
-/// See [`set_back`](crate::clock_repair).
+/// See [`clock_repair`](crate::clock_repair).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetBack {
     /// Tasks that may be out, as the watermark still says. Any number of requests may name some.

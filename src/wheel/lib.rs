@@ -1,5 +1,5 @@
 //! The hierarchical timing wheel: which timers are due, and when to look next. It knows (due, id)
-//! only: no clock, thread, I/O or randomness. Time comes in as a value; `firing` drives it.
+//! only: no clock, thread, I/O or randomness. Time comes in as a value; `dispatch` drives it.
 //!
 //! A tick number is read in digits of 6 bits. A timer waits in the row of the highest digit in
 //! which its due tick differs from the cursor (the tick the wheel has reached), in that digit's

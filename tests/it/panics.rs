@@ -69,7 +69,7 @@ const BY_WORK: [(&str, [&str; 3]); 4] = [
     ("who settles a delivery", FIRE),
 ];
 const FIRE: [&str; 3] = ["fire", "--tasks", "10"];
-/// The switch reaches them, and no test here does. For the driver see `firing::panics`.
+/// The switch reaches them, and no test here does. For the driver see `dispatch::tests::panics`.
 const NOT_TRIED: [&str; 4] = [
     "the driver of the wheels",
     "who moves a task on",

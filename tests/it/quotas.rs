@@ -102,7 +102,7 @@ async fn fill_the_quota(clients: &[Client]) -> Result<(), String> {
     is_within.then_some(()).ok_or_else(|| format!("{stored} were stored, and {TASKS_MAX} may be"))
 }
 
-/// That a client gets no less than its rate depends on the machine here; `server::quotas` tests it in paused time.
+/// That a client gets no less than its rate depends on the machine here; `service::quotas` tests it in paused time.
 async fn register_at_full_speed(clients: &[Client]) -> Result<(), String> {
     let (began, time) = (Instant::now(), Duration::from_secs(5));
     let registering = clients.iter().flat_map(|client| [client; 8]).map(async |client| {

@@ -57,7 +57,7 @@ pub struct Options {
     pub tls: Option<super::Tls>,
     /// Takes the place of the client's registered receiver, for tasks registered through this client.
     pub callback: Option<Callback>,
-    /// Takes the place of the client's registered retry settings.
+    /// Overrides the client's registered retry policy. See [`OwnSettings::retry`](crate::OwnSettings::retry).
     pub retry: Option<Retry>,
     /// Takes the place of the client's registered dead-letter destination.
     pub dead_letter: Option<String>,

@@ -67,7 +67,8 @@ pub struct Dedup {
 pub struct OwnSettings {
     /// Where it goes.
     pub callback: Option<Callback>,
-    /// How often it is tried.
+    /// Without any policy, the server retries a callback for at least 24 hours. Base a callback
+    /// policy on [`Retry::CALLBACK`]: `Retry::default()` gives up after 15 seconds.
     pub retry: Option<Retry>,
     /// Where a copy goes when every attempt has failed.
     pub dead_letters: Option<String>,

@@ -20,7 +20,7 @@ const OFFSET_US_MAX: i64 = 200_000;
 /// In a minute, this is 60 ms.
 const DRIFT_PPM_MAX: i64 = 1_000;
 const SECOND_US: i64 = 1_000_000;
-/// A node stops firing when it finds itself further than that from the median of all; see `placement::clock_guard`.
+/// A node stops firing when it finds itself further than that from the median of all; see `cluster::clock_guard`.
 const GUARD_US: u64 = 500_000;
 /// It looks once a second; meanwhile a clock that is slewed gains a tenth, and one that drifts a twentieth besides. The rest is
 /// for a look that is lost with its packet.

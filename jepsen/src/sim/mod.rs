@@ -7,11 +7,11 @@
 //!   receivers <-- carrier <-- callback <-- firing                                       anybody has something to do
 //! ```
 //!
-//! What runs is the real code: openraft, `raft`, `propose`, `firing`, `shard`, keys, rows and log entries of `store`, the
-//! gates and lines of `callback`, how `placement` plans rows, follows them and changes members, and the messages between
+//! What runs is the real code: openraft, `raft`, `dispatch`, `shard`, keys, rows and log entries of `schema`, the
+//! gates and lines of `callback`, how `cluster` plans rows, follows them and changes members, and the messages between
 //! nodes over HTTP/2. What is simulated is what is under it: the disk ([`boomerang_store::memory`]), the network ([`net`]),
 //! the clocks, etcd ([`placement`]) and the receivers; and there is no listener for clients. Only schedules with timetables and
-//! workflows have group 0 and the room `server` ([`service`], [`door`]); one of them lasts a [`year`].
+//! workflows have group 0 and the `service` crate ([`service`], [`door`]); one of them lasts a [`year`].
 //!
 //! A schedule has two phases. First clients ask while nodes lose their power, links are cut and slowed, disks hang and
 //! leaders are changed ([`faults`]), in every fourth schedule replicas move, in another fourth the nodes are upgraded one by

@@ -1,4 +1,4 @@
-//! The room `server` of a simulated node, without listeners: every operation, and the way to whoever leads.
+//! The `service` layer of a simulated node, without listeners: all operations, and routing to the leader.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Makes log entries of what is asked, and hands out what came of them. Nothing here waits: the simulation of races in
-//! `firing` steps it as it is.
+//! `tests::races` steps it as it is.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -6,10 +6,10 @@
 //! is held, then applied, then answered; an id is handed over, then looked up, read, judged and begun.
 //!
 //! Told here, because it waits, or needs a group of replicas: that a term begins and ends, and how long a lease is valid
-//! (`window`, `dispatch::run`: which messages are taken on, and which given back); how an entry gets through the log
+//! (`window`, `dispatcher::run`: which messages are taken on, and which given back); how an entry gets through the log
 //! (`propose`, `raft::state_machine`); who asks again when nothing or nothing certain was answered
-//! (`dispatch::propose_until_stored`, `armer`); what receivers answer. Steps for which `put_back`, `hold` or `release`
-//! give the shard's lock back on the way are one here. A hand-over to another leader is not tried.
+//! (`dispatcher::propose_until_stored`, `armer`); what receivers answer. Steps for which `put_back`, `hold` or
+//! `release` give the shard's lock back on the way are one here. A hand-over to another leader is not tried.
 //!
 //! What leaves is a delivery. Each truth is checked as soon as it can be broken. Leading is suspended at any moment and goes
 //! on, or its term ends meanwhile; within a term no attempt leaves twice. In the end the leadership stays, everything is
@@ -789,7 +789,7 @@ impl<'r> World<'r> {
         Dispatcher::new(self.group, self.term, Means { ledger, clock, store, callbacks, metrics })
     }
 
-    /// As `dispatch::run` does it: some of the steps there are, or else the next messages.
+    /// As `dispatcher::run` does it: some of the steps there are, or else the next messages.
     fn dispatch(&mut self) {
         let Some(mut leads) = self.leads.take() else { return };
         if leads.dispatcher.next().is_some() {
@@ -837,7 +837,7 @@ impl<'r> World<'r> {
         dispatcher.give_back(&mut messages);
     }
 
-    /// As `dispatch::fail` does it.
+    /// As `dispatcher::fail` does it.
     fn fail_some(&mut self) {
         if self.failing.is_empty() {
             return;

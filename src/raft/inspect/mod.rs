@@ -4,8 +4,8 @@
 //! them. It reads and never writes, and shows no secret: no password, no key, no hash of one.
 //!
 //! - [`rows`]: each row decoded, and as a line; [`mod@digest`]: whether two replicas hold the same
-//! - `folder`: the data folder of a node that does not run; `summary`: all of it on a page; `task`: what there is of one
-//!   task; [`inspect`] puts them together as `boomerang inspect`
+//! - `data_dir`: the data folder of a node that does not run; `summary`: all of it on a page; `task`: what there is of
+//!   one task; [`inspect`] puts them together as `boomerang inspect`
 
 mod calendar;
 mod data_dir;

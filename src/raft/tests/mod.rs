@@ -6,7 +6,7 @@
 //! - [`snapshot`]: a shard as a stream and back; replay
 //! - [`groups`]: one fsync for all groups, restart, purge, supervision
 //!
-//! [`world`] makes the entries and knows, independently of RocksDB, what state they must lead to.
+//! [`cluster`] makes the entries and knows, independently of RocksDB, what state they must lead to.
 //!
 //! Two kinds of ends are told apart. A *kill* loses what the process held, which here is the memtables of `state`;
 //! what was written to a file is safe in the system's cache. It is tried for real, by SIGKILL on a child process: a

@@ -30,10 +30,10 @@
 //!      25 by label     owner, text 0 due:u64 id
 //!      26 label use    owner, text
 //!      27 bulk changes owner                (group 0 only)
-//!      28 to 42        queues, jobs and workers: see work_keys.rs
-//!      43 to 48        zones and date lists: see calendar_keys.rs
-//!      50 to 66        workflows and runs: see run_keys.rs
-//!      71, 72          pointers to jobs: see work_keys.rs
+//!      28 to 42        queues, jobs and workers: see jobs.rs
+//!      43 to 48        zones and date lists: see calendar.rs
+//!      50 to 66        workflows and runs: see workflows.rs
+//!      71, 72          pointers to jobs: see jobs.rs
 //! ```
 //!
 //! What is indexed by client begins with its owner, which is the client's number and that of the namespace, so that a page of
