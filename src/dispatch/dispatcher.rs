@@ -35,7 +35,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::leader_state::Handed;
 use crate::propose::planner::Standing;
 use crate::propose::{Ask, Refused};
-use crate::steps::{Attempt, Departure, Dispatcher, Done, Down, Means, Move};
+use crate::steps::{Attempt, Departure, Dispatcher, Done, Down, Move, StepContext};
 use crate::{DispatchParts, settle_replies};
 
 /// The lease must last at least this much longer when a batch is handed to its receivers' connections.
@@ -162,7 +162,11 @@ async fn be_suspended(
 fn dispatcher(group: GroupId, term: u64, parts: &DispatchParts) -> Dispatcher {
     let DispatchParts { ledger, clock, store, callbacks, metrics, .. } = parts;
     let (ledger, clock, store) = (ledger.clone(), clock.clone(), store.clone());
-    Dispatcher::new(group, term, Means { ledger, clock, store, callbacks: callbacks.clone(), metrics: metrics.clone() })
+    Dispatcher::new(
+        group,
+        term,
+        StepContext { ledger, clock, store, callbacks: callbacks.clone(), metrics: metrics.clone() },
+    )
 }
 
 /// Takes all steps there are, and sees to what comes of them. Returns who has failed, to be settled.

@@ -54,14 +54,14 @@ const NOWHERE: &str = "nobody has said where it goes: its client is registered w
 pub(crate) struct Dispatcher {
     pub group: GroupId,
     pub term: u64,
-    with: Means,
+    with: StepContext,
     policies: Policies,
     /// What is to be done, the next at the front.
     work: VecDeque<Work>,
 }
 
-/// What steps are done with.
-pub(crate) struct Means {
+/// Dependencies of the dispatcher's steps.
+pub(crate) struct StepContext {
     pub ledger: Arc<LeaderState>,
     pub clock: Arc<dyn Clock>,
     pub store: Store,
@@ -224,7 +224,7 @@ impl Move {
 }
 
 impl Dispatcher {
-    pub fn new(group: GroupId, term: u64, with: Means) -> Self {
+    pub fn new(group: GroupId, term: u64, with: StepContext) -> Self {
         Self { group, term, with, policies: Policies::default(), work: VecDeque::new() }
     }
 
@@ -465,7 +465,7 @@ impl Dispatcher {
         let Ready { id, due_ms, task, at, policy, .. } = ready;
         let CursorRow { occurrence, attempt, .. } = at;
         let standing = Standing::of(&task, &at);
-        let Means { clock, metrics, .. } = &self.with;
+        let StepContext { clock, metrics, .. } = &self.with;
         permit.begin();
         let now_us = clock.now_us();
         let late = Duration::from_micros(now_us.saturating_sub(due_ms * 1000));
@@ -670,7 +670,7 @@ mod tests {
                 .unwrap();
             let (handed, _) = ledger.lead(GROUP, TERM).unwrap();
             ledger.widen(GROUP, TERM, (InstantMs::MAX, None)).unwrap();
-            let means = Means {
+            let means = StepContext {
                 ledger: ledger.clone(),
                 clock,
                 store: store.clone(),

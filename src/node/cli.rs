@@ -17,7 +17,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
-use crate::settings::{Given, Settings, flags_in_file, shown};
+use crate::settings::{NodeFlags, Settings, flags_in_file, shown};
 use crate::{Node, NodeError, file_limits};
 
 /// A durable, replicated scheduler: throw a task into the future, it comes back on time.
@@ -45,14 +45,14 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run one node on loopback for trying things out: every client id is let in as administrator
-    Dev(Given),
+    Dev(NodeFlags),
     /// Run a node
     #[command(after_help = "\
 Prints one line of JSON with its addresses when it is ready; logs go to stderr. SIGTERM stops it in order.
 
 Example:
   boomerang serve --data-dir /var/lib/boomerang --tcp-addr 0.0.0.0:9973")]
-    Serve(Given),
+    Serve(NodeFlags),
     /// Make certificates by which the nodes of a cluster know each other, or clients come in, and who signs them
     #[command(after_help = "\
 Makes ca.pem, ca.key, and NAME.pem and NAME.key for each node, in PEM. Each node is given its own two

@@ -13,7 +13,7 @@ use boomerang_cluster::{Placement, PlacementError};
 use boomerang_schema::StoreError;
 use boomerang_store::data_dir::DataDir;
 use boomerang_store::formats::Formats;
-use boomerang_store::{Means, Store};
+use boomerang_store::{Store, StoreLimits};
 
 use crate::NodeError;
 use crate::settings::Settings;
@@ -35,7 +35,7 @@ pub async fn open(settings: &Settings, folder: &DataDir, tables_open_max: usize)
         path: folder.path().to_owned(),
         database: folder.database(),
         synced: folder.synced(),
-        means: Means { tables_open_max, ..settings.store.means },
+        means: StoreLimits { tables_open_max, ..settings.store.means },
         placement: settings.placement.clone(),
         accept_loss: settings.accept_loss,
     };
@@ -47,7 +47,7 @@ struct Opening {
     path: PathBuf,
     database: PathBuf,
     synced: PathBuf,
-    means: Means,
+    means: StoreLimits,
     placement: Placement,
     accept_loss: bool,
 }
@@ -214,7 +214,7 @@ mod tests {
     }
 
     fn opening(path: &Path, placement: Placement, accept_loss: bool) -> Opening {
-        let (path, means) = (path.to_owned(), Means::default());
+        let (path, means) = (path.to_owned(), StoreLimits::default());
         let (database, synced) = (path.join("db"), path.join("synced"));
         Opening { path, database, synced, means, placement, accept_loss }
     }

@@ -34,7 +34,7 @@ use clap::{ArgMatches, Args as _};
 
 /// Settings as they are given; every one may be left out.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Given {
+pub struct NodeFlags {
     /// ID of this node; must be unique in the cluster and never reused
     #[arg(long, value_name = "N", env = "BOOMERANG_NODE_ID")]
     #[arg(default_value_t = 1, value_parser = range(1, u64::MAX - 1))]
@@ -101,7 +101,7 @@ pub fn flags_in_file(path: &Path, given: &ArgMatches) -> Result<Vec<OsString>, W
         .map_err(|error| wrong("--config", format!("cannot read {}: {error}", path.display())))?;
     let in_file = |why: String| wrong("--config", format!("{}: {why}", path.display()));
     let file: toml::Table = toml::from_str(&text).map_err(|error| in_file(error.to_string()))?;
-    let known = Given::augment_args(clap::Command::new("boomerang"));
+    let known = NodeFlags::augment_args(clap::Command::new("boomerang"));
     let mut flags = Vec::new();
     for (name, value) in file {
         let flag = known.get_arguments().find(|flag| flag.get_long() == Some(&name));
@@ -129,7 +129,7 @@ pub fn flags_in_file(path: &Path, given: &ArgMatches) -> Result<Vec<OsString>, W
 
 /// All settings that a command line has given, or that are as `--help` says; secrets are not shown.
 pub fn shown(given: &ArgMatches) -> Arc<[ShownSetting]> {
-    let known = Given::augment_args(clap::Command::new("boomerang"));
+    let known = NodeFlags::augment_args(clap::Command::new("boomerang"));
     let shown = known.get_arguments().filter(|flag| !flag.is_hide_set()).filter_map(|flag| {
         let (name, id) = (flag.get_long()?, flag.get_id().as_str());
         let is_given = given.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
@@ -192,7 +192,7 @@ pub struct Settings {
 
 impl Settings {
     /// Checks everything at once and names what is wrong. `open`: `boomerang dev`.
-    pub fn build(given: Given, open: bool) -> Result<Self, WrongFlag> {
+    pub fn build(given: NodeFlags, open: bool) -> Result<Self, WrongFlag> {
         let data_dir = given.data_dir.ok_or_else(|| wrong("--data-dir", "is needed: everything is stored there"))?;
         let cluster = given.cluster;
         if cluster.is_empty() || !cluster.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
@@ -296,11 +296,11 @@ mod tests {
     #[derive(Parser)]
     struct Cli {
         #[command(flatten)]
-        given: Given,
+        given: NodeFlags,
     }
 
     /// As the command line says, and as far as it does not, a file.
-    fn given(flags: &str, file: Option<&Path>) -> Result<Given, Box<dyn std::error::Error>> {
+    fn given(flags: &str, file: Option<&Path>) -> Result<NodeFlags, Box<dyn std::error::Error>> {
         let mut line = vec![OsString::from("boomerang")];
         line.extend(flags.split_whitespace().map(OsString::from));
         if let Some(path) = file {

@@ -2,7 +2,7 @@
 
 use boomerang_base::flags::range;
 
-use crate::Means;
+use crate::StoreLimits;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Disk and memory")]
@@ -18,16 +18,16 @@ pub struct StoreFlags {
     /// Maximum block cache, in MiB. A node uses 4 under light read load, otherwise 16 plus about 6
     /// per million tasks. With less, it rereads indexes and filters from disk
     #[arg(long, value_name = "MIB", env = "BOOMERANG_CACHE_MAX")]
-    #[arg(default_value_t = Means::default().cache_bytes_max >> 20, value_parser = range::<usize>(1, 1 << 20))]
+    #[arg(default_value_t = StoreLimits::default().cache_bytes_max >> 20, value_parser = range::<usize>(1, 1 << 20))]
     pub cache_max: usize,
     /// Maximum memory for write buffers, in MiB. More means fewer flushes and compactions, which
     /// helps with short-lived tasks and bulk registration
     #[arg(long, value_name = "MIB", env = "BOOMERANG_WRITE_BUFFERS_MAX")]
-    #[arg(default_value_t = Means::default().write_buffers_bytes_max >> 20, value_parser = range::<usize>(4, 1 << 16))]
+    #[arg(default_value_t = StoreLimits::default().write_buffers_bytes_max >> 20, value_parser = range::<usize>(4, 1 << 16))]
     pub write_buffers_max: usize,
     /// Threads for flushes and compactions. More help with many cores and a fast disk
     #[arg(long, value_name = "N", env = "BOOMERANG_BACKGROUND_JOBS")]
-    #[arg(default_value_t = Means::default().background_jobs, value_parser = range::<u16>(2, 64))]
+    #[arg(default_value_t = StoreLimits::default().background_jobs, value_parser = range::<u16>(2, 64))]
     pub background_jobs: u16,
     /// Limit on flush and compaction writes, in MiB per second; unlimited if unset. If it is too
     /// low for the load, new tasks are rejected until compaction catches up
@@ -42,7 +42,7 @@ pub struct StoreSettings {
     pub disk_free_min_bytes: u64,
     /// Kept back for finishing what was accepted, when the disk is full.
     pub disk_reserve_bytes: u64,
-    pub means: Means,
+    pub means: StoreLimits,
 }
 
 impl StoreFlags {
@@ -50,12 +50,12 @@ impl StoreFlags {
         StoreSettings {
             disk_free_min_bytes: self.disk_free_min << 20,
             disk_reserve_bytes: self.disk_reserve << 20,
-            means: Means {
+            means: StoreLimits {
                 cache_bytes_max: self.cache_max << 20,
                 write_buffers_bytes_max: self.write_buffers_max << 20,
                 background_jobs: self.background_jobs,
                 merge_bytes_per_second: self.merge_rate_max.map(|mib| mib << 20),
-                ..Means::default()
+                ..StoreLimits::default()
             },
         }
     }

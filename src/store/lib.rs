@@ -52,9 +52,9 @@ use formats::Formats;
 use rocks::RocksEngine;
 use sync_marker::SyncMarker;
 
-/// What a database may use of its machine.
+/// Resource limits for RocksDB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Means {
+pub struct StoreLimits {
     /// For blocks that are read again. The cache grows with what is stored and read, see [`Store::tune`].
     pub cache_bytes_max: usize,
     /// For what is not flushed yet.
@@ -67,7 +67,7 @@ pub struct Means {
     pub tables_open_max: usize,
 }
 
-impl Default for Means {
+impl Default for StoreLimits {
     fn default() -> Self {
         Self {
             // Enough for some hundred million rows.
@@ -94,10 +94,10 @@ pub struct Store {
 impl Store {
     /// Opens the database in `path`, whose folder the caller has locked, and makes it if it is not there.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
-        Self::open_with(path, Means::default())
+        Self::open_with(path, StoreLimits::default())
     }
 
-    pub fn open_with(path: &Path, means: Means) -> Result<Self, StoreError> {
+    pub fn open_with(path: &Path, means: StoreLimits) -> Result<Self, StoreError> {
         Ok(Self::on(RocksEngine::open(path, means)?))
     }
 

@@ -28,7 +28,7 @@ use crate::file_deletion::{FileDeleter, Reader};
 use crate::space::DiskSpace;
 use crate::tombstones::Sweeper;
 use crate::traffic::{Pattern, Traffic};
-use crate::{Means, multi_get, tombstones, wal};
+use crate::{StoreLimits, multi_get, tombstones, wal};
 
 const LOG_FAMILY: &str = "log";
 const STATE_FAMILY: &str = "state";
@@ -136,7 +136,7 @@ pub(crate) struct RocksEngine {
     _sweeper: Option<Sweeper>,
     db: Arc<Db>,
     cache: Cache,
-    means: Means,
+    means: StoreLimits,
     traffic: Traffic,
     tuned: Mutex<Tuned>,
     /// Where damage is noted that is met; `None` is nowhere.
@@ -192,9 +192,9 @@ fn failed(verb: &'static str, what: &'static str) -> impl FnOnce(rocksdb::Error)
 
 impl RocksEngine {
     /// Makes the database if it is not there.
-    pub fn open(path: &Path, means: Means) -> Result<Self, StoreError> {
+    pub fn open(path: &Path, means: StoreLimits) -> Result<Self, StoreError> {
         wal::disarm(path)?;
-        let Means { cache_bytes_max, tables_open_max, merge_bytes_per_second, .. } = means;
+        let StoreLimits { cache_bytes_max, tables_open_max, merge_bytes_per_second, .. } = means;
         // Its first size decides for good how many locks it has.
         let mut cache = Cache::new_lru_cache(DATA_CACHE_BYTES.min(cache_bytes_max));
         cache.set_capacity(SMALL_CACHE_BYTES.min(cache_bytes_max));
@@ -234,7 +234,7 @@ impl RocksEngine {
         let current = path.join("CURRENT");
         std::fs::metadata(&current).map_err(StoreError::file("read", &current))?;
         let cache = Cache::new_lru_cache(DATA_CACHE_BYTES);
-        let means = Means::default();
+        let means = StoreLimits::default();
         let mut options = database_options(means);
         // All files are opened at once, and stay readable when a node removes them.
         let reader = Reader::of(path);
@@ -644,13 +644,14 @@ impl StagedRows for StagedFiles {
 
 fn open_writer(path: &Path) -> Result<SstFileWriter<'static>, StoreError> {
     // As the database writes its own: with a filter and an index in parts. A writer reads nothing, so its cache is none.
-    static OPTIONS: LazyLock<Options> = LazyLock::new(|| state_options(&Cache::new_lru_cache(0), Means::default()));
+    static OPTIONS: LazyLock<Options> =
+        LazyLock::new(|| state_options(&Cache::new_lru_cache(0), StoreLimits::default()));
     let writer = SstFileWriter::create(&OPTIONS);
     writer.open(path).map_err(failed("write", "a snapshot"))?;
     Ok(writer)
 }
 
-fn database_options(means: Means) -> Options {
+fn database_options(means: StoreLimits) -> Options {
     let mut options = Options::default();
     let buffers = WriteBufferManager::new_write_buffer_manager(means.write_buffers_bytes_max, false);
     options.set_write_buffer_manager(&buffers);
@@ -670,7 +671,7 @@ fn database_options(means: Means) -> Options {
     options
 }
 
-fn families(cache: &Cache, means: Means) -> [ColumnFamilyDescriptor; 2] {
+fn families(cache: &Cache, means: StoreLimits) -> [ColumnFamilyDescriptor; 2] {
     [
         ColumnFamilyDescriptor::new(LOG_FAMILY, log_options(cache, means)),
         ColumnFamilyDescriptor::new(STATE_FAMILY, state_options(cache, means)),
@@ -698,7 +699,7 @@ fn table_options(cache: &Cache) -> BlockBasedOptions {
 }
 
 /// Entries of the log are met by scans, and the few other rows are read at a start: no filters.
-fn log_options(cache: &Cache, means: Means) -> Options {
+fn log_options(cache: &Cache, means: StoreLimits) -> Options {
     let mut options = options_with(&table_options(cache), means);
     merge_by_size(&mut options);
     options.set_level_zero_file_num_compaction_trigger(LOG_FILES_TO_MERGE);
@@ -706,7 +707,7 @@ fn log_options(cache: &Cache, means: Means) -> Options {
     options
 }
 
-fn state_options(cache: &Cache, means: Means) -> Options {
+fn state_options(cache: &Cache, means: StoreLimits) -> Options {
     let mut table = table_options(cache);
     table.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
     table.set_partition_filters(true);
@@ -741,7 +742,7 @@ fn merge_before(options: &mut Options, files_max: i32) {
     options.set_level_zero_stop_writes_trigger(2 * SLOWED_AT_TIMES * files_max);
 }
 
-fn options_with(table: &BlockBasedOptions, means: Means) -> Options {
+fn options_with(table: &BlockBasedOptions, means: StoreLimits) -> Options {
     let mut options = Options::default();
     options.set_block_based_table_factory(table);
     options.set_write_buffer_size(means.write_buffers_bytes_max / WRITE_BUFFERS);
@@ -779,7 +780,7 @@ mod tests {
     #[test]
     fn what_is_opened_for_reading_stays_as_it_was() {
         let temp = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         for n in 0..100 {
             write(&engine, n, 1);
             if n % 10 == 0 {
@@ -789,7 +790,7 @@ mod tests {
         engine.flush_state(true).unwrap();
         drop(engine);
         let reading = RocksEngine::open_read_only(temp.path()).unwrap();
-        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         let files = |engine: &RocksEngine| -> BTreeSet<String> {
             engine.db.live_files().unwrap().into_iter().map(|file| file.name).collect()
         };
@@ -813,7 +814,7 @@ mod tests {
     #[test]
     fn the_account_of_flushes_and_merges_does_not_grow_until_the_next_start() {
         let temp = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         let mut before = 0;
         for n in 0.. {
             write(&engine, n, 1);
@@ -830,7 +831,7 @@ mod tests {
     #[test]
     fn merges_wait_during_a_bulk_load_and_are_made_up_for_after_it() {
         let temp = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         let files = || {
             engine.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
             engine.db.live_files().unwrap().iter().filter(|file| file.column_family_name == STATE_FAMILY).count()
@@ -871,7 +872,7 @@ mod tests {
     fn after_a_bulk_load_all_options_are_as_before_even_if_the_first_try_fails() {
         let temp = tempfile::tempdir().unwrap();
         let (path, away) = (temp.path().join("db"), temp.path().join("away"));
-        let engine = RocksEngine::open(&path, Means::default()).unwrap();
+        let engine = RocksEngine::open(&path, StoreLimits::default()).unwrap();
         let at_first = stored_options(&path);
         a_second_of_bulk_load(&engine);
         // RocksDB cannot write its options down.
@@ -889,7 +890,7 @@ mod tests {
     fn merges_are_not_put_off_unless_the_disk_is_known_to_have_room() {
         let temp = tempfile::tempdir().unwrap();
         let (path, away) = (temp.path().join("db"), temp.path().join("away"));
-        let engine = RocksEngine::open(&path, Means::default()).unwrap();
+        let engine = RocksEngine::open(&path, StoreLimits::default()).unwrap();
         // Its free space cannot be read, which counts as none.
         std::fs::rename(&path, &away).unwrap();
         a_second_of_bulk_load(&engine);
@@ -902,7 +903,7 @@ mod tests {
     #[test]
     fn files_of_unlike_size_are_merged_before_a_bulk_load_is_refused() {
         let temp = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         engine.merge_for(true).unwrap();
         for n in 0..STATE_FILES_MAX.unsigned_abs() + 10 {
             let value = (0..n % 2 * 20_000).map(|_| rand::random()).collect();
@@ -916,7 +917,7 @@ mod tests {
     #[test]
     fn the_cache_grows_only_when_the_state_is_read_often() {
         let temp = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         let rows = 0..3_000;
         engine.write_state(&mut rows.clone().map(|n| (key(n), Write::Put(vec![1; 4_000])))).unwrap();
         engine.flush_state(true).unwrap();
@@ -934,7 +935,7 @@ mod tests {
     fn merges_are_behind_long_before_the_log_has_to_wait_for_them() {
         for (family, most) in [(Family::Log, LOG_FILES_MAX), (Family::State, STATE_FILES_MAX)] {
             let temp = tempfile::tempdir().unwrap();
-            let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+            let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
             let (handle, most) = (engine.family(family), most.unsigned_abs());
             // As if no merge ever ended. Switching them off would switch off the waiting too.
             engine.db.set_options_cf(&handle, &[("level0_file_num_compaction_trigger", "1000")]).unwrap();
@@ -953,7 +954,7 @@ mod tests {
     #[test]
     fn a_flush_that_nobody_waits_for_is_no_error_while_writers_have_to_wait() {
         let temp = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         engine.flush_state(true).unwrap();
         write(&engine, 1, 1);
         engine.db.set_options_cf(&engine.family(Family::State), &[("level0_stop_writes_trigger", "1")]).unwrap();
@@ -964,7 +965,7 @@ mod tests {
     #[test]
     fn damage_that_is_met_after_opening_is_noted_for_the_next_start() {
         let temp = tempfile::tempdir().unwrap();
-        let open = || RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let open = || RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         let engine = open();
         (0..10_000).for_each(|n| write(&engine, n, 1));
         engine.flush_state(true).unwrap();
@@ -995,7 +996,7 @@ mod tests {
     #[test]
     fn rows_that_are_read_together_are_those_that_are_read_one_by_one() {
         let temp = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         let compare = |engine: &RocksEngine| {
             for (first, step) in (0..2_000).step_by(190).flat_map(|first| [0, 1, 3, 50].map(|step| (first, step))) {
                 let kinds = |n: u32| [1, 3, 4].map(|tag| Key::from_stored(vec![0, 1, tag]).join(&n.to_be_bytes()));
@@ -1024,7 +1025,7 @@ mod tests {
     #[test]
     fn rows_that_are_read_together_are_of_one_moment() {
         let temp = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(temp.path(), Means::default()).unwrap();
+        let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         // Some are walked to, and one is looked up.
         let keys: Vec<Key> = (0..100).map(key).chain([Key::applied(GroupId(1))]).collect();
         let write_all = |round: u32| {

@@ -54,7 +54,7 @@ use crate::leader_state::{Handed, LeaderState, Turn};
 use crate::propose::batch_builder::{Asked, BatchBuilder};
 use crate::propose::slots::SlotOwners;
 use crate::propose::{self, Dispatches, Refused};
-use crate::steps::{Departure, Dispatcher, Done, Means, Move, Ready, Work};
+use crate::steps::{Departure, Dispatcher, Done, Move, Ready, StepContext, Work};
 use crate::window::{Loaded, Reading};
 use crate::{DispatchSettings, retention};
 
@@ -786,7 +786,7 @@ impl<'r> World<'r> {
     fn dispatcher(&self) -> Dispatcher {
         let (ledger, clock, store) = (self.ledger.clone(), self.clock.clone(), self.store.clone());
         let (callbacks, metrics) = (self.callbacks.clone(), self.metrics.clone());
-        Dispatcher::new(self.group, self.term, Means { ledger, clock, store, callbacks, metrics })
+        Dispatcher::new(self.group, self.term, StepContext { ledger, clock, store, callbacks, metrics })
     }
 
     /// As `dispatcher::run` does it: some of the steps there are, or else the next messages.

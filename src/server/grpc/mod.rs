@@ -41,7 +41,7 @@ use prost::Message;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap, MetadataValue};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::rest::auth::caller::Asker;
+use crate::rest::auth::caller::HttpCaller;
 use crate::rest::error::Failure;
 use crate::rest::events::Watching;
 use crate::rest::jobs::logs;
@@ -67,7 +67,8 @@ struct Grpc;
 async fn known(State(rest): State<Rest>, request: extract::Request, next: Next) -> HttpResponse {
     let with_asker = async {
         let (mut parts, body) = request.into_parts();
-        let asker = Asker::from_request_parts(&mut parts, &rest).await.map_err(|failure| refused(failure, true))?;
+        let asker =
+            HttpCaller::from_request_parts(&mut parts, &rest).await.map_err(|failure| refused(failure, true))?;
         parts.extensions.insert(asker);
         let is_streamed = STREAMED.iter().any(|method| parts.uri.path().ends_with(method));
         let body = match is_streamed {
@@ -94,8 +95,8 @@ async fn only_grpc(request: extract::Request, next: Next) -> HttpResponse {
     }
 }
 
-fn asker<T>(request: &Request<T>) -> Asker {
-    request.extensions().get::<Asker>().expect("it is known before").clone()
+fn asker<T>(request: &Request<T>) -> HttpCaller {
+    request.extensions().get::<HttpCaller>().expect("it is known before").clone()
 }
 
 async fn answer<O: Operation>(request: Request<O>) -> Result<Response<O::Answer>, Status> {
@@ -134,7 +135,7 @@ fn refused(failure: Failure, is_unknown: bool) -> Status {
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// What follows the last answer to a stream of requests: an error if the connection has ended it, nothing if the client has.
-fn end_if_closing<T: Send + 'static>(asker: &Asker) -> Answers<T> {
+fn end_if_closing<T: Send + 'static>(asker: &HttpCaller) -> Answers<T> {
     let mut ended = Box::pin(asker.closing());
     let end = stream::once(async move { futures::poll!(&mut ended).is_ready().then(|| Err(closing())) });
     Box::pin(end.filter_map(ready))
@@ -313,7 +314,10 @@ serve_workers! {
 }
 
 /// A poll that is refused has its answer like any other, and the stream goes on.
-async fn poll_of_stream(asker: Asker, poll: Result<proto::PollRequest, Status>) -> Result<proto::PollResponse, Status> {
+async fn poll_of_stream(
+    asker: HttpCaller,
+    poll: Result<proto::PollRequest, Status>,
+) -> Result<proto::PollResponse, Status> {
     let poll = poll?;
     asker.is_still_known().map_err(|failure| refused(failure, true))?;
     let answer = long_poll::poll(&asker, poll).await;

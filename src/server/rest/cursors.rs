@@ -10,7 +10,7 @@ use data_encoding::HEXLOWER;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::auth::caller::Asker;
+use super::auth::caller::HttpCaller;
 use super::error::Failure;
 
 const HASH_BYTES: usize = 4;
@@ -64,14 +64,14 @@ impl Paged for proto::ListJobsRequest {
     }
 }
 
-impl Asker {
+impl HttpCaller {
     /// What all cursors of this request's filter begin with.
     pub fn cursor_prefix(&self, request: &impl Paged) -> String {
         let digest = Sha256::new().chain_update(self.namespace().0.to_be_bytes()).chain_update(request.filter());
         HEXLOWER.encode(&digest.finalize()[..HASH_BYTES])
     }
 
-    /// Like [`Asker::ask`], with cursors in place of the tokens of request and answer.
+    /// Like [`HttpCaller::ask`], with cursors in place of the tokens of request and answer.
     pub async fn ask_for_page<P: Paged>(&self, mut request: P) -> Result<P::Answer, Failure> {
         let hash = self.cursor_prefix(&request);
         let cursor = request.token();

@@ -16,7 +16,7 @@ use boomerang_wire::proto::{
 use utoipa_axum::routes;
 
 use super::ApiRouter;
-use super::auth::caller::{Asker, Where};
+use super::auth::caller::{HttpCaller, Where};
 use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, ok};
 
@@ -31,7 +31,7 @@ pub(super) fn routes(router: ApiRouter) -> ApiRouter {
     get, path = "/v1/dead-letters", tag = "dead letters", operation_id = "list_dead_letters", params(Filter),
     responses((status = 200, description = "A page of them", body = DeadLetters), Refusals)
 )]
-pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
+pub(super) async fn list(asker: HttpCaller, Query(filter): Query<Filter>) -> Result<Response, Failure> {
     let request = ListDeadLettersRequest {
         filter: Some(filter.message()?),
         limit: page_limit(filter.limit)?,
@@ -49,7 +49,7 @@ pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<R
     get, path = "/v1/dead-letters/groups", tag = "dead letters", operation_id = "group_dead_letters", params(Filter),
     responses((status = 200, description = "The groups", body = DeadLetterGroups), Refusals)
 )]
-pub(super) async fn groups(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
+pub(super) async fn groups(asker: HttpCaller, Query(filter): Query<Filter>) -> Result<Response, Failure> {
     page_limit(filter.limit)?;
     let found = asker.ask(GroupDeadLettersRequest { filter: Some(filter.message()?) }).await?;
     Ok(ok(&DeadLetterGroups::from(found)))
@@ -61,7 +61,7 @@ pub(super) async fn groups(asker: Asker, Query(filter): Query<Filter>) -> Result
     params(("id" = String, Path, description = "As it is listed", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}@[0-9]{1,15}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000"), Where),
     responses((status = 200, description = "As it is stored", body = DeadLetter), Refusals)
 )]
-pub(super) async fn show(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
+pub(super) async fn show(asker: HttpCaller, Path(id): Path<String>) -> Result<Response, Failure> {
     let found = asker.ask(GetDeadLetterRequest { dead_letter_id: id.clone() }).await?.dead_letter;
     Ok(ok(&DeadLetter::from(found.ok_or_else(|| not_there(&id))?)))
 }
@@ -76,7 +76,7 @@ fn not_there(id: &str) -> Problem {
     params(("id" = String, Path, description = "As it is listed", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}@[0-9]{1,15}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d@1896076815000"), Where),
     responses((status = 204, description = "It is gone"), Refusals)
 )]
-pub(super) async fn remove(asker: Asker, Path(id): Path<String>) -> Result<StatusCode, Failure> {
+pub(super) async fn remove(asker: HttpCaller, Path(id): Path<String>) -> Result<StatusCode, Failure> {
     let request = PurgeDeadLettersRequest { dead_letter_ids: vec![id.clone()], ..Default::default() };
     match asker.ask(request).await?.purged {
         0 => Err(not_there(&id).into()),
@@ -92,7 +92,7 @@ pub(super) async fn remove(asker: Asker, Path(id): Path<String>) -> Result<Statu
     params(Where), request_body = ReplayChoice,
     responses((status = 200, description = "What was played again", body = ReplayedLetters), Refusals)
 )]
-pub(super) async fn replay(asker: Asker, Json(choice): Json<ReplayChoice>) -> Result<Response, Failure> {
+pub(super) async fn replay(asker: HttpCaller, Json(choice): Json<ReplayChoice>) -> Result<Response, Failure> {
     let (dead_letter_ids, filter) = Choice { ids: choice.ids, filter: choice.filter }.taken()?;
     let request = ReplayDeadLettersRequest {
         dry_run: choice.dry_run.unwrap_or_default(),
@@ -114,7 +114,7 @@ pub(super) async fn replay(asker: Asker, Json(choice): Json<ReplayChoice>) -> Re
     params(Where), request_body = Choice,
     responses((status = 200, description = "How many there were", body = Purged), Refusals)
 )]
-pub(super) async fn purge(asker: Asker, Json(choice): Json<Choice>) -> Result<Response, Failure> {
+pub(super) async fn purge(asker: HttpCaller, Json(choice): Json<Choice>) -> Result<Response, Failure> {
     let (dead_letter_ids, filter) = choice.taken()?;
     let request = PurgeDeadLettersRequest {
         dead_letter_ids,

@@ -20,7 +20,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use utoipa_axum::routes;
 
 use super::ApiRouter;
-use super::auth::caller::Asker;
+use super::auth::caller::HttpCaller;
 use super::error::{Failure, Refusals};
 use super::json::{Query, ok};
 use super::stream_limiter::StreamPermit;
@@ -56,7 +56,11 @@ pub(super) fn routes(router: ApiRouter) -> ApiRouter {
         Refusals,
     )
 )]
-pub(super) async fn list(asker: Asker, headers: HeaderMap, Query(filter): Query<Filter>) -> Result<Response, Failure> {
+pub(super) async fn list(
+    asker: HttpCaller,
+    headers: HeaderMap,
+    Query(filter): Query<Filter>,
+) -> Result<Response, Failure> {
     let request = filter.into_message()?;
     if header(&headers, ACCEPT.as_str())?.contains(STREAM) {
         let last = header(&headers, LAST_EVENT_ID)?;
@@ -73,7 +77,7 @@ const COUNTS_EVERY: Duration = Duration::from_secs(1);
 
 /// Whoever watches, and up to where it has heard.
 pub(crate) struct Watching {
-    asker: Asker,
+    asker: HttpCaller,
     request: ListEventsRequest,
     news: watch::Receiver<u64>,
     looked: Moment,
@@ -82,7 +86,7 @@ pub(crate) struct Watching {
 
 impl Watching {
     /// With what there is already. What is wrong with the request is told here.
-    pub async fn begin(asker: Asker, request: ListEventsRequest) -> Result<(Vec<proto::Event>, Self), Failure> {
+    pub async fn begin(asker: HttpCaller, request: ListEventsRequest) -> Result<(Vec<proto::Event>, Self), Failure> {
         let _watcher = StreamPermit::enter(asker.watchers(), asker.client())?;
         let (news, looked) = (asker.news(), Moment::now());
         let first = asker.ask(request.clone()).await?;
@@ -124,7 +128,7 @@ impl Watching {
     }
 }
 
-async fn streamed(asker: Asker, request: ListEventsRequest) -> Result<Response, Failure> {
+async fn streamed(asker: HttpCaller, request: ListEventsRequest) -> Result<Response, Failure> {
     let (first, watching) = Watching::begin(asker, request).await?;
     let (ends, closing) = (Moment::now() + STREAM_WITHIN, watching.closing());
     let first = format!("retry: {RETRY_MS}\n\n{}{}", written(first), watching.place());

@@ -11,7 +11,7 @@ use boomerang_wire::proto::{
 };
 use tokio::time::sleep;
 
-use super::auth::caller::Asker;
+use super::auth::caller::HttpCaller;
 use super::error::Failure;
 
 /// Time for a claim that is being replicated: dropping it would cost its job an attempt. A stopping listener waits longer than this.
@@ -26,7 +26,11 @@ pub(super) fn wait_ms(wait: Option<Span>) -> Result<u64, Failure> {
 }
 
 /// `None`: the wait was cut short.
-async fn unless_closing<O: Operation>(asker: &Asker, wait_ms: u64, request: O) -> Result<Option<O::Answer>, Failure> {
+async fn unless_closing<O: Operation>(
+    asker: &HttpCaller,
+    wait_ms: u64,
+    request: O,
+) -> Result<Option<O::Answer>, Failure> {
     let closed = async {
         asker.closing().await;
         sleep(GRACE).await;
@@ -38,18 +42,18 @@ async fn unless_closing<O: Operation>(asker: &Asker, wait_ms: u64, request: O) -
     }
 }
 
-pub(crate) async fn poll(asker: &Asker, request: PollRequest) -> Result<PollResponse, Failure> {
+pub(crate) async fn poll(asker: &HttpCaller, request: PollRequest) -> Result<PollResponse, Failure> {
     Ok(unless_closing(asker, request.wait_ms, request).await?.unwrap_or_default())
 }
 
-pub(crate) async fn get_job(asker: &Asker, request: GetJobRequest) -> Result<GetJobResponse, Failure> {
+pub(crate) async fn get_job(asker: &HttpCaller, request: GetJobRequest) -> Result<GetJobResponse, Failure> {
     if let Some(answer) = unless_closing(asker, request.wait_ms, request.clone()).await? {
         return Ok(answer);
     }
     asker.ask(GetJobRequest { wait_ms: 0, ..request }).await
 }
 
-pub(crate) async fn read_log(asker: &Asker, request: ReadLogRequest) -> Result<ReadLogResponse, Failure> {
+pub(crate) async fn read_log(asker: &HttpCaller, request: ReadLogRequest) -> Result<ReadLogResponse, Failure> {
     if let Some(answer) = unless_closing(asker, request.wait_ms, request.clone()).await? {
         return Ok(answer);
     }
@@ -57,7 +61,7 @@ pub(crate) async fn read_log(asker: &Asker, request: ReadLogRequest) -> Result<R
 }
 
 pub(crate) async fn get_workflow_run(
-    asker: &Asker,
+    asker: &HttpCaller,
     request: GetWorkflowRunRequest,
 ) -> Result<GetWorkflowRunResponse, Failure> {
     if let Some(answer) = unless_closing(asker, request.wait_ms, request.clone()).await? {

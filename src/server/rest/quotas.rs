@@ -7,7 +7,7 @@ use boomerang_wire::proto::{QuotaRequest, UsageRequest};
 use utoipa_axum::routes;
 
 use super::ApiRouter;
-use super::auth::caller::{Asker, Where};
+use super::auth::caller::{HttpCaller, Where};
 use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, ok};
 
@@ -20,7 +20,7 @@ pub(super) fn routes(router: ApiRouter) -> ApiRouter {
     get, path = "/v1/stats", tag = "access", operation_id = "get_stats", params(Whose),
     responses((status = 200, description = "Counted by all nodes", body = Stats), Refusals)
 )]
-pub(super) async fn stats(asker: Asker, Query(whose): Query<Whose>) -> Result<Response, Failure> {
+pub(super) async fn stats(asker: HttpCaller, Query(whose): Query<Whose>) -> Result<Response, Failure> {
     let request = UsageRequest { client_id: whose.client.unwrap_or_default(), each: whose.each };
     let found = asker.ask(request).await?;
     Ok(ok(&Stats {
@@ -39,7 +39,7 @@ pub(super) async fn stats(asker: Asker, Query(whose): Query<Whose>) -> Result<Re
     responses((status = 204, description = "It counts from now on"), Refusals)
 )]
 pub(super) async fn put_of_client(
-    asker: Asker,
+    asker: HttpCaller,
     Path(name): Path<String>,
     Json(quota): Json<Quota>,
 ) -> Result<StatusCode, Failure> {
@@ -55,14 +55,14 @@ pub(super) async fn put_of_client(
     responses((status = 204, description = "It counts from now on"), Refusals)
 )]
 pub(super) async fn put_of_namespace(
-    asker: Asker,
+    asker: HttpCaller,
     Path(name): Path<String>,
     Json(quota): Json<Quota>,
 ) -> Result<StatusCode, Failure> {
     put(&asker, QuotaRequest { namespace: name, ..QuotaRequest::default() }, quota).await
 }
 
-async fn put(asker: &Asker, request: QuotaRequest, quota: Quota) -> Result<StatusCode, Failure> {
+async fn put(asker: &HttpCaller, request: QuotaRequest, quota: Quota) -> Result<StatusCode, Failure> {
     asker.ask(QuotaRequest { quota: Some(quota.into_message()?), ..request }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

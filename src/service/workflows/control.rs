@@ -4,7 +4,7 @@
 use boomerang_base::blocking;
 use boomerang_schema::keys::workflows::{At, hash_of};
 use boomerang_schema::rows::workflows::Phase;
-use boomerang_shard::workflows::{RunRefusal, RunReply, RunRequest, Steer, Wait};
+use boomerang_shard::workflows::{RunAction, RunRefusal, RunReply, RunRequest, Wait};
 use boomerang_task::workflow::{Json, NOTE_BYTES_MAX, StepNumber, StepState, Work, approval};
 use boomerang_task::{Right, TaskId};
 use boomerang_wire::problems::Code;
@@ -21,8 +21,8 @@ use crate::problem::Problem;
 use crate::routing::pages::{ITEM_BYTES, page_bytes};
 use crate::workflows::WorkflowService;
 
-async fn steer(run: &Run<'_>, session: &Session, steer: Steer) -> Result<(), Problem> {
-    match propose(run.node, run.group, RunRequest::Steer(run.id, session.caller.client.clone(), steer)).await? {
+async fn steer(run: &Run<'_>, session: &Session, steer: RunAction) -> Result<(), Problem> {
+    match propose(run.node, run.group, RunRequest::Control(run.id, session.caller.client.clone(), steer)).await? {
         RunReply::Refused(refusal) => Err(refusal.into()),
         _ => Ok(()),
     }
@@ -44,7 +44,7 @@ pub(crate) async fn cancel(
     let only = run.named_if_any(&request.step)?;
     let reason =
         if request.reason.is_empty() { format!("cancelled by {}", session.caller.client) } else { request.reason };
-    steer(&run, session, Steer::Cancel(only, reason)).await?;
+    steer(&run, session, RunAction::Cancel(only, reason)).await?;
     let mut now = run.again().map_err(unconfirmed)?;
     let stopped = now.wait_until(&service.jobs.tracker, WAIT_SLICE, |run| match only {
         Some(at) => Ok(run.step(at)?.state.has_ended()),
@@ -86,7 +86,7 @@ pub(crate) async fn pause(
     request: proto::PauseWorkflowRunRequest,
 ) -> Result<proto::PauseWorkflowRunResponse, Problem> {
     let run = Run::open(node, session, &request.run_id, Right::Change)?;
-    steer(&run, session, Steer::Pause(request.paused)).await?;
+    steer(&run, session, RunAction::Pause(request.paused)).await?;
     let run = run.again().and_then(|run| whole(&run)).map_err(unconfirmed)?;
     Ok(proto::PauseWorkflowRunResponse { run: Some(run), ..Default::default() })
 }
@@ -107,7 +107,7 @@ pub(crate) async fn retry(
     };
     // One byte, so that a full quota of bytes refuses it.
     let room = service.jobs.quotas.room(&service.node, run.row.spec.owner, 1, 1).await.whole()?;
-    steer(&run, session, Steer::Retry(from, quotas_of(service, run.row.spec.owner))).await?;
+    steer(&run, session, RunAction::Retry(from, quotas_of(service, run.row.spec.owner))).await?;
     drop(room);
     run.wait_until(&service.jobs.tracker, WAIT_SLICE, |run| Ok(run.row.progress.rewind.is_none()))
         .await
@@ -131,7 +131,7 @@ pub(crate) async fn signal(
     let (number, step) =
         found.ok_or_else(|| Problem::new(Code::NotFound, "signal: no step of the run waits for this name"))?;
     let payload = output(&step.work[0], "payload", request.payload)?;
-    steer(&run, session, Steer::Resolve(number.into(), Wait::Signal, Ok(payload))).await?;
+    steer(&run, session, RunAction::Resolve(number.into(), Wait::Signal, Ok(payload))).await?;
     Ok(Default::default())
 }
 
@@ -164,7 +164,7 @@ pub(crate) async fn approve(
         false if comment.is_empty() => Err(format!("rejected by {by}")),
         false => Err(format!("rejected by {by}: {comment}")),
     };
-    steer(&run, session, Steer::Resolve(at, Wait::Approval, result)).await?;
+    steer(&run, session, RunAction::Resolve(at, Wait::Approval, result)).await?;
     Ok(Default::default())
 }
 
@@ -192,6 +192,6 @@ pub(crate) async fn complete(
         true => Ok(output(&run.plan(number)?.step.work[0], "output", request.output)?),
         false => Err(request.error),
     };
-    steer(&run, session, Steer::Resolve(number.into(), Wait::Token, result)).await?;
+    steer(&run, session, RunAction::Resolve(number.into(), Wait::Token, result)).await?;
     Ok(Default::default())
 }

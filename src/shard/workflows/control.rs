@@ -8,7 +8,7 @@ use boomerang_task::{ClientId, Reach, TaskId};
 use bytes::Bytes;
 
 use super::driver::{Driver, failure};
-use super::{RunRefusal, RunReply, RunRequest, Steer, Wait};
+use super::{RunAction, RunRefusal, RunReply, RunRequest, Wait};
 use crate::{Reply, Shard};
 
 const RETRIES_MAX: u32 = 100;
@@ -29,7 +29,7 @@ impl Shard<'_, '_> {
             RunRequest::Find { slot, key, reserve } => Ok(self.find_run(slot, key, reserve)?.unwrap_or(RunReply::Done)),
             RunRequest::Start(id, new) => self.start_run(id, *new),
             RunRequest::Load(id, plans) => self.load_run(id, &plans),
-            RunRequest::Steer(id, by, steer) => {
+            RunRequest::Control(id, by, steer) => {
                 Ok(self.steer_run(id, &by, steer)?.map_or(RunReply::Done, RunReply::Refused))
             }
             RunRequest::Link { task, to } => self.link_step(task, to).map(|()| RunReply::Done),
@@ -37,18 +37,22 @@ impl Shard<'_, '_> {
         }
     }
 
-    fn steer_run(&mut self, id: TaskId, by: &ClientId, steer: Steer) -> Steered {
+    fn steer_run(&mut self, id: TaskId, by: &ClientId, steer: RunAction) -> Steered {
         let Some(mut driver) = Driver::open(self, id)?.filter(|driver| driver.run.phase.is_visible()) else {
             return Ok(Some(RunRefusal::NotFound));
         };
         let refusal = match steer {
-            Steer::Cancel(Some(_), _) | Steer::Resolve(..) if driver.run.rewind.is_some() => Some(RunRefusal::Busy),
-            Steer::Cancel(Some(at), _) | Steer::Resolve(at, ..) if !driver.has(at)? => Some(RunRefusal::NotFound),
-            Steer::Cancel(Some(at), reason) => driver.cancel_step(at, reason, by)?,
-            Steer::Cancel(None, reason) => driver.cancel(reason, by)?,
-            Steer::Pause(paused) => driver.pause(paused, by),
-            Steer::Retry(from, quotas) => driver.retry(from, quotas, by)?,
-            Steer::Resolve(at, wait, result) => driver.resolve(at, wait, result, by)?,
+            RunAction::Cancel(Some(_), _) | RunAction::Resolve(..) if driver.run.rewind.is_some() => {
+                Some(RunRefusal::Busy)
+            }
+            RunAction::Cancel(Some(at), _) | RunAction::Resolve(at, ..) if !driver.has(at)? => {
+                Some(RunRefusal::NotFound)
+            }
+            RunAction::Cancel(Some(at), reason) => driver.cancel_step(at, reason, by)?,
+            RunAction::Cancel(None, reason) => driver.cancel(reason, by)?,
+            RunAction::Pause(paused) => driver.pause(paused, by),
+            RunAction::Retry(from, quotas) => driver.retry(from, quotas, by)?,
+            RunAction::Resolve(at, wait, result) => driver.resolve(at, wait, result, by)?,
         };
         if refusal.is_none() {
             driver.drive()?;

@@ -64,7 +64,7 @@ pub enum RunRequest {
     /// The next steps of a run's definition. It starts with the last of them.
     Load(TaskId, Vec<PlanRow>),
     /// In the name of a client whose right to it was checked.
-    Steer(TaskId, ClientId, Steer),
+    Control(TaskId, ClientId, RunAction),
     /// Notes the job or the run that the task of a step has started.
     Link {
         task: TaskId,
@@ -89,7 +89,7 @@ pub struct NewRun {
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum Steer {
+pub enum RunAction {
     /// The run or one step, with a reason.
     Cancel(Option<At>, String),
     /// False resumes.
@@ -154,7 +154,7 @@ impl RunRequest {
             Self::Put { .. } | Self::Delete { .. } | Self::Find { .. } => None,
             Self::Start(id, _)
             | Self::Load(id, _)
-            | Self::Steer(id, ..)
+            | Self::Control(id, ..)
             | Self::Link { task: id, .. }
             | Self::Forget(id) => Some(*id),
         }
@@ -171,7 +171,7 @@ impl RunRequest {
             Self::Put { .. }
                 | Self::Start(..)
                 | Self::Find { reserve: Some(_), .. }
-                | Self::Steer(_, _, Steer::Retry(..))
+                | Self::Control(_, _, RunAction::Retry(..))
         )
     }
 
@@ -181,8 +181,8 @@ impl RunRequest {
             Self::Put { version, .. } => version.document.len(),
             Self::Start(_, new) => new.head.bytes + new.input.len() + new.plans.iter().map(weight).sum::<usize>(),
             Self::Load(_, plans) => plans.iter().map(weight).sum(),
-            Self::Steer(_, _, Steer::Resolve(_, _, Ok(output))) => output.len(),
-            Self::Steer(..) | Self::Delete { .. } => PLAN_BYTES_MIN,
+            Self::Control(_, _, RunAction::Resolve(_, _, Ok(output))) => output.len(),
+            Self::Control(..) | Self::Delete { .. } => PLAN_BYTES_MIN,
             Self::Find { .. } | Self::Link { .. } | Self::Forget(_) => 0,
         }
     }

@@ -97,8 +97,8 @@ impl World {
         reply
     }
 
-    fn steer(&mut self, id: TaskId, steer: Steer) -> RunReply {
-        self.ask(RunRequest::Steer(id, "me".parse().unwrap(), steer))
+    fn steer(&mut self, id: TaskId, steer: RunAction) -> RunReply {
+        self.ask(RunRequest::Control(id, "me".parse().unwrap(), steer))
     }
 
     /// The requests that start a run.
@@ -240,12 +240,12 @@ fn diamond(width: usize) -> Value {
     json!({"steps": steps})
 }
 
-fn retry_from(step: Option<StepNumber>) -> Steer {
-    Steer::Retry(step, RunQuotas::default())
+fn retry_from(step: Option<StepNumber>) -> RunAction {
+    RunAction::Retry(step, RunQuotas::default())
 }
 
-fn cancel() -> Steer {
-    Steer::Cancel(None, "enough".into())
+fn cancel() -> RunAction {
+    RunAction::Cancel(None, "enough".into())
 }
 
 /// A log with every request, which leaves rows of every kind.
@@ -281,9 +281,12 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
     world.ask(RunRequest::Find { slot: Slot(0), key: KEY, reserve: None });
     let id = world.start_with(&definition, |new| new.spec.dedup = Some(KEY));
     world.ask(RunRequest::Link { task: world.due().1[0].id, to: id });
-    for steer in
-        [Steer::Pause(true), cancel(), retry_from(None), Steer::Resolve(At::default(), Wait::Signal, Ok("1".into()))]
-    {
+    for steer in [
+        RunAction::Pause(true),
+        cancel(),
+        retry_from(None),
+        RunAction::Resolve(At::default(), Wait::Signal, Ok("1".into())),
+    ] {
         world.steer(id, steer);
         world.work(&[]);
     }
@@ -400,7 +403,7 @@ fn compare_with_twin(rng: &mut StdRng) -> Result<(), String> {
                 requests.extend([call.settle(!nodes[number].fails), call.settle(nodes[number].fails)]);
             }
             world.apply(requests);
-            world.steer(id, Steer::Pause(rng.random_bool(0.2)));
+            world.steer(id, RunAction::Pause(rng.random_bool(0.2)));
         }
         let found = (world.states(id), world.end(id) == Some(Failed));
         if found != (states.clone(), has_failed) || !is_retry && called.len() != payloads.len() {
@@ -519,12 +522,12 @@ fn a_step_that_is_cancelled_ahead_of_its_turn_keeps_the_order() {
     let mut world = World::default();
     let last = json!({"id": "c", "after": ["b"], "when": "all_done", "callback": URL});
     let id = world.start(&json!({"steps": [call("a", &[]), call("b", &["a"]), last]}));
-    world.steer(id, Steer::Cancel(Some(At::from(1)), "not this".into()));
+    world.steer(id, RunAction::Cancel(Some(At::from(1)), "not this".into()));
     assert_eq!(world.due().1.len(), 1, "c has begun before a has ended");
-    world.steer(id, Steer::Pause(true));
+    world.steer(id, RunAction::Pause(true));
     world.work(&[]);
     assert_eq!(world.states(id), [Succeeded, Cancelled, Ready]);
-    world.steer(id, Steer::Pause(false));
+    world.steer(id, RunAction::Pause(false));
     assert_eq!(world.work(&[]), ["c"]);
 }
 
@@ -557,7 +560,7 @@ fn sleeps_and_timeouts_are_due_instants_and_an_early_signal_is_kept() {
         {"id": "never", "after": ["late"], "signal": "never"},
     ]}));
     for payload in ["1", "2"] {
-        assert_eq!(world.steer(id, Steer::Resolve(At::from(1), Wait::Signal, Ok(payload.into()))), RunReply::Done);
+        assert_eq!(world.steer(id, RunAction::Resolve(At::from(1), Wait::Signal, Ok(payload.into()))), RunReply::Done);
     }
     assert_eq!(world.apply(vec![Request::Wake(world.steps(id)[0].alarm.unwrap())]), [Reply::Stale], "it woke early");
     for ended in [2, 3, 4] {
@@ -646,7 +649,8 @@ fn a_run_far_beyond_its_quota_of_bytes_fails_until_that_is_raised() {
     let steps = json!([{"id": "a", "signal": "a"}, {"id": "b", "after": ["a"], "signal": "b"}]);
     let quota = Quota { payload_bytes: Some(4_000), ..Quota::default() };
     let id = world.start_with(&json!({"steps": steps}), |new| new.quotas.client = quota);
-    let signal = |step: u32| Steer::Resolve(step.into(), Wait::Signal, Ok(json!("x".repeat(9_000)).to_string().into()));
+    let signal =
+        |step: u32| RunAction::Resolve(step.into(), Wait::Signal, Ok(json!("x".repeat(9_000)).to_string().into()));
     assert_eq!(world.steer(id, signal(1)), RunReply::Refused(RunRefusal::NoRoom), "ahead of its step");
     world.steer(id, signal(0));
     assert!(world.run(id).reason.starts_with("step 'a' failed: quota"), "{:?}", world.run(id));

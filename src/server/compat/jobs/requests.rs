@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::rest::Rest;
-use crate::rest::auth::caller::Asker;
+use crate::rest::auth::caller::HttpCaller;
 use crate::rest::error::Failure;
 use crate::rest::json::{Path, Raw};
 
@@ -86,13 +86,13 @@ pub(super) fn required(given: Option<String>, message: &str) -> Result<String, F
 }
 
 /// A client or a worker, known as it is under `/v1`.
-pub(super) struct Caller(pub Asker);
+pub(super) struct Caller(pub HttpCaller);
 
 impl FromRequestParts<Rest> for Caller {
     type Rejection = Wrong;
 
     async fn from_request_parts(parts: &mut Parts, rest: &Rest) -> Result<Self, Wrong> {
-        Ok(Self(Asker::from_request_parts(parts, rest).await?.of_many()))
+        Ok(Self(HttpCaller::from_request_parts(parts, rest).await?.of_many()))
     }
 }
 

@@ -6,7 +6,7 @@ use boomerang_model::admin::overview::{Alarm, AlarmKind, Alarms, Severity};
 use boomerang_service::admin::alarms;
 
 use crate::rest::Rest;
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::ok;
 
@@ -17,7 +17,7 @@ use crate::rest::json::ok;
     get, path = "/v1/alarms", tag = "overview", operation_id = "list_alarms", params(Where),
     responses((status = 200, description = "As the answering node sees it", body = Alarms), Refusals)
 )]
-pub(crate) async fn list(State(rest): State<Rest>, asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn list(State(rest): State<Rest>, asker: HttpCaller) -> Result<Response, Failure> {
     let asker = asker.of_many();
     let found = rest.service.alarms(asker.session()).await?;
     Ok(ok(&Alarms { alarms: found.into_iter().map(encode).collect() }))

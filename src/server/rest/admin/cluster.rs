@@ -10,11 +10,11 @@ use boomerang_wire::proto::{
     cluster_response,
 };
 
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::ok;
 
-pub(crate) async fn asked(asker: &Asker, ask: cluster_request::Ask) -> Result<cluster_response::Answer, Failure> {
+pub(crate) async fn asked(asker: &HttpCaller, ask: cluster_request::Ask) -> Result<cluster_response::Answer, Failure> {
     let answer = asker.ask(ClusterRequest { ask: Some(ask) }).await?.answer;
     Ok(answer.ok_or_else(|| Problem::new(Code::Failed, "the node says nothing of the cluster"))?)
 }
@@ -24,11 +24,11 @@ pub(crate) async fn asked(asker: &Asker, ask: cluster_request::Ask) -> Result<cl
     get, path = "/v1/nodes", tag = "cluster", operation_id = "list_nodes", params(Where),
     responses((status = 200, description = "As the answering node sees them", body = Nodes), Refusals)
 )]
-pub(crate) async fn nodes(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn nodes(asker: HttpCaller) -> Result<Response, Failure> {
     Ok(ok(&read_nodes(&asker).await?))
 }
 
-async fn read_nodes(asker: &Asker) -> Result<Nodes, Failure> {
+async fn read_nodes(asker: &HttpCaller) -> Result<Nodes, Failure> {
     match asked(asker, cluster_request::Ask::Nodes(ClusterNodesRequest {})).await? {
         cluster_response::Answer::Nodes(found) => Ok(found.into()),
         other => Err(Problem::new(Code::Failed, format!("asked for nodes, it was told {other:?}")).into()),
@@ -40,7 +40,7 @@ async fn read_nodes(asker: &Asker) -> Result<Nodes, Failure> {
     get, path = "/v1/settings", tag = "cluster", operation_id = "get_settings", params(Where),
     responses((status = 200, description = "As they are in force", body = Settings), Refusals)
 )]
-pub(crate) async fn settings(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn settings(asker: HttpCaller) -> Result<Response, Failure> {
     match asked(&asker, cluster_request::Ask::Settings(ClusterSettingsRequest {})).await? {
         cluster_response::Answer::Settings(found) => {
             let settings = found.settings.into_iter();
@@ -56,11 +56,11 @@ pub(crate) async fn settings(asker: Asker) -> Result<Response, Failure> {
     get, path = "/v1/groups", tag = "cluster", operation_id = "list_groups", params(Where),
     responses((status = 200, description = "As the answering node sees them", body = Groups), Refusals)
 )]
-pub(crate) async fn groups(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn groups(asker: HttpCaller) -> Result<Response, Failure> {
     Ok(ok(&read_groups(&asker).await?))
 }
 
-async fn read_groups(asker: &Asker) -> Result<Groups, Failure> {
+async fn read_groups(asker: &HttpCaller) -> Result<Groups, Failure> {
     match asked(asker, cluster_request::Ask::Groups(ClusterGroupsRequest {})).await? {
         cluster_response::Answer::Groups(found) => {
             Ok(Groups { groups: found.groups.into_iter().map(Group::from).collect() })
@@ -74,6 +74,6 @@ async fn read_groups(asker: &Asker) -> Result<Groups, Failure> {
     get, path = "/v1/cluster", tag = "cluster", operation_id = "get_cluster", params(Where),
     responses((status = 200, description = "As the answering node sees it", body = Cluster), Refusals)
 )]
-pub(crate) async fn summary(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn summary(asker: HttpCaller) -> Result<Response, Failure> {
     Ok(ok(&summed_up(read_nodes(&asker).await?, &read_groups(&asker).await?.groups)))
 }

@@ -9,11 +9,11 @@ use boomerang_wire::proto::cluster_response::Answer;
 use boomerang_wire::proto::{ClusterRequest, ClusterVerifyRequest, DrainNode, MoveReplica};
 
 use super::cluster::asked;
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Path, ok};
 
-async fn steer(asker: &Asker, ask: Ask) -> Result<StatusCode, Failure> {
+async fn steer(asker: &HttpCaller, ask: Ask) -> Result<StatusCode, Failure> {
     asker.ask(ClusterRequest { ask: Some(ask) }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -25,7 +25,7 @@ async fn steer(asker: &Asker, ask: Ask) -> Result<StatusCode, Failure> {
     post, path = "/v1/nodes/{id}/drain", tag = "cluster", operation_id = "drain_node", params(NodePath, Where),
     responses((status = 204, description = "It is stored"), Refusals)
 )]
-pub(crate) async fn drain(asker: Asker, Path(node): Path<NodePath>) -> Result<StatusCode, Failure> {
+pub(crate) async fn drain(asker: HttpCaller, Path(node): Path<NodePath>) -> Result<StatusCode, Failure> {
     steer(&asker, Ask::Drain(DrainNode { node_id: node.id })).await
 }
 
@@ -36,7 +36,7 @@ pub(crate) async fn drain(asker: Asker, Path(node): Path<NodePath>) -> Result<St
     post, path = "/v1/nodes/{id}/undrain", tag = "cluster", operation_id = "undrain_node", params(NodePath, Where),
     responses((status = 204, description = "It is stored"), Refusals)
 )]
-pub(crate) async fn undrain(asker: Asker, Path(node): Path<NodePath>) -> Result<StatusCode, Failure> {
+pub(crate) async fn undrain(asker: HttpCaller, Path(node): Path<NodePath>) -> Result<StatusCode, Failure> {
     steer(&asker, Ask::Undrain(DrainNode { node_id: node.id })).await
 }
 
@@ -47,7 +47,7 @@ pub(crate) async fn undrain(asker: Asker, Path(node): Path<NodePath>) -> Result<
     post, path = "/v1/nodes/{id}/forget", tag = "cluster", operation_id = "forget_node", params(NodePath, Where),
     responses((status = 204, description = "It is stored"), Refusals)
 )]
-pub(crate) async fn forget(asker: Asker, Path(node): Path<NodePath>) -> Result<StatusCode, Failure> {
+pub(crate) async fn forget(asker: HttpCaller, Path(node): Path<NodePath>) -> Result<StatusCode, Failure> {
     steer(&asker, Ask::Forget(DrainNode { node_id: node.id })).await
 }
 
@@ -59,7 +59,7 @@ pub(crate) async fn forget(asker: Asker, Path(node): Path<NodePath>) -> Result<S
     request_body = ReplicaMove, responses((status = 204, description = "It has begun"), Refusals)
 )]
 pub(crate) async fn move_replica(
-    asker: Asker,
+    asker: HttpCaller,
     Path(group): Path<GroupPath>,
     Json(way): Json<ReplicaMove>,
 ) -> Result<StatusCode, Failure> {
@@ -74,7 +74,7 @@ pub(crate) async fn move_replica(
     post, path = "/v1/cluster/rebalance", tag = "cluster", operation_id = "rebalance_cluster", params(Where),
     request_body = Rebalance, responses((status = 204, description = "It has begun"), Refusals)
 )]
-pub(crate) async fn rebalance(asker: Asker, Json(wanted): Json<Rebalance>) -> Result<StatusCode, Failure> {
+pub(crate) async fn rebalance(asker: HttpCaller, Json(wanted): Json<Rebalance>) -> Result<StatusCode, Failure> {
     steer(&asker, Ask::Rebalance(proto::Rebalance { shards: wanted.shards })).await
 }
 
@@ -85,7 +85,7 @@ pub(crate) async fn rebalance(asker: Asker, Json(wanted): Json<Rebalance>) -> Re
     post, path = "/v1/groups/{id}/verify", tag = "cluster", operation_id = "verify_group", params(GroupPath, Where),
     responses((status = 200, description = "The digest of each", body = Verdict), Refusals)
 )]
-pub(crate) async fn verify(asker: Asker, Path(group): Path<GroupPath>) -> Result<Response, Failure> {
+pub(crate) async fn verify(asker: HttpCaller, Path(group): Path<GroupPath>) -> Result<Response, Failure> {
     let Answer::Verdict(found) = asked(&asker, Ask::Verify(ClusterVerifyRequest { group: group.id.into() })).await?
     else {
         return Err(Failure::incomplete());

@@ -9,7 +9,7 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::{ActivityRequest, CountTasksRequest, ListTasksRequest, count_tasks_response};
 
 use crate::rest::Rest;
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Query, ok};
 
@@ -22,7 +22,7 @@ const BUCKET_MS_MAX: u64 = 366 * 24 * 3_600_000;
     get, path = "/v1/activity", tag = "overview", operation_id = "get_activity", params(Where),
     responses((status = 200, description = "The last minute", body = Activity), Refusals)
 )]
-pub(crate) async fn activity(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn activity(asker: HttpCaller) -> Result<Response, Failure> {
     Ok(ok(&Activity::from(asker.ask(ActivityRequest {}).await?)))
 }
 
@@ -37,7 +37,7 @@ pub(crate) async fn activity(asker: Asker) -> Result<Response, Failure> {
 )]
 pub(crate) async fn count(
     extract::State(rest): extract::State<Rest>,
-    asker: Asker,
+    asker: HttpCaller,
     Query(asked): Query<Counted>,
 ) -> Result<Response, Failure> {
     let (buckets, bucket_ms, begin_ms) = match (asked.buckets, asked.bucket) {

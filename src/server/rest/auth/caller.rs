@@ -180,7 +180,7 @@ pub(crate) struct Where {
 
 /// Somebody who may ask.
 #[derive(Clone)]
-pub(crate) struct Asker {
+pub(crate) struct HttpCaller {
     service: Arc<Service>,
     session: Arc<Session>,
     proof: Proof,
@@ -216,7 +216,7 @@ impl Redirected {
     }
 }
 
-impl Asker {
+impl HttpCaller {
     /// By what a request shows, as the header `Authorization` has it; empty when it shows nothing.
     async fn shown(rest: &Rest, connected: &Connected, shown: &[u8], namespace: String) -> Result<Self, Failure> {
         let session = rest.askers.session(&rest.service, &connected.from, shown, namespace).await;
@@ -371,7 +371,7 @@ fn namespace(parts: &Parts) -> Result<String, Failure> {
     }
 }
 
-impl FromRequestParts<Rest> for Asker {
+impl FromRequestParts<Rest> for HttpCaller {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, rest: &Rest) -> Result<Self, Failure> {

@@ -14,7 +14,7 @@ use boomerang_wire::proto::{
     ListNamespacesRequest, NamespaceRequest,
 };
 
-use super::caller::{Asker, Where};
+use super::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Path, Query, answer, ok};
 
@@ -25,7 +25,7 @@ use crate::rest::json::{Json, Path, Query, answer, ok};
     get, path = "/v1/clients", tag = "access", operation_id = "list_clients", params(Page),
     responses((status = 200, description = "By name", body = Clients), Refusals)
 )]
-pub(crate) async fn clients(asker: Asker, Query(page): Query<Page>) -> Result<Response, Failure> {
+pub(crate) async fn clients(asker: HttpCaller, Query(page): Query<Page>) -> Result<Response, Failure> {
     let (limit, next_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
     let found = asker.ask(ListClientsRequest { limit, next_token }).await?;
     Ok(ok(&Clients { clients: found.clients.into_iter().map(Client::from).collect(), next: next_of(found.next_token) }))
@@ -40,7 +40,7 @@ pub(crate) async fn clients(asker: Asker, Query(page): Query<Page>) -> Result<Re
     responses((status = 204, description = "It may come in"), Refusals)
 )]
 pub(crate) async fn put_client(
-    asker: Asker,
+    asker: HttpCaller,
     Path(name): Path<String>,
     Json(client): Json<NewClient>,
 ) -> Result<StatusCode, Failure> {
@@ -55,7 +55,7 @@ pub(crate) async fn put_client(
     responses((status = 200, description = "It comes in no more", body = ClientGone), Refusals)
 )]
 pub(crate) async fn remove_client(
-    asker: Asker,
+    asker: HttpCaller,
     Path(name): Path<String>,
     Query(leaving): Query<Leaving>,
 ) -> Result<Response, Failure> {
@@ -73,7 +73,7 @@ pub(crate) async fn remove_client(
     get, path = "/v1/keys", tag = "access", operation_id = "list_keys", params(KeyFilter),
     responses((status = 200, description = "By their ids", body = Keys), Refusals)
 )]
-pub(crate) async fn keys(asker: Asker, Query(filter): Query<KeyFilter>) -> Result<Response, Failure> {
+pub(crate) async fn keys(asker: HttpCaller, Query(filter): Query<KeyFilter>) -> Result<Response, Failure> {
     let request = ListApiKeysRequest {
         client_id: filter.client.unwrap_or_default(),
         limit: page_limit(filter.limit)?,
@@ -88,7 +88,7 @@ pub(crate) async fn keys(asker: Asker, Query(filter): Query<KeyFilter>) -> Resul
     post, path = "/v1/keys", tag = "access", operation_id = "create_key", params(Where), request_body = NewKey,
     responses((status = 201, description = "Keep it: nobody can show it again", body = KeyMade), Refusals)
 )]
-pub(crate) async fn create_key(asker: Asker, Json(key): Json<NewKey>) -> Result<Response, Failure> {
+pub(crate) async fn create_key(asker: HttpCaller, Json(key): Json<NewKey>) -> Result<Response, Failure> {
     let made = asker.ask(key.into_message()).await?;
     let made = KeyMade { id: made.key_id, key: made.key, expires: Instant::unless_zero(made.expires_at_ms) };
     Ok(answer(StatusCode::CREATED, &made))
@@ -100,7 +100,7 @@ pub(crate) async fn create_key(asker: Asker, Json(key): Json<NewKey>) -> Result<
     params(("id" = String, Path, description = "The first part of the key", example = "5f0c2a9be41d7736"), Where),
     responses((status = 204, description = "It lets nobody in"), Refusals)
 )]
-pub(crate) async fn revoke_key(asker: Asker, Path(id): Path<String>) -> Result<StatusCode, Failure> {
+pub(crate) async fn revoke_key(asker: HttpCaller, Path(id): Path<String>) -> Result<StatusCode, Failure> {
     asker.ask(ApiKeyRevocation { key_id: id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -112,7 +112,7 @@ pub(crate) async fn revoke_key(asker: Asker, Path(id): Path<String>) -> Result<S
     get, path = "/v1/namespaces", tag = "access", operation_id = "list_namespaces", params(Where),
     responses((status = 200, description = "By name", body = Namespaces), Refusals)
 )]
-pub(crate) async fn namespaces(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn namespaces(asker: HttpCaller) -> Result<Response, Failure> {
     let found = asker.ask(ListNamespacesRequest {}).await?;
     Ok(ok(&Namespaces { namespaces: found.namespaces.into_iter().map(Namespace::from).collect() }))
 }
@@ -124,7 +124,7 @@ pub(crate) async fn namespaces(asker: Asker) -> Result<Response, Failure> {
     responses((status = 204, description = "It is there"), Refusals)
 )]
 pub(crate) async fn put_namespace(
-    asker: Asker,
+    asker: HttpCaller,
     Path(name): Path<String>,
     Json(namespace): Json<NewNamespace>,
 ) -> Result<StatusCode, Failure> {
@@ -149,7 +149,7 @@ pub(crate) async fn put_namespace(
     get, path = "/v1/audit", tag = "access", operation_id = "list_audit", params(Page),
     responses((status = 200, description = "A page of it", body = Audit), Refusals)
 )]
-pub(crate) async fn audit(asker: Asker, Query(page): Query<Page>) -> Result<Response, Failure> {
+pub(crate) async fn audit(asker: HttpCaller, Query(page): Query<Page>) -> Result<Response, Failure> {
     let before = page.cursor.map_or(Ok(0), |cursor| cursor.parse());
     let before = before.map_err(|_| Failure::invalid("cursor: is not one that an earlier page answered with"))?;
     let found = asker.ask(ListAuditRequest { before, limit: page_limit(page.limit)? }).await?;

@@ -3,7 +3,7 @@
 use axum::response::Response;
 use boomerang_model::auth::{Role, Roles};
 
-use super::caller::{Asker, Where};
+use super::caller::{HttpCaller, Where};
 use crate::rest::error::Refusals;
 use crate::rest::json::ok;
 
@@ -14,6 +14,6 @@ use crate::rest::json::ok;
     get, path = "/v1/roles", tag = "access", operation_id = "list_roles", params(Where),
     responses((status = 200, description = "Each with its rights", body = Roles), Refusals)
 )]
-pub(crate) async fn list(_asker: Asker) -> Response {
+pub(crate) async fn list(_asker: HttpCaller) -> Response {
     ok(&Roles { roles: boomerang_task::Role::ALL.into_iter().map(Role::from).collect() })
 }

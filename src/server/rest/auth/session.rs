@@ -15,7 +15,7 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{AuthHandshake, LogOutRequest};
 use url::Url;
 
-use super::caller::{Asker, Connected, Where};
+use super::caller::{Connected, HttpCaller, Where};
 use super::cookies::{Jar, check_own_page};
 use crate::rest::Rest;
 use crate::rest::error::{Failure, Refusals};
@@ -64,7 +64,7 @@ fn shown(rest: &Rest, session: &sessions::Session, login: Option<&Login>) -> Res
     get, path = "/v1/session", tag = "session", operation_id = "get_session", params(Where),
     responses((status = 200, description = "Whatever it has shown itself by", body = Session), Refusals)
 )]
-pub(crate) async fn show(State(rest): State<Rest>, asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn show(State(rest): State<Rest>, asker: HttpCaller) -> Result<Response, Failure> {
     let asker = asker.of_many();
     Ok(shown(&rest, asker.session(), asker.login())?)
 }
@@ -116,7 +116,7 @@ pub(crate) async fn log_in(
 pub(crate) async fn refresh(
     State(rest): State<Rest>,
     Extension(connected): Extension<Connected>,
-    asker: Asker,
+    asker: HttpCaller,
     parts: Parts,
 ) -> Result<Response, Failure> {
     let login = asker.login().map(|login| login.refreshed(rest.service.login()));
@@ -135,7 +135,7 @@ pub(crate) async fn refresh(
 pub(crate) async fn log_out(
     State(rest): State<Rest>,
     Extension(connected): Extension<Connected>,
-    asker: Asker,
+    asker: HttpCaller,
     parts: Parts,
 ) -> Response {
     let asker = asker.of_many();

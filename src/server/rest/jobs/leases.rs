@@ -11,12 +11,12 @@ use boomerang_model::times::Instant;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::{HeartbeatRequest, PollRequest};
 
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Path, ok};
 use crate::rest::long_poll;
 
-async fn claim(asker: Asker, worker_id: String, poll: WorkerPoll) -> Result<Response, Failure> {
+async fn claim(asker: HttpCaller, worker_id: String, poll: WorkerPoll) -> Result<Response, Failure> {
     if poll.slots == Some(0) {
         return Err(Failure::invalid("slots: must be at least 1"));
     }
@@ -44,7 +44,7 @@ async fn claim(asker: Asker, worker_id: String, poll: WorkerPoll) -> Result<Resp
     responses((status = 200, description = "What was claimed, which may be nothing", body = Leases), Refusals)
 )]
 pub(crate) async fn poll_queue(
-    asker: Asker,
+    asker: HttpCaller,
     Path(queue): Path<QueuePath>,
     Json(poll): Json<QueuePoll>,
 ) -> Result<Response, Failure> {
@@ -61,7 +61,7 @@ pub(crate) async fn poll_queue(
     responses((status = 200, description = "What was claimed, which may be nothing", body = Leases), Refusals)
 )]
 pub(crate) async fn poll_queues(
-    asker: Asker,
+    asker: HttpCaller,
     Path(worker): Path<WorkerPath>,
     Json(poll): Json<WorkerPoll>,
 ) -> Result<Response, Failure> {
@@ -77,7 +77,7 @@ pub(crate) async fn poll_queues(
     responses((status = 200, description = "The lease as it is replicated", body = Extended), Refusals)
 )]
 pub(crate) async fn heartbeat(
-    asker: Asker,
+    asker: HttpCaller,
     Path(job): Path<JobPath>,
     Json(beat): Json<Heartbeat>,
 ) -> Result<Response, Failure> {
@@ -87,7 +87,7 @@ pub(crate) async fn heartbeat(
     Ok(ok(&Extended { valid_for_ms: lease.valid_for_ms, lease_until, cancel: lease.cancel }))
 }
 
-async fn finish(asker: &Asker, job_id: String, outcome: Outcome, end: RunEnd) -> Result<Response, Failure> {
+async fn finish(asker: &HttpCaller, job_id: String, outcome: Outcome, end: RunEnd) -> Result<Response, Failure> {
     let done = asker.ask(end.into_message(job_id, outcome)?).await?;
     Ok(ok(&RunEnded { state: done.state().into(), due: Instant::unless_zero(done.due_ms), duplicate: done.duplicate }))
 }
@@ -101,7 +101,7 @@ async fn finish(asker: &Asker, job_id: String, outcome: Outcome, end: RunEnd) ->
     responses((status = 200, description = "The run has ended", body = RunEnded), Refusals)
 )]
 pub(crate) async fn complete(
-    asker: Asker,
+    asker: HttpCaller,
     Path(job): Path<JobPath>,
     Json(end): Json<RunEnd>,
 ) -> Result<Response, Failure> {
@@ -116,7 +116,11 @@ pub(crate) async fn complete(
     params(JobPath, Where), request_body = RunEnd,
     responses((status = 200, description = "The run has ended", body = RunEnded), Refusals)
 )]
-pub(crate) async fn fail(asker: Asker, Path(job): Path<JobPath>, Json(end): Json<RunEnd>) -> Result<Response, Failure> {
+pub(crate) async fn fail(
+    asker: HttpCaller,
+    Path(job): Path<JobPath>,
+    Json(end): Json<RunEnd>,
+) -> Result<Response, Failure> {
     finish(&asker, job.id, Outcome::Fail, end).await
 }
 
@@ -129,7 +133,7 @@ pub(crate) async fn fail(asker: Asker, Path(job): Path<JobPath>, Json(end): Json
     responses((status = 200, description = "The run has ended", body = RunEnded), Refusals)
 )]
 pub(crate) async fn release(
-    asker: Asker,
+    asker: HttpCaller,
     Path(job): Path<JobPath>,
     Json(end): Json<RunEnd>,
 ) -> Result<Response, Failure> {

@@ -19,7 +19,7 @@ use futures::stream::{BoxStream, StreamExt};
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::events::{LAST_EVENT_ID, STREAM};
 use crate::rest::json::{Json, Path, Query, ok};
@@ -41,7 +41,7 @@ const READ_AGAIN_AFTER: Duration = Duration::from_millis(100);
     responses((status = 204, description = "It is stored"), Refusals)
 )]
 pub(crate) async fn append(
-    asker: Asker,
+    asker: HttpCaller,
     Path(job): Path<JobPath>,
     Json(more): Json<LogAppend>,
 ) -> Result<StatusCode, Failure> {
@@ -67,7 +67,7 @@ pub(crate) async fn append(
     )
 )]
 pub(crate) async fn read(
-    asker: Asker,
+    asker: HttpCaller,
     Path(job): Path<JobPath>,
     headers: HeaderMap,
     Query(range): Query<LogRange>,
@@ -117,7 +117,7 @@ pub(crate) fn is_silence(part: &ReadLogResponse) -> bool {
 /// The parts of one run's log, up to its end or a failure; silences are among them. Each is read only when the one before was taken,
 /// so a slow reader costs no memory. What is wrong with the request is told before the stream begins.
 pub(crate) async fn follow(
-    asker: Asker,
+    asker: HttpCaller,
     request: ReadLogRequest,
 ) -> Result<BoxStream<'static, Result<ReadLogResponse, Failure>>, Failure> {
     let _watcher = StreamPermit::enter(asker.watchers(), asker.client())?;
@@ -134,7 +134,7 @@ pub(crate) async fn follow(
 
 /// Whoever follows a log, and its next read.
 struct Follower {
-    asker: Asker,
+    asker: HttpCaller,
     request: ReadLogRequest,
     _watcher: StreamPermit,
 }

@@ -21,7 +21,7 @@ use boomerang_wire::proto::{CancelJobRequest, GetJobRequest, RetryJobRequest, Su
 use utoipa_axum::routes;
 
 use super::ApiRouter;
-use super::auth::caller::{Asker, Where};
+use super::auth::caller::{HttpCaller, Where};
 use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, answer, ok};
 use super::long_poll::{get_job, wait_ms};
@@ -68,7 +68,11 @@ fn queue_name(given: Option<&str>) -> Result<QueueName, Failure> {
 }
 
 /// Submits a batch of one job; a refusal of that job is the failure.
-pub(crate) async fn submit_one(asker: &Asker, queue: &str, job: proto::NewJob) -> Result<proto::SubmittedJob, Failure> {
+pub(crate) async fn submit_one(
+    asker: &HttpCaller,
+    queue: &str,
+    job: proto::NewJob,
+) -> Result<proto::SubmittedJob, Failure> {
     let request = SubmitJobsRequest { queue: queue.to_owned(), jobs: vec![job] };
     let mut stored = asker.ask(request).await.map_err(|failure| failure.outside("jobs[0]"))?;
     Ok(Problem::unless_done(stored.jobs.pop().ok_or_else(Failure::incomplete)?)?)
@@ -90,7 +94,11 @@ pub(crate) async fn submit_one(asker: &Asker, queue: &str, job: proto::NewJob) -
         Refusals,
     )
 )]
-pub(super) async fn submit(asker: Asker, headers: HeaderMap, Json(mut job): Json<NewJob>) -> Result<Response, Failure> {
+pub(super) async fn submit(
+    asker: HttpCaller,
+    headers: HeaderMap,
+    Json(mut job): Json<NewJob>,
+) -> Result<Response, Failure> {
     take_idempotency_key(&headers, &mut job.idempotency_key)?;
     let (asker, queue) = (asker.of_many(), queue_name(job.queue.as_deref())?);
     let headers = trace_headers(&headers)?;
@@ -117,7 +125,7 @@ pub(super) async fn submit(asker: Asker, headers: HeaderMap, Json(mut job): Json
     responses((status = 200, description = "What became of each", body = SubmittedJobs), Refusals)
 )]
 pub(super) async fn submit_batch(
-    asker: Asker,
+    asker: HttpCaller,
     headers: HeaderMap,
     Json(batch): Json<NewJobs>,
 ) -> Result<Response, Failure> {
@@ -153,12 +161,12 @@ pub(super) async fn submit_batch(
     get, path = "/v1/jobs", tag = "jobs", operation_id = "list_jobs", params(Filter),
     responses((status = 200, description = "A page of them", body = Jobs), Refusals)
 )]
-pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
+pub(super) async fn list(asker: HttpCaller, Query(filter): Query<Filter>) -> Result<Response, Failure> {
     let page = asker.of_many().ask_for_page(filter.into_message()?).await?;
     Ok(ok(&Jobs { jobs: page.jobs.into_iter().map(Job::from).collect(), next: next_of(page.next_token) }))
 }
 
-async fn fetch(asker: &Asker, job_id: String, all_runs: bool, wait: Option<Span>) -> Result<proto::Job, Failure> {
+async fn fetch(asker: &HttpCaller, job_id: String, all_runs: bool, wait: Option<Span>) -> Result<proto::Job, Failure> {
     let request = GetJobRequest { job_id, all_runs, wait_ms: wait_ms(wait)? };
     get_job(asker, request).await?.job.ok_or_else(Failure::incomplete)
 }
@@ -171,7 +179,7 @@ async fn fetch(asker: &Asker, job_id: String, all_runs: bool, wait: Option<Span>
     responses((status = 200, description = "As it stands now, with its last run", body = Job), Refusals)
 )]
 pub(super) async fn show(
-    asker: Asker,
+    asker: HttpCaller,
     Path(job): Path<JobPath>,
     Query(query): Query<Wait>,
 ) -> Result<Response, Failure> {
@@ -188,7 +196,7 @@ pub(super) async fn show(
     )
 )]
 pub(super) async fn show_result(
-    asker: Asker,
+    asker: HttpCaller,
     Path(job): Path<JobPath>,
     Query(query): Query<Wait>,
 ) -> Result<Response, Failure> {
@@ -209,7 +217,7 @@ pub(super) async fn show_result(
     responses((status = 200, description = "Its runs", body = Runs), Refusals)
 )]
 pub(super) async fn runs(
-    asker: Asker,
+    asker: HttpCaller,
     Path(job): Path<JobPath>,
     Query(filter): Query<RunFilter>,
 ) -> Result<Response, Failure> {
@@ -225,7 +233,7 @@ pub(super) async fn runs(
     post, path = "/v1/jobs/{id}/cancel", tag = "jobs", operation_id = "cancel_job", params(JobPath, Where),
     responses((status = 200, description = "It is cancelled, or being stopped", body = JobChanged), Refusals)
 )]
-pub(super) async fn cancel(asker: Asker, Path(job): Path<JobPath>) -> Result<Response, Failure> {
+pub(super) async fn cancel(asker: HttpCaller, Path(job): Path<JobPath>) -> Result<Response, Failure> {
     let done = asker.ask(CancelJobRequest { job_id: job.id }).await?;
     Ok(ok(&JobChanged { state: done.state().into() }))
 }
@@ -237,7 +245,7 @@ pub(super) async fn cancel(asker: Asker, Path(job): Path<JobPath>) -> Result<Res
     post, path = "/v1/jobs/{id}/retry", tag = "jobs", operation_id = "retry_job", params(JobPath, Where),
     responses((status = 200, description = "It is due at once", body = JobChanged), Refusals)
 )]
-pub(super) async fn retry(asker: Asker, Path(job): Path<JobPath>) -> Result<Response, Failure> {
+pub(super) async fn retry(asker: HttpCaller, Path(job): Path<JobPath>) -> Result<Response, Failure> {
     asker.ask(RetryJobRequest { job_id: job.id }).await?;
     Ok(ok(&JobChanged { state: JobState::Waiting }))
 }

@@ -5,7 +5,7 @@ use boomerang_model::jobs::queues::{Purge, Queue, QueuePath, QueuePurged, QueueS
 use boomerang_wire::proto;
 use boomerang_wire::proto::{ListQueuesRequest, PurgeQueueRequest, PutQueueRequest};
 
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Path, Query, ok};
 
@@ -14,7 +14,7 @@ use crate::rest::json::{Json, Path, Query, ok};
     get, path = "/v1/queues", tag = "queues", operation_id = "list_queues", params(Where),
     responses((status = 200, description = "All of them", body = Queues), Refusals)
 )]
-pub(crate) async fn list(asker: Asker) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: HttpCaller) -> Result<Response, Failure> {
     let found = asker.of_many().ask(ListQueuesRequest::default()).await?;
     Ok(ok(&Queues { queues: found.queues.into_iter().map(Queue::from).collect() }))
 }
@@ -24,12 +24,12 @@ pub(crate) async fn list(asker: Asker) -> Result<Response, Failure> {
     get, path = "/v1/queues/{name}", tag = "queues", operation_id = "get_queue", params(QueuePath, Where),
     responses((status = 200, description = "As it stands now", body = Queue), Refusals)
 )]
-pub(crate) async fn show(asker: Asker, Path(queue): Path<QueuePath>) -> Result<Response, Failure> {
+pub(crate) async fn show(asker: HttpCaller, Path(queue): Path<QueuePath>) -> Result<Response, Failure> {
     let mut found = asker.of_many().ask(ListQueuesRequest { name: queue.name }).await?;
     Ok(ok(&Queue::from(found.queues.pop().ok_or_else(Failure::incomplete)?)))
 }
 
-async fn store(asker: &Asker, name: String, settings: proto::QueueSettings) -> Result<Response, Failure> {
+async fn store(asker: &HttpCaller, name: String, settings: proto::QueueSettings) -> Result<Response, Failure> {
     let stored = asker.ask(PutQueueRequest { name, settings: Some(settings) }).await;
     let queue = stored.map_err(|failure| failure.outside("settings"))?.queue;
     Ok(ok(&Queue::from(queue.ok_or_else(Failure::incomplete)?)))
@@ -42,14 +42,14 @@ async fn store(asker: &Asker, name: String, settings: proto::QueueSettings) -> R
     responses((status = 200, description = "All its partitions go by these settings", body = Queue), Refusals)
 )]
 pub(crate) async fn put(
-    asker: Asker,
+    asker: HttpCaller,
     Path(queue): Path<QueuePath>,
     Json(settings): Json<QueueSettings>,
 ) -> Result<Response, Failure> {
     store(&asker.of_many(), queue.name, settings.into_message()?).await
 }
 
-async fn set_paused(asker: &Asker, name: String, paused: bool) -> Result<Response, Failure> {
+async fn set_paused(asker: &HttpCaller, name: String, paused: bool) -> Result<Response, Failure> {
     // A mistyped name would otherwise make a queue, and look like success.
     asker.ask(ListQueuesRequest { name: name.clone() }).await?;
     store(asker, name, proto::QueueSettings { paused: Some(paused), ..Default::default() }).await
@@ -62,7 +62,7 @@ async fn set_paused(asker: &Asker, name: String, paused: bool) -> Result<Respons
     post, path = "/v1/queues/{name}/pause", tag = "queues", operation_id = "pause_queue", params(QueuePath, Where),
     responses((status = 200, description = "It hands nothing out", body = Queue), Refusals)
 )]
-pub(crate) async fn pause(asker: Asker, Path(queue): Path<QueuePath>) -> Result<Response, Failure> {
+pub(crate) async fn pause(asker: HttpCaller, Path(queue): Path<QueuePath>) -> Result<Response, Failure> {
     set_paused(&asker.of_many(), queue.name, true).await
 }
 
@@ -71,7 +71,7 @@ pub(crate) async fn pause(asker: Asker, Path(queue): Path<QueuePath>) -> Result<
     post, path = "/v1/queues/{name}/resume", tag = "queues", operation_id = "resume_queue", params(QueuePath, Where),
     responses((status = 200, description = "It hands jobs out", body = Queue), Refusals)
 )]
-pub(crate) async fn resume(asker: Asker, Path(queue): Path<QueuePath>) -> Result<Response, Failure> {
+pub(crate) async fn resume(asker: HttpCaller, Path(queue): Path<QueuePath>) -> Result<Response, Failure> {
     set_paused(&asker.of_many(), queue.name, false).await
 }
 
@@ -81,7 +81,7 @@ pub(crate) async fn resume(asker: Asker, Path(queue): Path<QueuePath>) -> Result
     responses((status = 200, description = "How many are gone", body = QueuePurged), Refusals)
 )]
 pub(crate) async fn purge(
-    asker: Asker,
+    asker: HttpCaller,
     Path(queue): Path<QueuePath>,
     Query(query): Query<Purge>,
 ) -> Result<Response, Failure> {

@@ -7,7 +7,7 @@ use boomerang_model::{Page, next_of, page_limit};
 use boomerang_wire::proto;
 use boomerang_wire::proto::{DrainWorkerRequest, ListWorkersRequest, WorkerBeatRequest};
 
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Path, Query, ok};
 
@@ -16,7 +16,7 @@ use crate::rest::json::{Json, Path, Query, ok};
     get, path = "/v1/workers", tag = "workers", operation_id = "list_workers", params(Page),
     responses((status = 200, description = "A page of them", body = Workers), Refusals)
 )]
-pub(crate) async fn list(asker: Asker, Query(paging): Query<Page>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: HttpCaller, Query(paging): Query<Page>) -> Result<Response, Failure> {
     let (limit, next_token) = (page_limit(paging.limit)?, paging.cursor.unwrap_or_default());
     let page = asker.ask_for_page(ListWorkersRequest { worker_id: String::new(), limit, next_token }).await?;
     Ok(ok(&Workers { workers: page.workers.into_iter().map(Worker::from).collect(), next: next_of(page.next_token) }))
@@ -27,12 +27,12 @@ pub(crate) async fn list(asker: Asker, Query(paging): Query<Page>) -> Result<Res
     get, path = "/v1/workers/{id}", tag = "workers", operation_id = "get_worker", params(WorkerPath, Where),
     responses((status = 200, description = "As it stands now", body = Worker), Refusals)
 )]
-pub(crate) async fn show(asker: Asker, Path(worker): Path<WorkerPath>) -> Result<Response, Failure> {
+pub(crate) async fn show(asker: HttpCaller, Path(worker): Path<WorkerPath>) -> Result<Response, Failure> {
     let mut found = asker.ask(ListWorkersRequest { worker_id: worker.id, ..Default::default() }).await?;
     Ok(ok(&Worker::from(found.workers.pop().ok_or_else(Failure::incomplete)?)))
 }
 
-async fn beat(asker: &Asker, request: WorkerBeatRequest) -> Result<Response, Failure> {
+async fn beat(asker: &HttpCaller, request: WorkerBeatRequest) -> Result<Response, Failure> {
     let orders = asker.ask(request).await.map_err(|failure| failure.outside("profile").outside("load"))?;
     Ok(ok(&WorkerOrders { state: orders.state().into(), terminate: orders.terminate }))
 }
@@ -46,7 +46,7 @@ async fn beat(asker: &Asker, request: WorkerBeatRequest) -> Result<Response, Fai
     responses((status = 200, description = "It is registered", body = WorkerOrders), Refusals)
 )]
 pub(crate) async fn register(
-    asker: Asker,
+    asker: HttpCaller,
     Path(worker): Path<WorkerPath>,
     Json(profile): Json<WorkerProfile>,
 ) -> Result<Response, Failure> {
@@ -65,7 +65,7 @@ pub(crate) async fn register(
     responses((status = 200, description = "Whether it is to go on", body = WorkerOrders), Refusals)
 )]
 pub(crate) async fn heartbeat(
-    asker: Asker,
+    asker: HttpCaller,
     Path(worker): Path<WorkerPath>,
     Json(load): Json<WorkerLoad>,
 ) -> Result<Response, Failure> {
@@ -81,7 +81,7 @@ pub(crate) async fn heartbeat(
     post, path = "/v1/workers/{id}/leave", tag = "workers", operation_id = "leave_worker", params(WorkerPath, Where),
     responses((status = 204, description = "It is forgotten"), Refusals)
 )]
-pub(crate) async fn leave(asker: Asker, Path(worker): Path<WorkerPath>) -> Result<StatusCode, Failure> {
+pub(crate) async fn leave(asker: HttpCaller, Path(worker): Path<WorkerPath>) -> Result<StatusCode, Failure> {
     asker.ask(WorkerBeatRequest { worker_id: worker.id, leave: true, ..Default::default() }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -92,7 +92,7 @@ pub(crate) async fn leave(asker: Asker, Path(worker): Path<WorkerPath>) -> Resul
     responses((status = 204, description = "It finishes what it has, and gets nothing new"), Refusals)
 )]
 pub(crate) async fn drain(
-    asker: Asker,
+    asker: HttpCaller,
     Path(worker): Path<WorkerPath>,
     Query(query): Query<Drain>,
 ) -> Result<StatusCode, Failure> {
@@ -106,7 +106,7 @@ pub(crate) async fn drain(
     post, path = "/v1/workers/{id}/resume", tag = "workers", operation_id = "resume_worker", params(WorkerPath, Where),
     responses((status = 204, description = "It gets jobs again"), Refusals)
 )]
-pub(crate) async fn resume(asker: Asker, Path(worker): Path<WorkerPath>) -> Result<StatusCode, Failure> {
+pub(crate) async fn resume(asker: HttpCaller, Path(worker): Path<WorkerPath>) -> Result<StatusCode, Failure> {
     asker.ask(DrainWorkerRequest { worker_id: worker.id, resume: true, terminate: false }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

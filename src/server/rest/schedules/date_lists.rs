@@ -6,7 +6,7 @@ use boomerang_model::schedules::date_lists::{DateList, DateLists, NewDateList};
 use boomerang_model::{Cursor, next_of};
 use boomerang_wire::proto::{DeleteDateListRequest, ListDateListsRequest, PutDateListRequest};
 
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Path, Query, ok};
 
@@ -19,7 +19,7 @@ use crate::rest::json::{Json, Path, Query, ok};
     responses((status = 200, description = "It is stored", body = DateList), Refusals)
 )]
 pub(crate) async fn put(
-    asker: Asker,
+    asker: HttpCaller,
     Path(name): Path<String>,
     Json(given): Json<NewDateList>,
 ) -> Result<Response, Failure> {
@@ -33,7 +33,7 @@ pub(crate) async fn put(
     params(("name" = String, Path, pattern = "^[A-Za-z0-9._-]{1,64}$", example = "holidays"), Where),
     responses((status = 200, description = "As it stands now", body = DateList), Refusals)
 )]
-pub(crate) async fn show(asker: Asker, Path(name): Path<String>) -> Result<Response, Failure> {
+pub(crate) async fn show(asker: HttpCaller, Path(name): Path<String>) -> Result<Response, Failure> {
     let found = asker.ask(ListDateListsRequest { name, ..Default::default() }).await?.lists.pop();
     Ok(ok(&DateList::from(found.ok_or_else(Failure::incomplete)?)))
 }
@@ -46,7 +46,7 @@ pub(crate) async fn show(asker: Asker, Path(name): Path<String>) -> Result<Respo
     params(("name" = String, Path, pattern = "^[A-Za-z0-9._-]{1,64}$", example = "holidays"), Where),
     responses((status = 204, description = "It is gone"), Refusals)
 )]
-pub(crate) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<StatusCode, Failure> {
+pub(crate) async fn remove(asker: HttpCaller, Path(name): Path<String>) -> Result<StatusCode, Failure> {
     asker.ask(DeleteDateListRequest { name }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -56,7 +56,7 @@ pub(crate) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<Sta
     get, path = "/v1/date-lists", tag = "schedules", operation_id = "list_date_lists", params(Cursor),
     responses((status = 200, description = "A page of them, by name", body = DateLists), Refusals)
 )]
-pub(crate) async fn list(asker: Asker, Query(filter): Query<Cursor>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: HttpCaller, Query(filter): Query<Cursor>) -> Result<Response, Failure> {
     let request = ListDateListsRequest { next_token: filter.cursor.unwrap_or_default(), ..Default::default() };
     let page = asker.ask(request).await?;
     Ok(ok(&DateLists { lists: page.lists.into_iter().map(DateList::from).collect(), next: next_of(page.next_token) }))

@@ -17,7 +17,7 @@ use boomerang_wire::proto::CancellationRequest;
 use utoipa_axum::routes;
 
 use super::ApiRouter;
-use super::auth::caller::{Asker, Where};
+use super::auth::caller::{HttpCaller, Where};
 use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, answer};
 use super::tasks::occurrences::{backfill_of, history_of, next_times_of, trigger_now};
@@ -65,7 +65,7 @@ fn by_name(name: &str) -> String {
     )
 )]
 pub(super) async fn put(
-    asker: Asker,
+    asker: HttpCaller,
     Path(name): Path<String>,
     headers: HeaderMap,
     Json(task): Json<NewTask>,
@@ -100,7 +100,7 @@ pub(super) async fn put(
     get, path = "/v1/schedules", tag = "schedules", operation_id = "list_schedules", params(Filter),
     responses((status = 200, description = "A page of them", body = Tasks), Refusals)
 )]
-pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
+pub(super) async fn list(asker: HttpCaller, Query(filter): Query<Filter>) -> Result<Response, Failure> {
     page(&asker, filter, Some(true)).await
 }
 
@@ -110,7 +110,7 @@ pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<R
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Where),
     responses((status = 200, description = "The task that has the name now", body = Task, headers(("ETag" = String, description = "Its version"))), Refusals)
 )]
-pub(super) async fn show(asker: Asker, Path(name): Path<String>) -> Result<Response, Failure> {
+pub(super) async fn show(asker: HttpCaller, Path(name): Path<String>) -> Result<Response, Failure> {
     shown(&asker, by_name(&name)).await
 }
 
@@ -122,7 +122,7 @@ pub(super) async fn show(asker: Asker, Path(name): Path<String>) -> Result<Respo
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Where),
     responses((status = 204, description = "It was ended before anything of the next occurrence left"), Refusals)
 )]
-pub(super) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<StatusCode, Failure> {
+pub(super) async fn remove(asker: HttpCaller, Path(name): Path<String>) -> Result<StatusCode, Failure> {
     asker.ask(CancellationRequest { task_id: by_name(&name) }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -133,7 +133,11 @@ pub(super) async fn remove(asker: Asker, Path(name): Path<String>) -> Result<Sta
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Why),
     responses((status = 200, description = "It is paused", body = Paused), Refusals)
 )]
-pub(super) async fn pause(asker: Asker, Path(name): Path<String>, Query(why): Query<Why>) -> Result<Response, Failure> {
+pub(super) async fn pause(
+    asker: HttpCaller,
+    Path(name): Path<String>,
+    Query(why): Query<Why>,
+) -> Result<Response, Failure> {
     set_paused(&asker, by_name(&name), true, why.note).await
 }
 
@@ -143,7 +147,7 @@ pub(super) async fn pause(asker: Asker, Path(name): Path<String>, Query(why): Qu
     params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), Where),
     responses((status = 200, description = "It goes on", body = Paused), Refusals)
 )]
-pub(super) async fn resume(asker: Asker, Path(name): Path<String>) -> Result<Response, Failure> {
+pub(super) async fn resume(asker: HttpCaller, Path(name): Path<String>) -> Result<Response, Failure> {
     set_paused(&asker, by_name(&name), false, None).await
 }
 
@@ -156,7 +160,11 @@ pub(super) async fn resume(asker: Asker, Path(name): Path<String>) -> Result<Res
         ("Idempotency-Key" = Option<String>, Header, description = "For a day, the same key gives the same copy of a recurring task")),
     responses((status = 200, description = "What is due now", body = Triggered), Refusals)
 )]
-pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Path(name): Path<String>) -> Result<Response, Failure> {
+pub(super) async fn trigger(
+    asker: HttpCaller,
+    headers: HeaderMap,
+    Path(name): Path<String>,
+) -> Result<Response, Failure> {
     trigger_now(&asker, &headers, by_name(&name)).await
 }
 
@@ -167,7 +175,7 @@ pub(super) async fn trigger(asker: Asker, headers: HeaderMap, Path(name): Path<S
     responses((status = 200, description = "What became of the due instants of the task that has the name now", body = History), Refusals)
 )]
 pub(super) async fn history(
-    asker: Asker,
+    asker: HttpCaller,
     Path(name): Path<String>,
     Query(wanted): Query<Page>,
 ) -> Result<Response, Failure> {
@@ -181,7 +189,7 @@ pub(super) async fn history(
     responses((status = 200, description = "Its next due instants", body = NextTimes), Refusals)
 )]
 pub(super) async fn next_times(
-    asker: Asker,
+    asker: HttpCaller,
     Path(name): Path<String>,
     Query(wanted): Query<HowMany>,
 ) -> Result<Response, Failure> {
@@ -195,7 +203,7 @@ pub(super) async fn next_times(
     responses((status = 200, description = "They are due now", body = Backfilled), Refusals)
 )]
 pub(super) async fn backfill(
-    asker: Asker,
+    asker: HttpCaller,
     Path(name): Path<String>,
     Json(wanted): Json<Past>,
 ) -> Result<Response, Failure> {

@@ -3,7 +3,7 @@
 use axum::response::Response;
 use boomerang_model::schedules::preview::{NextTimes, PreviewRequest};
 
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, ok};
 
@@ -15,6 +15,6 @@ use crate::rest::json::{Json, ok};
     params(Where), request_body = PreviewRequest,
     responses((status = 200, description = "Its next due instants", body = NextTimes), Refusals)
 )]
-pub(crate) async fn preview(asker: Asker, Json(given): Json<PreviewRequest>) -> Result<Response, Failure> {
+pub(crate) async fn preview(asker: HttpCaller, Json(given): Json<PreviewRequest>) -> Result<Response, Failure> {
     Ok(ok(&NextTimes::from(asker.ask(given.into_message()?).await?)))
 }

@@ -13,7 +13,7 @@ use boomerang_wire::proto::{ListBulkRequest, StartBulkRequest, StopBulkRequest, 
 use utoipa::IntoResponses;
 
 use super::{IDEMPOTENCY_KEY, header};
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Path, Query, answer, ok};
 
@@ -33,7 +33,7 @@ enum Started {
 }
 
 async fn start(
-    asker: Asker,
+    asker: HttpCaller,
     headers: &HeaderMap,
     Bulk { filter, dry_run }: Bulk,
     action: Action,
@@ -63,7 +63,11 @@ async fn start(
     params(Where, ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same bulk change")),
     responses(Started, Refusals)
 )]
-pub(crate) async fn cancel(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+pub(crate) async fn cancel(
+    asker: HttpCaller,
+    headers: HeaderMap,
+    Json(wanted): Json<Bulk>,
+) -> Result<Response, Failure> {
     start(asker, &headers, wanted, Action::Cancel).await
 }
 
@@ -73,7 +77,11 @@ pub(crate) async fn cancel(asker: Asker, headers: HeaderMap, Json(wanted): Json<
     params(Where, ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same bulk change")),
     responses(Started, Refusals)
 )]
-pub(crate) async fn pause(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+pub(crate) async fn pause(
+    asker: HttpCaller,
+    headers: HeaderMap,
+    Json(wanted): Json<Bulk>,
+) -> Result<Response, Failure> {
     start(asker, &headers, wanted, Action::Pause).await
 }
 
@@ -83,7 +91,11 @@ pub(crate) async fn pause(asker: Asker, headers: HeaderMap, Json(wanted): Json<B
     params(Where, ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same bulk change")),
     responses(Started, Refusals)
 )]
-pub(crate) async fn resume(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+pub(crate) async fn resume(
+    asker: HttpCaller,
+    headers: HeaderMap,
+    Json(wanted): Json<Bulk>,
+) -> Result<Response, Failure> {
     start(asker, &headers, wanted, Action::Resume).await
 }
 
@@ -95,7 +107,11 @@ pub(crate) async fn resume(asker: Asker, headers: HeaderMap, Json(wanted): Json<
     params(Where, ("Idempotency-Key" = Option<String>, Header, description = "The same key gives the same bulk change")),
     responses(Started, Refusals)
 )]
-pub(crate) async fn trigger(asker: Asker, headers: HeaderMap, Json(wanted): Json<Bulk>) -> Result<Response, Failure> {
+pub(crate) async fn trigger(
+    asker: HttpCaller,
+    headers: HeaderMap,
+    Json(wanted): Json<Bulk>,
+) -> Result<Response, Failure> {
     start(asker, &headers, wanted, Action::Trigger).await
 }
 
@@ -106,7 +122,7 @@ pub(crate) async fn trigger(asker: Asker, headers: HeaderMap, Json(wanted): Json
     get, path = "/v1/bulk", tag = "bulk", operation_id = "list_bulk_changes", params(Cursor),
     responses((status = 200, description = "A page of them", body = BulkChanges), Refusals)
 )]
-pub(crate) async fn list(asker: Asker, Query(page): Query<Cursor>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: HttpCaller, Query(page): Query<Cursor>) -> Result<Response, Failure> {
     let page = asker.ask(ListBulkRequest { id: String::new(), next_token: page.cursor.unwrap_or_default() }).await?;
     Ok(ok(&BulkChanges {
         changes: page.changes.into_iter().map(BulkChange::from).collect(),
@@ -120,11 +136,11 @@ pub(crate) async fn list(asker: Asker, Query(page): Query<Cursor>) -> Result<Res
     params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{1,16}-[0-9a-f]{16}$", example = "1-5f0c2a9be41d7736"), Where),
     responses((status = 200, description = "As it stands now", body = BulkChange), Refusals)
 )]
-pub(crate) async fn show(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
+pub(crate) async fn show(asker: HttpCaller, Path(id): Path<String>) -> Result<Response, Failure> {
     Ok(ok(&BulkChange::from(look_at(&asker, id).await?)))
 }
 
-async fn look_at(asker: &Asker, id: String) -> Result<proto::BulkChange, Failure> {
+async fn look_at(asker: &HttpCaller, id: String) -> Result<proto::BulkChange, Failure> {
     Ok(asker.ask(ListBulkRequest { id, next_token: String::new() }).await?.changes.pop().unwrap_or_default())
 }
 
@@ -136,6 +152,6 @@ async fn look_at(asker: &Asker, id: String) -> Result<proto::BulkChange, Failure
     params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{1,16}-[0-9a-f]{16}$", example = "1-5f0c2a9be41d7736"), Where),
     responses((status = 200, description = "As it stands now", body = BulkChange), Refusals)
 )]
-pub(crate) async fn stop(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
+pub(crate) async fn stop(asker: HttpCaller, Path(id): Path<String>) -> Result<Response, Failure> {
     Ok(ok(&BulkChange::from(asker.ask(StopBulkRequest { id }).await?.change.unwrap_or_default())))
 }

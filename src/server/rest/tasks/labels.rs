@@ -5,7 +5,7 @@ use boomerang_model::tasks::labels::{Filter, Label, Labels};
 use boomerang_model::{next_of, page_limit};
 use boomerang_wire::proto::ListLabelsRequest;
 
-use crate::rest::auth::caller::Asker;
+use crate::rest::auth::caller::HttpCaller;
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Query, ok};
 
@@ -16,7 +16,7 @@ use crate::rest::json::{Query, ok};
     get, path = "/v1/labels", tag = "tasks", operation_id = "list_labels", params(Filter),
     responses((status = 200, description = "A page of them, in the order of their texts", body = Labels), Refusals)
 )]
-pub(crate) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: HttpCaller, Query(filter): Query<Filter>) -> Result<Response, Failure> {
     let request = ListLabelsRequest {
         client_id: filter.client.unwrap_or_default(),
         prefix: filter.prefix.unwrap_or_default(),

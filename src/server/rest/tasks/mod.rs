@@ -22,7 +22,7 @@ use boomerang_wire::proto::{CancellationRequest, GetTaskRequest, PauseTaskReques
 use utoipa_axum::routes;
 
 use super::ApiRouter;
-use super::auth::caller::{Asker, Where};
+use super::auth::caller::{HttpCaller, Where};
 use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, answer, ok};
 
@@ -72,7 +72,7 @@ pub(super) fn take_idempotency_key(headers: &HeaderMap, field: &mut Option<Strin
     Ok(())
 }
 
-pub(super) async fn register(asker: &Asker, task: proto::Task) -> Result<Response, Failure> {
+pub(super) async fn register(asker: &HttpCaller, task: proto::Task) -> Result<Response, Failure> {
     let registered = Registered::from(asker.ask(task).await.inspect_err(|_| asker.count_refused(1))?);
     let status = if registered.duplicate { StatusCode::OK } else { StatusCode::CREATED };
     let place = format!("/v1/tasks/{}", registered.id);
@@ -94,7 +94,7 @@ pub(super) async fn register(asker: &Asker, task: proto::Task) -> Result<Respons
     )
 )]
 pub(super) async fn create(
-    asker: Asker,
+    asker: HttpCaller,
     headers: HeaderMap,
     Json(mut task): Json<NewTask>,
 ) -> Result<Response, Failure> {
@@ -109,7 +109,7 @@ pub(super) async fn create(
     responses((status = 200, description = "What became of each", body = BatchResult), Refusals)
 )]
 pub(super) async fn create_batch(
-    asker: Asker,
+    asker: HttpCaller,
     headers: HeaderMap,
     Json(NewTasks { tasks }): Json<NewTasks>,
 ) -> Result<Response, Failure> {
@@ -144,12 +144,12 @@ pub(super) async fn create_batch(
     get, path = "/v1/tasks", tag = "tasks", operation_id = "list_tasks", params(Filter),
     responses((status = 200, description = "A page of them", body = Tasks), Refusals)
 )]
-pub(super) async fn list(asker: Asker, Query(filter): Query<Filter>) -> Result<Response, Failure> {
+pub(super) async fn list(asker: HttpCaller, Query(filter): Query<Filter>) -> Result<Response, Failure> {
     page(&asker, filter, None).await
 }
 
 /// `schedules`: only those, or only others.
-pub(super) async fn page(asker: &Asker, filter: Filter, schedules: Option<bool>) -> Result<Response, Failure> {
+pub(super) async fn page(asker: &HttpCaller, filter: Filter, schedules: Option<bool>) -> Result<Response, Failure> {
     let at = filter.at;
     let mut request = filter.into_message(schedules)?;
     let prefix = asker.cursor_prefix(&request);
@@ -169,11 +169,11 @@ pub(super) async fn page(asker: &Asker, filter: Filter, schedules: Option<bool>)
     params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where),
     responses((status = 200, description = "As it stands now", body = Task, headers(("ETag" = String, description = "Its version"))), Refusals)
 )]
-pub(super) async fn show(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
+pub(super) async fn show(asker: HttpCaller, Path(id): Path<String>) -> Result<Response, Failure> {
     shown(&asker, id).await
 }
 
-pub(super) async fn shown(asker: &Asker, id: String) -> Result<Response, Failure> {
+pub(super) async fn shown(asker: &HttpCaller, id: String) -> Result<Response, Failure> {
     let found = asker.ask(GetTaskRequest { task_id: id, history: false, ..Default::default() }).await?.task;
     let task =
         Task::from(found.ok_or_else(|| Problem::new(Code::Failed, "the node found the task, and does not show it"))?);
@@ -199,7 +199,7 @@ fn tag(version: u64) -> axum::http::HeaderValue {
     )
 )]
 pub(super) async fn change(
-    asker: Asker,
+    asker: HttpCaller,
     Path(id): Path<String>,
     headers: HeaderMap,
     Json(change): Json<TaskChange>,
@@ -232,13 +232,13 @@ pub(super) async fn change(
     params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where),
     responses((status = 204, description = "It was cancelled before anything left"), Refusals)
 )]
-pub(super) async fn cancel(asker: Asker, Path(id): Path<String>) -> Result<StatusCode, Failure> {
+pub(super) async fn cancel(asker: HttpCaller, Path(id): Path<String>) -> Result<StatusCode, Failure> {
     asker.ask(CancellationRequest { task_id: id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(super) async fn set_paused(
-    asker: &Asker,
+    asker: &HttpCaller,
     id: String,
     paused: bool,
     note: Option<String>,
@@ -257,7 +257,11 @@ pub(super) async fn set_paused(
     params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Why),
     responses((status = 200, description = "It is paused", body = Paused), Refusals)
 )]
-pub(super) async fn pause(asker: Asker, Path(id): Path<String>, Query(why): Query<Why>) -> Result<Response, Failure> {
+pub(super) async fn pause(
+    asker: HttpCaller,
+    Path(id): Path<String>,
+    Query(why): Query<Why>,
+) -> Result<Response, Failure> {
     set_paused(&asker, id, true, why.note).await
 }
 
@@ -267,6 +271,6 @@ pub(super) async fn pause(asker: Asker, Path(id): Path<String>, Query(why): Quer
     params(("id" = String, Path, description = "As it was answered", pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$", example = "01a1fcdf-d301-7000-838b-2ee828ed8c5d"), Where),
     responses((status = 200, description = "It goes on", body = Paused), Refusals)
 )]
-pub(super) async fn resume(asker: Asker, Path(id): Path<String>) -> Result<Response, Failure> {
+pub(super) async fn resume(asker: HttpCaller, Path(id): Path<String>) -> Result<Response, Failure> {
     set_paused(&asker, id, false, None).await
 }

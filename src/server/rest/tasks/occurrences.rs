@@ -16,7 +16,7 @@ use boomerang_wire::proto::{
 };
 
 use super::{IDEMPOTENCY_KEY, header};
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Path, Query, ok};
 
@@ -29,14 +29,14 @@ use crate::rest::json::{Json, Path, Query, ok};
     responses((status = 200, description = "Its occurrences that have ended", body = History), Refusals)
 )]
 pub(crate) async fn history(
-    asker: Asker,
+    asker: HttpCaller,
     Path(id): Path<String>,
     Query(page): Query<Page>,
 ) -> Result<Response, Failure> {
     history_of(&asker, id, page).await
 }
 
-pub(crate) async fn history_of(asker: &Asker, task_id: String, page: Page) -> Result<Response, Failure> {
+pub(crate) async fn history_of(asker: &HttpCaller, task_id: String, page: Page) -> Result<Response, Failure> {
     let (history_limit, history_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
     let found = asker.ask(GetTaskRequest { task_id, history: true, history_limit, history_token }).await?;
     let occurrences = found.history.into_iter().map(Occurrence::from).collect();
@@ -50,14 +50,14 @@ pub(crate) async fn history_of(asker: &Asker, task_id: String, page: Page) -> Re
     responses((status = 200, description = "Its next due instants", body = NextTimes), Refusals)
 )]
 pub(crate) async fn next_times(
-    asker: Asker,
+    asker: HttpCaller,
     Path(id): Path<String>,
     Query(wanted): Query<HowMany>,
 ) -> Result<Response, Failure> {
     next_times_of(&asker, id, wanted).await
 }
 
-pub(crate) async fn next_times_of(asker: &Asker, id: String, wanted: HowMany) -> Result<Response, Failure> {
+pub(crate) async fn next_times_of(asker: &HttpCaller, id: String, wanted: HowMany) -> Result<Response, Failure> {
     let limit = match page_limit(wanted.limit)? {
         0 => 10,
         limit => limit as usize,
@@ -90,7 +90,7 @@ pub(crate) async fn next_times_of(asker: &Asker, id: String, wanted: HowMany) ->
     Ok(ok(&NextTimes::from(next.take(limit).map(Instant).collect::<Vec<_>>())))
 }
 
-pub(crate) async fn trigger_now(asker: &Asker, headers: &HeaderMap, id: String) -> Result<Response, Failure> {
+pub(crate) async fn trigger_now(asker: &HttpCaller, headers: &HeaderMap, id: String) -> Result<Response, Failure> {
     let dedup_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
     let now = asker.ask(TriggerTaskRequest { task_id: id, dedup_key }).await?;
     Ok(ok(&Triggered { id: now.task_id, due: Instant(now.scheduled_time_ms) }))
@@ -105,7 +105,11 @@ pub(crate) async fn trigger_now(asker: &Asker, headers: &HeaderMap, id: String) 
         ("Idempotency-Key" = Option<String>, Header, description = "For a day, the same key gives the same copy of a recurring task")),
     responses((status = 200, description = "What is due now", body = Triggered), Refusals)
 )]
-pub(crate) async fn trigger(asker: Asker, headers: HeaderMap, Path(id): Path<String>) -> Result<Response, Failure> {
+pub(crate) async fn trigger(
+    asker: HttpCaller,
+    headers: HeaderMap,
+    Path(id): Path<String>,
+) -> Result<Response, Failure> {
     trigger_now(&asker, &headers, id).await
 }
 
@@ -120,14 +124,18 @@ pub(crate) async fn trigger(asker: Asker, headers: HeaderMap, Path(id): Path<Str
     responses((status = 200, description = "They are due now", body = Backfilled), Refusals)
 )]
 pub(crate) async fn backfill(
-    asker: Asker,
+    asker: HttpCaller,
     Path(id): Path<String>,
     Json(past): Json<Past>,
 ) -> Result<Response, Failure> {
     backfill_of(&asker, id, past).await
 }
 
-pub(crate) async fn backfill_of(asker: &Asker, id: String, Past { from, until }: Past) -> Result<Response, Failure> {
+pub(crate) async fn backfill_of(
+    asker: &HttpCaller,
+    id: String,
+    Past { from, until }: Past,
+) -> Result<Response, Failure> {
     let done = asker.ask(BackfillTaskRequest { task_id: id, from_ms: from.0, until_ms: until.0 }).await?;
     Ok(ok(&Backfilled { occurrences: done.occurrences }))
 }

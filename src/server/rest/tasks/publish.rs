@@ -11,7 +11,7 @@ use serde::de::IntoDeserializer;
 use serde::de::value::Error;
 
 use super::{IDEMPOTENCY_KEY, header, register, traceparent};
-use crate::rest::auth::caller::{Asker, BEFORE_URL, NAMESPACE};
+use crate::rest::auth::caller::{BEFORE_URL, HttpCaller, NAMESPACE};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::Raw;
 
@@ -61,7 +61,12 @@ fn said<T: for<'de> Deserialize<'de>>(headers: &HeaderMap, name: &str) -> Result
         Refusals,
     )
 )]
-pub(crate) async fn publish(asker: Asker, uri: Uri, headers: HeaderMap, Raw(body): Raw) -> Result<Response, Failure> {
+pub(crate) async fn publish(
+    asker: HttpCaller,
+    uri: Uri,
+    headers: HeaderMap,
+    Raw(body): Raw,
+) -> Result<Response, Failure> {
     let behind = uri.path_and_query().and_then(|whole| whole.as_str().strip_prefix(BEFORE_URL)).unwrap_or_default();
     let path = uri.path().strip_prefix(BEFORE_URL).unwrap_or_default();
     let unknown =

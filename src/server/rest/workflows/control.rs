@@ -9,7 +9,7 @@ use boomerang_model::workflows::runs::{RunPath, WorkflowRun, text_of};
 use boomerang_wire::proto;
 
 use super::runs::shown;
-use crate::rest::auth::caller::{Asker, Where};
+use crate::rest::auth::caller::{HttpCaller, Where};
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Json, Path, ok};
 
@@ -30,7 +30,7 @@ fn not_empty(field: &str, text: Option<String>) -> Result<String, Failure> {
     responses((status = 200, description = "It is cancelled", body = WorkflowCancelled), Refusals)
 )]
 pub(crate) async fn cancel(
-    asker: Asker,
+    asker: HttpCaller,
     Path(run): Path<RunPath>,
     Json(body): Json<WorkflowCancellation>,
 ) -> Result<Response, Failure> {
@@ -46,7 +46,7 @@ pub(crate) async fn cancel(
     post, path = "/v1/runs/{id}/pause", tag = "runs", operation_id = "pause_workflow_run", params(RunPath, Where),
     responses((status = 200, description = "It is paused", body = WorkflowRun), Refusals)
 )]
-pub(crate) async fn pause(asker: Asker, Path(run): Path<RunPath>) -> Result<Response, Failure> {
+pub(crate) async fn pause(asker: HttpCaller, Path(run): Path<RunPath>) -> Result<Response, Failure> {
     shown(asker.ask(proto::PauseWorkflowRunRequest { run_id: run.id, paused: true }).await?.run)
 }
 
@@ -55,7 +55,7 @@ pub(crate) async fn pause(asker: Asker, Path(run): Path<RunPath>) -> Result<Resp
     post, path = "/v1/runs/{id}/resume", tag = "runs", operation_id = "resume_workflow_run", params(RunPath, Where),
     responses((status = 200, description = "It goes on", body = WorkflowRun), Refusals)
 )]
-pub(crate) async fn resume(asker: Asker, Path(run): Path<RunPath>) -> Result<Response, Failure> {
+pub(crate) async fn resume(asker: HttpCaller, Path(run): Path<RunPath>) -> Result<Response, Failure> {
     shown(asker.ask(proto::PauseWorkflowRunRequest { run_id: run.id, paused: false }).await?.run)
 }
 
@@ -68,7 +68,7 @@ pub(crate) async fn resume(asker: Asker, Path(run): Path<RunPath>) -> Result<Res
     responses((status = 200, description = "It goes on", body = WorkflowRun), Refusals)
 )]
 pub(crate) async fn retry(
-    asker: Asker,
+    asker: HttpCaller,
     Path(run): Path<RunPath>,
     Json(body): Json<WorkflowRetry>,
 ) -> Result<Response, Failure> {
@@ -86,7 +86,7 @@ pub(crate) async fn retry(
     responses((status = 204, description = "The run has it"), Refusals)
 )]
 pub(crate) async fn signal(
-    asker: Asker,
+    asker: HttpCaller,
     Path((run_id, signal)): Path<(String, String)>,
     Json(body): Json<WorkflowSignal>,
 ) -> Result<StatusCode, Failure> {
@@ -104,7 +104,7 @@ pub(crate) async fn signal(
     responses((status = 204, description = "The step has succeeded"), Refusals)
 )]
 pub(crate) async fn approve(
-    asker: Asker,
+    asker: HttpCaller,
     Path((run_id, step)): Path<(String, String)>,
     Json(body): Json<StepDecision>,
 ) -> Result<StatusCode, Failure> {
@@ -123,7 +123,7 @@ pub(crate) async fn approve(
     responses((status = 204, description = "The step has failed"), Refusals)
 )]
 pub(crate) async fn reject(
-    asker: Asker,
+    asker: HttpCaller,
     Path((run_id, step)): Path<(String, String)>,
     Json(body): Json<StepDecision>,
 ) -> Result<StatusCode, Failure> {
@@ -140,7 +140,7 @@ pub(crate) async fn reject(
     request_body = StepCompletion,
     responses((status = 204, description = "The run has it"), Refusals)
 )]
-pub(crate) async fn complete(asker: Asker, Json(body): Json<StepCompletion>) -> Result<StatusCode, Failure> {
+pub(crate) async fn complete(asker: HttpCaller, Json(body): Json<StepCompletion>) -> Result<StatusCode, Failure> {
     let (output, error) = (text_of(body.output), not_empty("error", body.error)?);
     asker.ask(proto::CompleteStepRequest { token: body.token, output, error }).await?;
     Ok(StatusCode::NO_CONTENT)

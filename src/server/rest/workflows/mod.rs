@@ -16,7 +16,7 @@ use boomerang_wire::proto;
 use utoipa_axum::routes;
 
 use super::ApiRouter;
-use super::auth::caller::{Asker, Where};
+use super::auth::caller::{HttpCaller, Where};
 use super::error::{Failure, Refusals};
 use super::json::{Json, Path, Query, Raw, answer, ok};
 use super::tasks::{header, take_idempotency_key};
@@ -57,7 +57,7 @@ pub(super) fn routes(router: ApiRouter) -> ApiRouter {
     )
 )]
 pub(super) async fn put(
-    asker: Asker,
+    asker: HttpCaller,
     Path(path): Path<WorkflowPath>,
     Query(query): Query<Storing>,
     headers: HeaderMap,
@@ -80,7 +80,7 @@ pub(super) async fn put(
     responses((status = 200, description = "With its definition and its graph", body = Workflow), Refusals)
 )]
 pub(super) async fn show(
-    asker: Asker,
+    asker: HttpCaller,
     Path(path): Path<WorkflowPath>,
     Query(query): Query<Version>,
 ) -> Result<Response, Failure> {
@@ -96,7 +96,7 @@ pub(super) async fn show(
     get, path = "/v1/workflows", tag = "workflows", operation_id = "list_workflows", params(Page),
     responses((status = 200, description = "A page of them", body = Workflows), Refusals)
 )]
-pub(super) async fn list(asker: Asker, Query(page): Query<Page>) -> Result<Response, Failure> {
+pub(super) async fn list(asker: HttpCaller, Query(page): Query<Page>) -> Result<Response, Failure> {
     let (limit, next_token) = (page_limit(page.limit)?, page.cursor.unwrap_or_default());
     let page = asker.ask_for_page(proto::ListWorkflowsRequest { limit, next_token }).await?;
     let workflows = page.workflows.into_iter().map(|workflow| Workflow::new(workflow, &[])).collect();
@@ -110,7 +110,7 @@ pub(super) async fn list(asker: Asker, Query(page): Query<Page>) -> Result<Respo
     delete, path = "/v1/workflows/{name}", tag = "workflows", operation_id = "delete_workflow", params(WorkflowPath, Where),
     responses((status = 204, description = "It is gone"), Refusals)
 )]
-pub(super) async fn remove(asker: Asker, Path(path): Path<WorkflowPath>) -> Result<StatusCode, Failure> {
+pub(super) async fn remove(asker: HttpCaller, Path(path): Path<WorkflowPath>) -> Result<StatusCode, Failure> {
     asker.ask(proto::DeleteWorkflowRequest { name: path.name }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -128,7 +128,7 @@ pub(super) async fn remove(asker: Asker, Path(path): Path<WorkflowPath>) -> Resu
     )
 )]
 pub(super) async fn start(
-    asker: Asker,
+    asker: HttpCaller,
     Path(path): Path<WorkflowPath>,
     headers: HeaderMap,
     Json(mut run): Json<NewWorkflowRun>,
@@ -158,7 +158,7 @@ pub(super) async fn start(
     responses((status = 200, description = "What was started", body = WorkflowEventRuns), Refusals)
 )]
 pub(super) async fn publish(
-    asker: Asker,
+    asker: HttpCaller,
     Path(event): Path<String>,
     headers: HeaderMap,
     Json(mut body): Json<WorkflowEvent>,

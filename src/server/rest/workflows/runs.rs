@@ -8,7 +8,7 @@ use boomerang_model::workflows::runs::{
 use boomerang_model::{Page, next_of, page_limit};
 use boomerang_wire::proto;
 
-use crate::rest::auth::caller::Asker;
+use crate::rest::auth::caller::HttpCaller;
 use crate::rest::error::{Failure, Refusals};
 use crate::rest::json::{Path, Query, ok};
 use crate::rest::long_poll::{get_workflow_run, wait_ms};
@@ -23,7 +23,7 @@ pub(crate) fn shown(run: Option<proto::WorkflowRun>) -> Result<Response, Failure
     responses((status = 200, description = "As it stands now", body = WorkflowRun), Refusals)
 )]
 pub(crate) async fn show(
-    asker: Asker,
+    asker: HttpCaller,
     Path(run): Path<RunPath>,
     Query(query): Query<Wait>,
 ) -> Result<Response, Failure> {
@@ -38,7 +38,7 @@ pub(crate) async fn show(
     get, path = "/v1/runs", tag = "runs", operation_id = "list_workflow_runs", params(RunFilter),
     responses((status = 200, description = "A page of them", body = WorkflowRuns), Refusals)
 )]
-pub(crate) async fn list(asker: Asker, Query(filter): Query<RunFilter>) -> Result<Response, Failure> {
+pub(crate) async fn list(asker: HttpCaller, Query(filter): Query<RunFilter>) -> Result<Response, Failure> {
     let request = proto::ListWorkflowRunsRequest {
         workflow: filter.workflow.unwrap_or_default(),
         state: filter.state.map_or(0, WorkflowRunState::number),
@@ -57,7 +57,7 @@ pub(crate) async fn list(asker: Asker, Query(filter): Query<RunFilter>) -> Resul
     responses((status = 200, description = "A page of them", body = WorkflowSteps), Refusals)
 )]
 pub(crate) async fn steps(
-    asker: Asker,
+    asker: HttpCaller,
     Path(run): Path<RunPath>,
     Query(filter): Query<StepFilter>,
 ) -> Result<Response, Failure> {
@@ -81,7 +81,7 @@ pub(crate) async fn steps(
     responses((status = 200, description = "A page of it", body = WorkflowHistory), Refusals)
 )]
 pub(crate) async fn history(
-    asker: Asker,
+    asker: HttpCaller,
     Path(run): Path<RunPath>,
     Query(page): Query<Page>,
 ) -> Result<Response, Failure> {
