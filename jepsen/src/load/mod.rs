@@ -80,7 +80,7 @@ pub enum LoadError {
     Unknown { name: String },
     #[error("the receiver cannot listen on {address}: {source}")]
     Listen { address: IpAddr, source: std::io::Error },
-    #[error("the cluster lets no load in: {0}")]
+    #[error("a request of the test harness failed: {0}")]
     Client(#[from] ClientError),
     #[error(transparent)]
     Invalid(#[from] Invalid),
@@ -212,7 +212,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Makes a client for each load, and begins.
+    /// Registers and connects all clients, then starts the loads. Setup comes first because the
+    /// loads can saturate a slow machine, and a login would then time out.
     pub async fn start(target: &Target, settings: &LoadSettings, recorder: Recorder) -> Result<Self, LoadError> {
         let loads = settings.loads.iter().map(|name| {
             NAMES.into_iter().find(|known| known == name).ok_or_else(|| LoadError::Unknown { name: name.clone() })
@@ -230,6 +231,7 @@ impl Load {
         let (mut workers, processes) = (JoinSet::new(), Arc::new(AtomicU32::new(0)));
         let count = workers_of(&loads);
         let pause = Duration::from_secs(1).mul_f64(f64::from(count) / f64::from(settings.rate.max(1)));
+        let mut timer_workers = Vec::new();
         for load in loads {
             let client_id: ClientId = format!("jepsen-{load}").parse()?;
             admin.register_client(ClientSettings::new(client_id.clone(), PASSWORD)).await?;
@@ -238,21 +240,26 @@ impl Load {
                 let client = connect(target, &client_id, PASSWORD, number % 2 == 0).await?;
                 let asker = Asker::new(processes.clone(), client, client_id.clone(), shared.recorder.clone());
                 let rng = StdRng::seed_from_u64(rng.random());
-                workers.spawn(Worker { shared: shared.clone(), asker, rng, pause, load }.run());
+                timer_workers.push(Worker { shared: shared.clone(), asker, rng, pause, load });
             }
         }
         let runs = |load: &'static str| others.contains(&load);
-        let work = match runs(WORKERS) {
-            true => Some(Box::pin(Work::start(target, settings, &admin, &shared, &processes, &mut workers)).await?),
-            false => None,
-        };
         let mut flows = None;
         if runs(TIMETABLES) || runs(WORKFLOWS) {
             let client_id: ClientId = "jepsen-flows".parse()?;
             admin.register_client(ClientSettings::new(client_id.clone(), PASSWORD)).await?;
             let client = connect(target, &client_id, PASSWORD, true).await?;
-            let caller = Caller::new(client, shared.receivers.flows_url(), shared.recorder.clone(), processes);
-            let flows = flows.insert(Flows::new(caller, rng.random(), FLOWS_PAUSE, shared.stop.clone()));
+            let caller = Caller::new(client, shared.receivers.flows_url(), shared.recorder.clone(), processes.clone());
+            flows = Some(Flows::new(caller, rng.random(), FLOWS_PAUSE, shared.stop.clone()));
+        }
+        let work = match runs(WORKERS) {
+            true => Some(Box::pin(Work::start(target, settings, &admin, &shared, &processes, &mut workers)).await?),
+            false => None,
+        };
+        for worker in timer_workers {
+            workers.spawn(worker.run());
+        }
+        if let Some(flows) = &mut flows {
             if runs(TIMETABLES) {
                 flows.start_timetables();
             }

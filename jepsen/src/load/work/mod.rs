@@ -64,10 +64,11 @@ impl Work {
         }
         let mut rng = StdRng::seed_from_u64(!settings.seed);
         let pause = Duration::from_secs(u64::from(PRODUCERS * RATE_PER_TURN)) / settings.rate.max(1);
+        let mut connected = Vec::new();
         for number in 0..PRODUCERS {
             let asker = asker(connect(target, &client_id, PASSWORD, number == 0).await?, client_id.clone());
             let rng = StdRng::seed_from_u64(rng.random());
-            producers.spawn(producer::run(Worker { shared: shared.clone(), asker, rng, pause, load: WORKERS }));
+            connected.push(Worker { shared: shared.clone(), asker, rng, pause, load: WORKERS });
         }
         let crew = Arc::new(Crew {
             asker: asker(connect(target, &client_id, PASSWORD, true).await?, client_id.clone()),
@@ -77,6 +78,9 @@ impl Work {
             hurry: shared.stop.clone(),
             stop: CancellationToken::new(),
         });
+        for worker in connected {
+            producers.spawn(producer::run(worker));
+        }
         let mut pollers = JoinSet::new();
         for number in 0..POLLERS {
             pollers.spawn(worker::run(crew.clone(), number, StdRng::seed_from_u64(rng.random())));
