@@ -271,16 +271,16 @@ pub struct NodeStatus {
     /// The operator's keys that it can open webhook secrets with, by name.
     #[prost(string, repeated, tag = "12")]
     pub sealing_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The newest format that it knows: see `store::format`.
+    /// The newest format that it knows: see `schema::format`.
     #[prost(uint32, tag = "13")]
     pub format_known: u32,
     /// Its disk is nearly full, or full: it takes nothing new.
     #[prost(bool, tag = "14")]
     pub disk_low: bool,
-    /// What the clock of its machine says, which somebody may have set; 0 from releases that do not say. Its own follows slowly.
+    /// What the clock of its machine says, which somebody may have set. Its own follows slowly.
     #[prost(uint64, tag = "15")]
     pub wall_us: u64,
-    /// The format that it writes: whoever cannot read it can be no part of the cluster. 0 from releases that do not say.
+    /// The format that it writes: whoever cannot read it can be no part of the cluster.
     #[prost(uint32, tag = "16")]
     pub format_written: u32,
 }
@@ -390,7 +390,7 @@ pub struct OutcomeResponse {}
 pub struct ForwardRequest {
     #[prost(string, tag = "1")]
     pub cluster: ::prost::alloc::string::String,
-    /// On whose behalf, as the node that asks has found out: see `server::forward`.
+    /// On whose behalf, as the node that asks has found out: see `service::routing::forward`.
     #[prost(bytes = "bytes", tag = "2")]
     pub caller: ::prost::bytes::Bytes,
     /// A BoomerangEnvelope without a session.
@@ -513,7 +513,7 @@ pub mod identify_response {
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Result {
-        /// See `server::forward`.
+        /// See `service::routing::forward`.
         #[prost(bytes, tag = "1")]
         Stored(::prost::bytes::Bytes),
         #[prost(message, tag = "2")]
