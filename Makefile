@@ -10,7 +10,7 @@ RELEASE := $(TARGET)/$(PROFILE)
 BUILD := cargo build --test make_cluster
 PROGRAMS := --bin boomerang --bin boomtool --bin boomerang-worker
 # Excludes jepsen, which would enable tokio's test-util feature in the server.
-BUILD_RELEASE := cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker --bins --features boomerang/jemalloc
+BUILD_RELEASE := cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker --features jemalloc --bins
 
 .PHONY: help setup build run cluster cluster-down test lint fix nightly release bench-build bench clean-data
 

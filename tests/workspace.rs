@@ -7,8 +7,8 @@ const TRANSITIVE: &str = "--edges normal,build";
 const WITH_TESTS: &str = "--edges normal,build,dev";
 const DIRECT: &str = "--edges normal,build --depth 1 --no-dedupe";
 
-/// The packages of `make release`.
-const RELEASE: &str = "-p boomerang -p boomtool -p boomerang-worker";
+/// The packages and features of `make release`.
+const RELEASE: &str = "-p boomerang -p boomtool -p boomerang-worker --features jemalloc";
 const CLIENT_SIDE: &str =
     "-p boomerang-task -p boomerang-wire -p boomerang-client -p boomerang-receiver -p boomerang-worker -p boomtool";
 
@@ -55,6 +55,13 @@ fn release_has_no_test_features() {
             assert!(!features.contains(feature), "`make release` enables {name}/{feature}");
         }
     }
+}
+
+/// Cargo silently ignores `--features boomerang/jemalloc`, because the package is also its own
+/// dev-dependency.
+#[test]
+fn release_links_jemalloc() {
+    assert!(cargo_tree(RELEASE, TRANSITIVE).iter().any(|(name, _)| name == "tikv-jemallocator"));
 }
 
 /// Without the lock, a test would run concurrently with others and distort their measurements.
