@@ -5,7 +5,7 @@ use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::{AccessMetaRow, ApiKeyRow, AuditRow, ClientRow, NamespaceRow, QuotaRow};
-use boomerang_task::{ClientId, ClientNumber, GroupId, InstantMs, NamespaceId, NamespaceName};
+use boomerang_task::{ClientId, ClientNumber, Grants, GroupId, InstantMs, NamespaceId, NamespaceName};
 
 use crate::command::{Act, Administer, PutApiKey, PutClient, Seen};
 use crate::{Effect, Reply, Shard};
@@ -16,10 +16,10 @@ const FORGOTTEN_AT_ONCE_MAX: u64 = 10_000;
 impl Shard<'_, '_> {
     pub(crate) fn administer(&mut self, administer: Administer) -> Result<Reply, StoreError> {
         assert_eq!(self.group, GroupId::CLUSTER, "clients live in the cluster's group");
-        let Administer { act, entry, within } = administer;
+        let Administer { act, mut entry, within } = administer;
         let mut meta = self.access_meta()?;
         let reply = match act {
-            Act::PutClient(put) => self.put_client(put, within, &mut meta)?,
+            Act::PutClient(put) => self.put_client(put, within, &mut meta, &mut entry)?,
             Act::RemoveClient(client, number) => self.remove_client(&client, number, within)?,
             Act::PutApiKey(put) => self.put_api_key(put, within)?,
             Act::RemoveApiKey(key_id) => self.remove_api_key(&key_id, within)?,
@@ -68,12 +68,14 @@ impl Shard<'_, '_> {
         self.rows.get(&Key::client(client.as_str()))
     }
 
-    /// A client of that name keeps its number, its keys and its age.
+    /// An existing client keeps its number and creation time. It keeps its API keys unless
+    /// [`leaves_namespace`] applies; the audit entry then lists the revoked keys.
     fn put_client(
         &mut self,
         put: PutClient,
         within: Option<NamespaceId>,
         meta: &mut AccessMetaRow,
+        entry: &mut AuditRow,
     ) -> Result<Reply, StoreError> {
         let PutClient { client, password_hash, grants, policy, limits, first } = put;
         let known = self.client(&client)?;
@@ -87,6 +89,14 @@ impl Shard<'_, '_> {
             meta.secret = secret;
         }
         let (number, since_ms, api_keys) = match known {
+            Some(row) if !row.api_keys.is_empty() && leaves_namespace(&row.grants, &grants) => {
+                entry.note = format!("{}; revoked API keys: {}", entry.note, row.api_keys.join(", "));
+                for key_id in row.api_keys {
+                    self.rows.delete(Key::api_key(&key_id));
+                    self.effects.push(Effect::KeyChanged { key_id });
+                }
+                (row.number, row.since_ms, Vec::new())
+            }
             Some(row) => (row.number, row.since_ms, row.api_keys),
             None => {
                 meta.last_client.0 += 1;
@@ -243,6 +253,17 @@ impl Shard<'_, '_> {
 /// A key is good until this instant.
 pub fn key_ends(row: &ApiKeyRow) -> InstantMs {
     row.expires_ms.unwrap_or(InstantMs::MAX)
+}
+
+/// Whether the administrator of some namespace can manage a client with the `old` grants but not
+/// one with the `new` grants. That administrator may have created the client's API keys, which must
+/// not gain rights outside the namespace.
+fn leaves_namespace(old: &Grants, new: &Grants) -> bool {
+    match old.by_namespace.keys().next() {
+        Some(&namespace) => old.are_within(namespace) && !new.are_within(namespace),
+        // Every administrator can manage a client without roles.
+        None => old.everywhere.is_empty() && new != old,
+    }
 }
 
 fn is_out_of_reach(row: &ClientRow, within: Option<NamespaceId>) -> bool {

@@ -24,7 +24,7 @@ use super::{Invalid, NamespaceId, NamespaceName};
 pub enum Role {
     /// Sees everything, and changes nothing.
     Viewer = 0,
-    /// Sees everything; cancels, edits, pauses and replays it. Registers nothing.
+    /// Sees everything; cancels, reschedules, pauses and replays it. Cannot register or edit content.
     Operator = 1,
     /// Registers tasks, and sees and changes those that it has registered itself.
     Producer = 2,

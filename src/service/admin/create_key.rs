@@ -71,7 +71,7 @@ fn keys_in_use(node: &Node, client: &ClientId, now_ms: InstantMs) -> Result<usiz
 
 #[cfg(test)]
 mod tests {
-    use boomerang_wire::proto::ClientRegistrationRequest;
+    use boomerang_wire::proto::{ClientRegistrationRequest, ListAuditRequest, NamespaceRequest};
 
     use super::*;
     use crate::test_util::{DISK, TestNode, check};
@@ -97,6 +97,54 @@ mod tests {
         assert_eq!(rig.identity_of(&made.key).await.unwrap().client.as_str(), "orders");
         let long = ApiKeyRequest { label: "x".repeat(LABEL_BYTES_MAX + 1), ..key_for("orders") };
         check("a label too long", &rig.refusal(&rig.admin(), long).await, Code::InvalidRequest, "label");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn key_is_revoked_when_client_gains_roles_outside_its_namespace() {
+        let rig = TestNode::start().await;
+        rig.ask(&rig.admin(), NamespaceRequest { name: "shop".into(), ..Default::default() }).await.unwrap();
+        let tenant = rig.admin_of("shop");
+        let put = |name: &str, roles: &str| ClientRegistrationRequest {
+            client_id: name.into(),
+            password: "x".into(),
+            roles: roles.split(' ').map(str::to_owned).collect(),
+            ..Default::default()
+        };
+        for (name, roles) in [("a", "admin@*"), ("b", "viewer@default"), ("c", "admin@shop viewer@*")] {
+            rig.ask(&tenant, put(name, "viewer")).await.unwrap();
+            let planted = rig.ask(&tenant, key_for(name)).await.unwrap();
+            rig.ask(&rig.admin(), put(name, "admin@shop")).await.unwrap();
+            assert!(rig.identity_of(&planted.key).await.is_ok(), "its creator has these rights");
+
+            rig.ask(&rig.admin(), put(name, roles)).await.unwrap();
+            assert!(rig.identity_of(&planted.key).await.is_err(), "{roles}");
+            let audit = rig.ask(&rig.admin(), ListAuditRequest::default()).await.unwrap().entries;
+            let revoked = format!("revoked API keys: {}", planted.key_id);
+            assert!(audit.iter().any(|entry| entry.note.ends_with(&revoked)), "{audit:?}");
+        }
+        // Only a global administrator can have created a key of this client.
+        let global = rig.ask(&rig.admin(), key_for("c")).await.unwrap();
+        rig.ask(&rig.admin(), put("c", "admin@*")).await.unwrap();
+        assert!(rig.identity_of(&global.key).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn key_of_client_without_roles_is_revoked_by_its_first_role() {
+        let rig = with_orders().await;
+        let put = boomerang_shard::PutClient {
+            client: "orders".parse().unwrap(),
+            password_hash: String::new(),
+            grants: Default::default(),
+            policy: None,
+            limits: Default::default(),
+            first: None,
+        };
+        administer(&rig.node, &rig.admin(), Act::PutClient(put), "client.register", "orders", "").await.unwrap();
+        let planted = rig.ask(&rig.admin(), key_for("orders")).await.unwrap();
+        let producer =
+            ClientRegistrationRequest { client_id: "orders".into(), password: "x".into(), ..Default::default() };
+        rig.ask(&rig.admin(), producer).await.unwrap();
+        assert!(rig.identity_of(&planted.key).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]

@@ -292,7 +292,13 @@ impl Authenticator {
                 (row.client.clone(), Some(row))
             }
         };
-        Ok(self.directory.client(&client)?.map(|row| Stored { client, row, key }))
+        // The two reads are not atomic. A key that was revoked between them must not be paired with
+        // the client's new roles.
+        let is_current = |row: &ClientRow| match who {
+            Who::Client(_) => true,
+            Who::Key(key_id) => row.api_keys.contains(key_id),
+        };
+        Ok(self.directory.client(&client)?.filter(is_current).map(|row| Stored { client, row, key }))
     }
 
     /// Checks a secret that is no client's own, unless this address has been wrong too often.

@@ -64,6 +64,23 @@ impl Caller {
         }
     }
 
+    /// The right whose reach limits a change to an existing object.
+    ///
+    /// Content (a payload, headers or a destination) is executed or signed in the owner's name, so
+    /// replacing it needs [`Right::Register`], like creating it. Fails if the caller lacks that.
+    pub fn right_to_change(&self, edits_content: bool) -> Result<Right, NotAllowed> {
+        if !edits_content {
+            return Ok(Right::Change);
+        }
+        self.check(Right::Register).map(|()| Right::Register).map_err(|_| {
+            NotAllowed(format!(
+                "client '{}' may not set a payload, headers, callback or dead-letter destination: \
+                 that requires the producer role for its own objects, or the admin role",
+                self.client
+            ))
+        })
+    }
+
     /// The namespace outside of which it may not say who may do what; `None` may do so everywhere.
     pub fn administers_within(&self) -> Option<NamespaceId> {
         (!self.everywhere.has(Role::Admin)).then_some(self.owner.namespace)

@@ -67,6 +67,11 @@ pub(crate) trait Changes: InParts<Item = ()> {
     /// For one dead letter.
     fn one(&self, id: DeadLetterId) -> Self;
 
+    /// The dead letters that the caller may apply this request to.
+    fn caller_reach(&self, session: &Session) -> Result<Reach, Problem> {
+        Ok(session.caller.reach(Right::Change))
+    }
+
     /// What the leader of its shard is asked for.
     fn ask(&self, node: &Node, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem>;
 }
@@ -165,7 +170,7 @@ pub(crate) async fn change_here<C: Changes>(
     request: C,
 ) -> Result<(Vec<(DeadLetterId, Reply)>, String), Problem> {
     let chosen = choose_here(node, session, &request).await?;
-    let reach = session.caller.reach(Right::Change);
+    let reach = request.caller_reach(session)?;
     let room = Semaphore::new(PAYLOADS_AT_ONCE_BYTES);
     let asked = chosen.letters.iter().map(async |letter| -> Result<_, Problem> {
         let ask = request.ask(node, *letter, reach)?;

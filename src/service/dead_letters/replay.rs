@@ -11,7 +11,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::DeadLetterRow;
 use boomerang_shard::Reply;
-use boomerang_task::{DeadLetterId, GroupId, Reach, Right};
+use boomerang_task::{DeadLetterId, GroupId, Reach};
 use boomerang_wire::proto::{ReplayDeadLettersRequest, ReplayDeadLettersResponse, Replayed};
 
 use super::{Changes, Choice, change_among_nodes, change_here, choose_here, group_of};
@@ -86,11 +86,11 @@ fn check_options(node: &Node, session: &Session, request: &ReplayDeadLettersRequ
     Ok(())
 }
 
-/// A dead letter, if it is there and the session may replay it.
-fn within_reach(node: &Node, session: &Session, id: DeadLetterId) -> Result<Option<DeadLetterRow>, Problem> {
+/// A dead letter, if it exists and its owner is within `reach`.
+fn within_reach(node: &Node, reach: Reach, id: DeadLetterId) -> Result<Option<DeadLetterRow>, Problem> {
     let key = Key::dead_letter(node.slots().group_of(id.task.slot()), id);
     let row: Option<DeadLetterRow> = blocking::in_place(|| get_row(&node.store, &key))?;
-    Ok(row.filter(|row| session.caller.reach(Right::Change).holds(row.owner)))
+    Ok(row.filter(|row| reach.holds(row.owner)))
 }
 
 async fn dry_run(
@@ -98,10 +98,11 @@ async fn dry_run(
     session: &Arc<Session>,
     request: &ReplayDeadLettersRequest,
 ) -> Result<ReplayDeadLettersResponse, Problem> {
+    let reach = request.caller_reach(session)?;
     let chosen = choose_here(node, session, request).await?;
     let mut replayed = Vec::new();
     for id in chosen.letters {
-        if within_reach(node, session, id)?.is_some() {
+        if within_reach(node, reach, id)?.is_some() {
             replayed.push(Replayed { dead_letter_id: id.to_string(), task_id: String::new() });
         }
     }
@@ -114,7 +115,8 @@ async fn room_for_edit(
     request: &ReplayDeadLettersRequest,
 ) -> Result<Option<quotas::Room>, Problem> {
     let (Some(payload), [id]) = (&request.payload, request.dead_letter_ids.as_slice()) else { return Ok(None) };
-    let Some(row) = within_reach(&service.node, session, group_of(&service.node, id)?.0)? else { return Ok(None) };
+    let reach = request.caller_reach(session)?;
+    let Some(row) = within_reach(&service.node, reach, group_of(&service.node, id)?.0)? else { return Ok(None) };
     row.policy.check_payload(payload.len())?;
     let more = payload.len().saturating_sub(row.payload.size());
     if more == 0 || service.quotas.are_none() {
@@ -149,6 +151,10 @@ impl Changes for ReplayDeadLettersRequest {
         Self { dead_letter_ids: vec![id.to_string()], dry_run: self.dry_run, ..Default::default() }
     }
 
+    fn caller_reach(&self, session: &Session) -> Result<Reach, Problem> {
+        Ok(session.caller.reach(session.caller.right_to_change(self.payload.is_some())?))
+    }
+
     fn ask(&self, node: &Node, letter: DeadLetterId, reach: Reach) -> Result<Ask, Problem> {
         let key = Key::dead_letter(node.slots().group_of(letter.task.slot()), letter);
         let row = blocking::in_place(|| node.store.get_state(&key))?;
@@ -159,8 +165,9 @@ impl Changes for ReplayDeadLettersRequest {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::{Right, Role};
     use boomerang_wire::problems::Code;
-    use boomerang_wire::proto::{CallbackConfig, DeadLetterFilter, Task, callback_config};
+    use boomerang_wire::proto::{CallbackConfig, ClientRegistrationRequest, DeadLetterFilter, Task, callback_config};
 
     use super::*;
     use crate::test_util::{DISK, ELSEWHERE, Receivers, TestNode, check, in_an_hour, nobodys};
@@ -182,6 +189,21 @@ mod tests {
         let id = rig.until("it dies", async || rig.letters().await.pop()).await.dead_letter_id;
         let edited = ReplayDeadLettersRequest { payload: Some(vec![b'x'; 60_001].into()), ..replay(&[&id]) };
         check("too large", &rig.refusal(&rig.client(), edited).await, Code::InvalidRequest, "a datagram");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn operator_replays_only_the_stored_payload() {
+        let rig = TestNode::start().await;
+        let roles = vec!["operator".into(), "producer".into()];
+        let both =
+            ClientRegistrationRequest { client_id: "both".into(), password: "x".into(), roles, ..Default::default() };
+        rig.ask(&rig.admin(), both).await.unwrap();
+        let letter = rig.bury().await;
+        let operator = rig.with_role(Role::Operator);
+        let edited = ReplayDeadLettersRequest { payload: Some("x".into()), ..replay(&[&letter]) };
+        check("edited", &rig.refusal(&operator, edited.clone()).await, Code::Unauthorized, "producer role");
+        assert_eq!(rig.ask(&rig.session_of("both"), edited).await.unwrap().replayed[0].task_id, "");
+        assert_ne!(rig.ask(&operator, replay(&[&letter])).await.unwrap().replayed[0].task_id, "");
     }
 
     #[tokio::test(start_paused = true)]

@@ -47,12 +47,30 @@ impl Operation<TaskService> for UpdateTaskRequest {
     }
 }
 
+/// Whether the request changes what is delivered or where, as opposed to when.
+fn edits_content(request: &UpdateTaskRequest) -> bool {
+    // No `..`: a new field must be classified here.
+    let UpdateTaskRequest {
+        task_id: _,
+        expected_version: _,
+        due_ms: _,
+        delay_ms: _,
+        retry: _,
+        payload,
+        callback,
+        dlq,
+        headers,
+    } = request;
+    payload.is_some() || callback.is_some() || dlq.is_some() || headers.is_some()
+}
+
 async fn edit(
     service: &TaskService,
     session: &Session,
     request: UpdateTaskRequest,
 ) -> Result<(Wanted, Ask, Option<Room>), Problem> {
-    let wanted = Wanted::of(&service.node, session, &request.task_id).await?;
+    let reach = session.caller.reach(session.caller.right_to_change(edits_content(&request))?);
+    let wanted = Wanted { reach, ..Wanted::of(&service.node, session, &request.task_id).await? };
     let due = service.node.due(session, request.delay_ms, request.due_ms.map_or(0, |due_ms| due_ms.max(1)))?;
     if let Some(payload) = &request.payload {
         service.node.config.limits.with(session.limits).check_payload(payload.len())?;
@@ -82,8 +100,9 @@ async fn edit(
 
 #[cfg(test)]
 mod tests {
+    use boomerang_task::Role;
     use boomerang_wire::problems::Code;
-    use boomerang_wire::proto::{CallbackConfig, RetryPolicy};
+    use boomerang_wire::proto::{CallbackConfig, ClientRegistrationRequest, DlqPolicy, Headers, RetryPolicy};
 
     use super::*;
     use crate::test_util::{DISK, ELSEWHERE, HERE, HOUR_MS, Receivers, TestNode, check, nobodys};
@@ -103,6 +122,34 @@ mod tests {
         assert_eq!(second.version, 3);
         check("a stranger", &rig.refusal(&rig.stranger(), postpone(&id)).await, Code::NotFound, "is not known");
         check("nobody's", &rig.refusal(&rig.client(), postpone(nobodys(HERE))).await, Code::NotFound, "is not known");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_owner_or_admin_edits_content() {
+        let rig = TestNode::start().await;
+        let roles = vec!["operator".into(), "producer".into()];
+        let both =
+            ClientRegistrationRequest { client_id: "both".into(), password: "x".into(), roles, ..Default::default() };
+        rig.ask(&rig.admin(), both).await.unwrap();
+        let id = rig.register().await;
+        let (operator, both) = (rig.with_role(Role::Operator), rig.session_of("both"));
+        rig.ask(&operator, postpone(&id)).await.unwrap();
+        rig.ask(&both, postpone(&id)).await.unwrap();
+
+        let callback = CallbackConfig { endpoint: "127.0.0.1:10".into(), ..Default::default() };
+        let headers = Headers { content_type: "text/plain".into(), ..Default::default() };
+        let dlq = DlqPolicy { destination: "archive".into() };
+        for (name, edit) in [
+            ("payload", UpdateTaskRequest { payload: Some("x".into()), ..postpone(&id) }),
+            ("callback", UpdateTaskRequest { callback: Some(callback), ..postpone(&id) }),
+            ("headers", UpdateTaskRequest { headers: Some(headers), ..postpone(&id) }),
+            ("dlq", UpdateTaskRequest { dlq: Some(dlq), ..postpone(&id) }),
+        ] {
+            check(name, &rig.refusal(&operator, edit.clone()).await, Code::Unauthorized, "producer role");
+            check(name, &rig.refusal(&both, edit.clone()).await, Code::NotFound, "is not known");
+            rig.ask(&rig.client(), edit.clone()).await.unwrap();
+            rig.ask(&rig.with_role(Role::Admin), edit).await.unwrap();
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -17,7 +17,7 @@ pub enum ClientCommand {
     #[command(after_help = "\
 Roles, in the namespace of --namespace unless they name another:
   producer   registers tasks, sees and changes its own (the default)
-  operator   sees everything; cancels, edits, pauses and replays it
+  operator   sees everything; cancels, reschedules, pauses and replays it
   viewer     sees everything
   worker     takes jobs out of queues
   admin      does everything, and says who else may
