@@ -1,4 +1,5 @@
-//! The job of a step. What runs is fixed by the definition: the values of a run can only be arguments, environment and payload.
+//! The job of a step. The definition fixes the whole command. Values from a run reach the process
+//! only through `env` and `payload`, so they are never part of a script or an argument.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +14,8 @@ use super::template::{Scope, Text};
 use crate::{Invalid, QueueName, Resources, Tags};
 
 const ARGUMENTS_MAX: usize = 1_000;
-const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];
-const NOT_IN_SHELL: &str = "a shell would run the value of a reference as code; put it into env, and write \"$NAME\"";
+const REFERENCE_IN_COMMAND: &str = "cannot contain references; pass the value in payload, or in env \
+    and read it as \"$NAME\" in a shell line";
 
 /// What a worker is to do for a step. Empty texts are not given.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +61,7 @@ pub enum Pull {
 pub(super) struct JobTemplate {
     /// Without arguments, environment and payload.
     fixed: Job,
-    argv: Vec<Text>,
+    argv: Vec<String>,
     env: BTreeMap<String, Text>,
 }
 
@@ -98,36 +99,39 @@ impl JobTemplate {
     }
 
     pub fn render(&self, scope: &Scope, payload: Bytes) -> Result<Job, Invalid> {
-        let mut bytes = 0;
-        let mut render = |text: &Text| {
-            let text = text.render(scope)?;
-            bytes += text.len();
+        let mut bytes: usize = self.argv.iter().map(String::len).sum();
+        let mut env = BTreeMap::new();
+        for (name, text) in &self.env {
+            let value = text.render(scope)?;
+            bytes += value.len();
             check_size("command and env", bytes, VALUE_BYTES_MAX)?;
-            if text.contains('\0') { Err(Invalid::new("command and env: cannot contain a NUL")) } else { Ok(text) }
-        };
-        let argv = self.argv.iter().map(&mut render).collect::<Result<_, _>>()?;
-        let env =
-            self.env.iter().map(|(name, text)| Ok((name.clone(), render(text)?))).collect::<Result<_, Invalid>>()?;
-        Ok(Job { argv, env, payload, ..self.fixed.clone() })
+            if value.contains('\0') {
+                return Err(Invalid::new(format!("env.{}: cannot contain a NUL", brief(name))));
+            }
+            env.insert(name.clone(), value);
+        }
+        Ok(Job { argv: self.argv.clone(), env, payload, ..self.fixed.clone() })
     }
 }
 
 /// A shell line, or program and arguments.
-fn read_command(given: &Reader<'_>, names: &mut Names<'_>) -> Result<(String, Vec<Text>), Invalid> {
-    let is_line = given.node.kind() != Kind::Array;
-    let argv = if is_line { vec![names.text(given)?] } else { given.each(ARGUMENTS_MAX, |word| names.text(word))? };
-    let is_shell = |word: &Text| word.start.rsplit('/').next().is_some_and(|name| SHELLS.contains(&name));
-    let is_dash_c =
-        |word: &Text| word.start.starts_with('-') && !word.start.starts_with("--") && word.start.contains('c');
-    let mut behind = argv.iter().skip_while(|word| !is_shell(word)).skip_while(|word| !is_dash_c(word));
-    let script = if is_line { argv.first() } else { behind.find(|word| !word.start.starts_with('-')) };
-    if script.is_some_and(|script| !script.is_fixed()) {
-        return Err(given.invalid(NOT_IN_SHELL));
+fn read_command(given: &Reader<'_>, names: &mut Names<'_>) -> Result<(String, Vec<String>), Invalid> {
+    let (shell, argv): (String, Vec<String>) = match given.node.kind() {
+        Kind::Array => (String::new(), given.each(ARGUMENTS_MAX, |word| read_command_text(word, names))?),
+        _ => (read_command_text(given, names)?, Vec::new()),
+    };
+    if argv.first().unwrap_or(&shell).is_empty() {
+        return Err(given.invalid("must begin with a program"));
     }
-    match argv.first().filter(|first| first.is_fixed() && !first.start.is_empty()) {
-        None => Err(given.invalid("must begin with a program, which cannot contain references")),
-        Some(line) if is_line => Ok((line.start.clone(), Vec::new())),
-        Some(_) => Ok((String::new(), argv)),
+    Ok((shell, argv))
+}
+
+/// Unlike [`Reader::literal`], accepts an empty string and the escape `\{{`.
+fn read_command_text(given: &Reader<'_>, names: &mut Names<'_>) -> Result<String, Invalid> {
+    match names.text(given)? {
+        text if !text.is_fixed() => Err(given.invalid(REFERENCE_IN_COMMAND)),
+        text if text.start.contains('\0') => Err(given.invalid("cannot contain a NUL")),
+        text => Ok(text.start),
     }
 }
 

@@ -3,14 +3,19 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
+use super::reader::brief;
 use super::{DEPTH_MAX, VALUE_BYTES_MAX};
 use crate::Invalid;
 
-/// Valid JSON without blanks between its tokens. The default is `null`.
+/// Valid JSON without whitespace between tokens. The default is `null`.
+///
+/// No object has duplicate keys. Parsers disagree on which duplicate wins, so a condition could
+/// otherwise check one value while the receiver of a payload reads another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Json(String);
 
@@ -39,21 +44,26 @@ impl Json {
         })
     }
 
-    /// `text`, which must be valid JSON, without its blanks.
+    /// Removes whitespace from `text`, which must be valid JSON. Rejects duplicate keys and nesting
+    /// deeper than [`DEPTH_MAX`].
     pub(super) fn compact(field: &str, mut text: &str) -> Result<Self, Invalid> {
-        let (mut out, mut depth) = (String::with_capacity(text.len()), 0);
+        let (mut out, mut previous) = (String::with_capacity(text.len()), "");
+        // The keys seen so far in each enclosing object. The set for an array stays empty.
+        let mut open = Vec::new();
         while let Some(first) = text.as_bytes().first() {
             match first {
-                b'[' | b'{' if depth == DEPTH_MAX => {
+                b'[' | b'{' if open.len() == DEPTH_MAX => {
                     return Err(Invalid::new(format!("{field}: is nested more than {DEPTH_MAX} levels deep")));
                 }
-                b'[' | b'{' => depth += 1,
-                b']' | b'}' => depth -= 1,
+                b'[' | b'{' => open.push(BTreeSet::new()),
+                b']' | b'}' => drop(open.pop()),
+                b':' => insert_key(field, open.last_mut().expect("a colon is inside an object"), previous)?,
                 _ => {}
             }
             let (token, rest) = text.split_at(if *first == b'"' { string_len(text.as_bytes()) } else { 1 });
             if !first.is_ascii_whitespace() {
                 out.push_str(token);
+                previous = token;
             }
             text = rest;
         }
@@ -76,6 +86,26 @@ impl Json {
 
     pub(super) fn node(&self) -> Node<'_> {
         Node(&self.0)
+    }
+}
+
+/// Unescapes the JSON string `quoted` and adds it to `keys`, or fails if it is a duplicate.
+fn insert_key<'a>(field: &str, keys: &mut BTreeSet<Cow<'a, str>>, quoted: &'a str) -> Result<(), Invalid> {
+    let raw = &quoted[1..quoted.len() - 1];
+    let key = if raw.contains('\\') {
+        // Some parsers decode every unpaired surrogate as U+FFFD, which makes distinct keys equal.
+        let unescaped = serde_json::from_str::<String>(quoted).map_err(|_| {
+            Invalid::new(format!("{field}: key '{}' has an unpaired surrogate; use valid Unicode", brief(raw)))
+        })?;
+        Cow::Owned(unescaped)
+    } else {
+        Cow::Borrowed(raw)
+    };
+    match keys.replace(key) {
+        Some(key) => {
+            Err(Invalid::new(format!("{field}: duplicate key '{}'; use each key once per object", brief(&key))))
+        }
+        None => Ok(()),
     }
 }
 
@@ -192,7 +222,7 @@ impl<'a> Node<'a> {
         std::iter::from_fn(move || Some((parts.next()?.plain(), parts.next()?)))
     }
 
-    /// The first field with this key, or the item at this position.
+    /// The field with this key, or the item at this position.
     pub fn get(self, key: &str) -> Option<Self> {
         match self.kind() {
             Kind::Array => self.items().nth(key.parse().ok()?),

@@ -133,12 +133,7 @@ impl<'a> Reader<'a> {
     }
 
     pub fn fields(&self) -> Result<Fields<'a>, Invalid> {
-        let mut all = BTreeMap::new();
-        for (key, node) in self.expect(Kind::Object, "an object")?.fields() {
-            if all.insert(key.clone(), node).is_some() {
-                return Err(self.child(&key, node).invalid("is given twice"));
-            }
-        }
+        let all = self.expect(Kind::Object, "an object")?.fields().collect();
         Ok(Fields { whole: self.clone(), all })
     }
 

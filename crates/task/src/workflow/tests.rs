@@ -117,9 +117,9 @@ fn a_mistake_in_a_step_is_named_with_its_place() {
         "callback": "http://me:word@h/" | cannot contain credentials
         "callback": {"url": "http://h", "secret": "x"} | steps.s.callback.secret: others can read
         "callback": {"url": "http://h", "signed": true} | no secret was sent
-        "command": "echo {{input}}" | a shell would run
-        "command": ["env", "/bin/bash", "-ec", "--", "echo {{input}}"] | a shell would run
-        "command": ["/bin/{{input}}"] | must begin with a program
+        "command": [] | steps.s.command: must begin with a program
+        "command": "" | steps.s.command: must begin with a program
+        "command": ["echo", "\u0000"] | steps.s.command[1]: cannot contain a NUL
         "command": "true", "env": {"A=B": ""} | is not the name of a variable
         "container": {"image": "{{input}}"} | steps.s.container.image: cannot contain references
     "#;
@@ -145,8 +145,48 @@ fn a_mistake_in_the_whole_is_named() {
     for [fields, why] in rows(table) {
         assert_refused(compile(&object(&format!(r#""steps": [{{"id": "s", "sleep": 0}}], {fields}"#))), why);
     }
-    let twice = Document::from_json(r#"{"steps": [], "steps": []}"#).unwrap();
-    assert_refused(twice.compile(&"w".parse().unwrap(), None), "steps: is given twice");
+}
+
+#[test]
+fn duplicate_keys_are_rejected() {
+    let table = r#"
+        {"total": 1, "total": 999999} | duplicate key 'total'
+        {"total": 1, "tot\u0061l" : 999999} | duplicate key 'total'
+        {"a": {"b": [{}]}, "c": 1, "a": 2} | duplicate key 'a'
+        [0, {"a": [{"b": 1, "b": 1}]}] | duplicate key 'b'
+        {"😀": 1, "\ud83d\ude00": 2} | duplicate key '😀'
+        {"\ud800": 1, "\uD800": 2} | key '\ud800' has an unpaired surrogate
+    "#;
+    let graph = compile(&json!({"steps": [{"id": "s", "queue": "q"}]})).unwrap();
+    for [text, why] in rows(table) {
+        assert_refused(graph.head.input(text.as_bytes()), &format!("input: {why}"));
+        assert_refused(graph.steps[0].work[0].output(text.as_bytes()), &format!("output: {why}"));
+        assert_refused(Document::from_json(text), &format!("definition: {why}"));
+    }
+    let distinct = r#"{"a":{"a":"a","b":1},"b":[{"a":1},{"a":1}],"A":"\"a\":1,\"a\":2"}"#;
+    assert_eq!(value(distinct).as_str(), distinct);
+}
+
+#[test]
+fn references_in_commands_are_rejected() {
+    for command in [
+        json!("echo {{input}}"),
+        json!(["/bin/{{input}}"]),
+        json!(["bash", "-c", "echo {{input}}"]),
+        json!(["bash", "-ceo", "pipefail", "echo {{input}}"]),
+        json!(["bash", "-c", "-o", "pipefail", "echo {{input}}"]),
+        json!(["sh", "-c", "+e", "echo {{input}}"]),
+        json!(["python3", "-c", "print({{input}})"]),
+        json!(["ssh", "host", "--", "{{input}}"]),
+    ] {
+        for step in [
+            json!({"id": "s", "command": command}),
+            json!({"id": "s", "command": command, "container": {"image": "tool"}}),
+            json!({"id": "s", "children": [], "templates": {"t": {"command": command}}}),
+        ] {
+            assert_refused(compile(&json!({"steps": [step]})), "cannot contain references; pass the value in");
+        }
+    }
 }
 
 #[test]
@@ -161,7 +201,10 @@ fn sizes_and_depths_are_bounded() {
         "steps.s: more than",
     );
     assert_refused(render(json!(["{{input}}", "{{input}}"]), &half), "more than 65536 bytes");
-    assert_refused(begin(json!({"command": ["echo", "{{input}}", "{{input}}"]}), &half), "more than 65536 bytes");
+    assert_refused(
+        begin(json!({"command": "true", "env": {"A": "{{input}}", "B": "{{input}}!"}}), &half),
+        "more than 65536 bytes",
+    );
     assert_refused(render(json!("{{input}}".repeat(65)), 1), "64 references");
     assert_refused(only_step(json!({"queue": "q"})).work[0].output(&vec![1; 20_000]), "output: more than");
 }
@@ -240,9 +283,10 @@ fn a_value_stays_in_its_place_in_urls_and_commands() {
     let Ok(Begin::Callback { callback, .. }) = begin(call.clone(), json!("../&#\r")) else { panic!("no callback") };
     assert_eq!(callback.endpoint.as_str(), "http://h/a/..%2F%26%23%0D?q=..%2F%26%23%0D");
     assert_refused(begin(call, json!("..")), "cannot stand in a path");
-    let command = json!({"command": ["sh", "-c", "echo \"$1\"", "sh", "{{input}}"], "env": {"A": "{{input}}"}});
+    let command = json!({"command": ["show", "", "\\{{.Id}}"], "env": {"A": "{{input}}"}});
     let Ok(Begin::Job(job)) = begin(command.clone(), json!("a; b")) else { panic!("no job") };
-    assert_eq!((job.argv.len(), &*job.argv[4], &*job.env["A"]), (5, "a; b", "a; b"));
+    assert_eq!(job.argv, ["show", "", "{{.Id}}"]);
+    assert_eq!(job.env["A"], "a; b");
     assert_refused(begin(command, json!("\0")), "NUL");
 }
 
@@ -282,7 +326,7 @@ fn each_keyword_of_a_schema_takes_and_refuses() {
         "minItems": 1 | [0] | [] | : its length must be at least 1
         "maxItems": 1 | [[1,2]] | [1,2] | : its length must be at most 1
         "items": {"required": ["a"]} | [{"a":1}] | [{"a":1},{}] | .1.a: is missing
-        "properties": {"a": {"type": "string"}} | {"b":1} | {"a":"","\u0061":1} | .a: must be string
+        "properties": {"a": {"type": "string"}} | {"b":1} | {"\u0061":1} | .a: must be string
         "additionalProperties": false | {} | {"b":1} | .b: is unknown
     "#;
     for [schema, good, bad, why] in rows(table) {
