@@ -41,16 +41,16 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    /// A job comes (1) or goes (-1). Until it has ended it counts as a task.
+    /// Adds (1) or subtracts (-1) a job. It counts as a task until it finishes. Its work and the
+    /// output of its runs count as bytes until it is removed, so both sizes may change only between
+    /// `unfile` and `file`.
     pub(crate) fn count_job(&mut self, job: &JobRow, change: i64) -> Result<(), StoreError> {
-        if job.state.has_ended() {
-            return Ok(());
-        }
+        let tasks = if job.state.has_ended() { 0 } else { change };
+        let bytes = change * (job.work_bytes + job.run_bytes).cast_signed();
         for of in job.owner.counted_for() {
             let usage = self.usage(of)?;
-            usage.tasks = usage.tasks.checked_add_signed(change).expect("a job that is there was counted");
-            usage.task_bytes =
-                usage.task_bytes.checked_add_signed(change * job.work_bytes.cast_signed()).expect("so was its work");
+            usage.tasks = usage.tasks.checked_add_signed(tasks).expect("a job that is there was counted");
+            usage.task_bytes = usage.task_bytes.checked_add_signed(bytes).expect("the job's bytes were counted");
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct Quota {
     /// Tasks that wait for a due instant, for their next attempt, or to be resumed.
     pub tasks: Option<u64>,
-    /// Bytes of their payloads and timetables, and of workflow runs, live or ended.
+    /// Bytes of their payloads and timetables, and of jobs and workflow runs, live or finished.
     pub payload_bytes: Option<u64>,
     /// Dead letters that wait to be played again or purged.
     pub dead_letters: Option<u64>,

@@ -242,7 +242,7 @@ pub struct UsageRow {
     pub dead_letter_bytes: u64,
     /// Excludes copies of dead letters.
     pub tasks: u64,
-    /// Of their payloads and timetables, and of what workflow runs keep.
+    /// Of their payloads and timetables, and of what jobs and workflow runs keep.
     pub task_bytes: u64,
 }
 

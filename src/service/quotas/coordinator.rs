@@ -129,7 +129,7 @@ impl Accounts {
     async fn look_at_short(&mut self, node: &Node, quotas: &Quotas, wants: &[Want]) {
         let mut wanted = BTreeMap::<Owner, Amount>::new();
         for want in wants {
-            both(want.of).into_iter().for_each(|of| wanted.entry(of).or_default().add(want.amount));
+            both(want.of).into_iter().for_each(|of| wanted.entry(of).or_default().add(want.needed()));
         }
         let now = Instant::now();
         let version = quotas.version.load(Ordering::Acquire);
@@ -188,7 +188,7 @@ impl Accounts {
 
     /// As much as both the client and its namespace may have.
     fn give(&mut self, quotas: &Quotas, want: Want, now: Instant) -> Given {
-        let mut given = Given { amount: want.amount, lack: None };
+        let mut given = Given { amount: want.needed(), lack: None };
         let limited = both(want.of).map(|of| (!quotas.of(of).is_none()).then_some(of));
         for of in limited.into_iter().flatten() {
             let Some(account) = self.of.get_mut(&of) else { continue };
@@ -197,6 +197,9 @@ impl Accounts {
                 given.lack = Some(Lack { limited, most, of_namespace: of.is_everybody(), retry_after });
             }
             given.amount = room;
+        }
+        if want.is_probe() {
+            given.amount = Amount::default();
         }
         for of in limited.into_iter().flatten() {
             let Some(account) = self.of.get_mut(&of) else { continue };

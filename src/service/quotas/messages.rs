@@ -32,6 +32,19 @@ pub struct Want {
     pub amount: Amount,
 }
 
+impl Want {
+    /// An empty amount is a probe: it asks whether one more task would be admitted, and consumes
+    /// neither capacity nor the registration rate.
+    pub(super) fn is_probe(self) -> bool {
+        self.amount == Amount::default()
+    }
+
+    /// The amount to compare with the quota.
+    pub(super) fn needed(self) -> Amount {
+        if self.is_probe() { Amount { tasks: 1, bytes: 0 } } else { self.amount }
+    }
+}
+
 /// Of what there is no more.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lack {

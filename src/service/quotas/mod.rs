@@ -66,7 +66,9 @@ impl From<Lack> for Problem {
         let who = if of_namespace { "the clients of this namespace together" } else { "this client" };
         let text = match limited {
             Limited::Tasks => format!("{who} may have {most} tasks at a time"),
-            Limited::PayloadBytes => format!("{who} may have {most} bytes of payloads at a time"),
+            Limited::PayloadBytes => {
+                format!("{who} may have {most} bytes of payloads; finished jobs and workflow runs count until removed")
+            }
             Limited::DeadLetters => {
                 format!(
                     "{who} may have {most} dead letters; nothing new is registered before some are replayed or purged"
@@ -260,10 +262,23 @@ impl Quotas {
 
     /// Room for what a client is about to register, as much as there is: so many tasks, with so many bytes of payload together.
     pub(crate) async fn room(self: &Arc<Self>, node: &Node, of: Owner, tasks: usize, bytes: usize) -> Room {
-        if !self.limits(of) {
+        let want = Want { of, amount: Amount { tasks: tasks as u64, bytes: bytes as u64 } };
+        if !self.limits(of) || want.is_probe() {
             return Room::unlimited();
         }
-        let want = Want { of, amount: Amount { tasks: tasks as u64, bytes: bytes as u64 } };
+        self.reserve(node, want).await
+    }
+
+    /// Checks that one more task of `bytes` would be admitted now. Keeps no reservation and does not
+    /// consume the registration rate.
+    pub(crate) async fn probe(self: &Arc<Self>, node: &Node, of: Owner, bytes: usize) -> Result<(), Lack> {
+        if self.limits(of) {
+            self.reserve(node, Want { of, amount: Amount::default() }).await.whole()?;
+        }
+        self.room(node, of, 0, bytes).await.whole().map(drop)
+    }
+
+    async fn reserve(self: &Arc<Self>, node: &Node, want: Want) -> Room {
         loop {
             let (tell, mut told) = oneshot::channel();
             self.wanted.lock().push((want, tell));

@@ -35,10 +35,10 @@ impl Operation<JobService> for RetryJobRequest {
     }
 }
 
-/// The job counts for its owner's quota again.
+/// Reserves one task in the owner's quota. The job's bytes are already counted.
 async fn room(service: &JobService, id: &str, reach: Reach) -> Result<(TaskId, Room), Problem> {
     let id = job_id(id)?;
     let job: Option<JobRow> = read(&service.node.store, service.node.slots().group_of(id.slot()), &WorkKey::Job(id))?;
     let Some(job) = job.filter(|job| reach.holds(job.owner)) else { return Ok((id, Room::unlimited())) };
-    Ok((id, service.quotas.room(&service.node, job.owner, 1, job.work_bytes as usize).await.whole()?))
+    Ok((id, service.quotas.room(&service.node, job.owner, 1, 0).await.whole()?))
 }
