@@ -39,6 +39,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use boomerang_base::critical;
+use boomerang_schema::rows::workflows::Delegation;
 use boomerang_schema::sealing::Keyring;
 use boomerang_task::locks::Mutex;
 use boomerang_task::workflow::NESTING_MAX;
@@ -188,6 +189,7 @@ pub struct StepOrigin {
     pub version: u64,
     /// Whatever has the key is to be cancelled, and nothing is to run under it later.
     pub is_recall: bool,
+    pub delegation: Delegation,
 }
 
 /// The pool in which an attempt holds a place until its job or run ends. It only waits for attempts in other pools, or else runs

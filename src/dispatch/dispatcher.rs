@@ -24,7 +24,7 @@ use boomerang_faults::Fault;
 use boomerang_raft::Group;
 use boomerang_schema::StoreError;
 use boomerang_shard::{OutAttempt, Plan, Reply, Settle};
-use boomerang_task::{GroupId, InstantMs, Outcome, TaskId};
+use boomerang_task::{GroupId, InstantMs, NamespaceId, Outcome, TaskId};
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -33,6 +33,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::leader_state::Handed;
+use crate::propose::limiter::WorkKind;
 use crate::propose::planner::Standing;
 use crate::propose::{Ask, Refused};
 use crate::steps::{Attempt, Departure, Dispatcher, Done, Down, Move, StepContext};
@@ -179,6 +180,9 @@ fn work(dispatcher: &mut Dispatcher, parts: &Arc<DispatchParts>) -> Result<Vec<E
         match done {
             Done::Here => {}
             Done::Leaves(departure) if departure.job.is_some() => follow_job(group, term, departure, parts.clone()),
+            Done::Leaves(departure) if departure.step_namespace.is_some() => {
+                parts.deliveries.spawn(deliver_step(group, term, departure, parts.clone()));
+            }
             Done::Leaves(departure) => {
                 let is_large = departure.delivery.payload.len() > TOGETHER_BYTES_MAX;
                 leaving.push(departure);
@@ -198,6 +202,13 @@ fn work(dispatcher: &mut Dispatcher, parts: &Arc<DispatchParts>) -> Result<Vec<E
                     go_on(group, term, id, move || way.ask(plan.clone()), shared.clone()).await;
                 };
                 parts.deliveries.spawn_on(moved, &parts.work);
+            }
+            Done::Moves(id, way @ Move::Wake(_, namespace, kind)) => {
+                let shared = parts.clone();
+                parts.deliveries.spawn(async move {
+                    let wake = Box::pin(go_on(group, term, id, move || way.ask(None), shared.clone()));
+                    shared.proposer.limiter().run(namespace, kind, wake).await;
+                });
             }
             Done::Moves(id, way) => {
                 parts.deliveries.spawn(go_on(group, term, id, move || way.ask(None), parts.clone()));
@@ -288,6 +299,28 @@ async fn deliver(
     }
 }
 
+/// Delivers the callback of a workflow step. Its outcome advances the run, so it is limited.
+async fn deliver_step(group: GroupId, term: u64, departure: Box<Departure>, parts: Arc<DispatchParts>) {
+    let _alarm = parts.groups.alarm("a delivery");
+    let step_namespace = departure.step_namespace;
+    let ended = attempt(departure, &parts.callbacks, &parts.metrics, &*parts.clock).await;
+    settle_limited(&parts, group, term, ended, step_namespace).await;
+}
+
+async fn settle_limited(
+    parts: &DispatchParts,
+    group: GroupId,
+    term: u64,
+    ended: Settle,
+    step_namespace: Option<NamespaceId>,
+) {
+    let settled = Box::pin(settle(parts, group, term, ended, None));
+    match step_namespace {
+        Some(namespace) => parts.proposer.limiter().run(namespace, WorkKind::EndStep, settled).await,
+        None => settled.await,
+    }
+}
+
 fn spawn_settling(parts: &Arc<DispatchParts>, group: GroupId, term: u64, settles: Vec<Ended>) {
     if settles.is_empty() {
         return;
@@ -325,7 +358,7 @@ async fn settle_all(parts: &DispatchParts, group: GroupId, term: u64, settles: V
 /// Delivers to a queue, and settles when the job has ended. An attempt that is abandoned before stays unsettled: whoever delivers it
 /// next finds the same job.
 fn follow_job(group: GroupId, term: u64, mut departure: Box<Departure>, parts: Arc<DispatchParts>) {
-    let standing = departure.standing.take();
+    let (standing, step_namespace) = (departure.standing.take(), departure.step_namespace);
     let Attempt { id, occurrence, attempt: number, .. } = departure.attempt;
     let Some(abandoned) = parts.ledger.set_aside(group, term, OutAttempt { id, occurrence, attempt: number }) else {
         return;
@@ -336,7 +369,7 @@ fn follow_job(group: GroupId, term: u64, mut departure: Box<Departure>, parts: A
         let ended = Box::pin(attempt(departure, &parts.callbacks, &parts.metrics, &*parts.clock));
         if let Some(ended) = abandoned.run_until_cancelled(ended).await {
             let plan = plan_next(ended.dispatched_ms, standing, &parts).await;
-            settle(&parts, group, term, Settle { plan, ..ended }, None).await;
+            settle_limited(&parts, group, term, Settle { plan, ..ended }, step_namespace).await;
         }
     };
     deliveries.spawn_on(followed, &work);
@@ -353,7 +386,7 @@ pub(crate) async fn attempt(
     let (attempt, protocol) = (departure.attempt, departure.delivery.policy.callback.protocol);
     let outcome = match departure.job {
         Some(origin) => callbacks.run_job(departure.permit, *origin, departure.delivery).await,
-        None => callbacks.attempt(departure.permit, departure.delivery, departure.wants_output).await,
+        None => callbacks.attempt(departure.permit, departure.delivery, departure.step_namespace.is_some()).await,
     };
     if let Some(told) = departure.told {
         told.end(clock.now_ms(), &outcome, &metrics.events);

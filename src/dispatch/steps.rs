@@ -29,14 +29,15 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{CatchUp, Plan, Request, Settle};
 use boomerang_store::Store;
 use boomerang_task::{
-    DeadLetterNotice, Delivery, Failure, FailureClass, Fence, GroupId, InstantMs, Outcome, Owner, Policy, PolicyId,
-    TaskId,
+    DeadLetterNotice, Delivery, Failure, FailureClass, Fence, GroupId, InstantMs, NamespaceId, Outcome, Owner, Policy,
+    PolicyId, TaskId,
 };
 use bytes::Bytes;
 
 use crate::fair_queue::Timer;
 use crate::leader_state::{DueIds, Handed, LeaderState};
 use crate::propose::Ask;
+use crate::propose::limiter::WorkKind;
 use crate::propose::planner::Standing;
 use crate::row_cache::is_keepable;
 
@@ -142,8 +143,8 @@ pub(crate) struct Departure {
     pub job: Option<Box<JobOrigin>>,
     /// Present if it has a timetable: the next plan rides with the outcome.
     pub standing: Option<Box<Standing>>,
-    /// It is a step of a workflow.
-    pub wants_output: bool,
+    /// The namespace of its run, if it is a step of a workflow.
+    pub step_namespace: Option<NamespaceId>,
 }
 
 /// Whom the events of an attempt are about.
@@ -208,7 +209,7 @@ pub(crate) struct Attempt {
 /// How a task goes on in the state instead of being delivered.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Move {
-    Wake(TaskId),
+    Wake(TaskId, NamespaceId, WorkKind),
     CatchUp { id: TaskId, occurrence: u64 },
     Detach { id: TaskId, occurrence: u64 },
 }
@@ -216,7 +217,7 @@ pub(crate) enum Move {
 impl Move {
     pub fn ask(self, plan: Option<Box<Plan>>) -> Ask {
         match self {
-            Move::Wake(id) => Ask::Plain(Request::Wake(id)),
+            Move::Wake(id, ..) => Ask::Plain(Request::Wake(id)),
             Move::CatchUp { id, occurrence } => Ask::Plain(Request::CatchUp(CatchUp { id, occurrence, plan })),
             Move::Detach { id, occurrence } => Ask::Detach { id, occurrence, plan },
         }
@@ -325,8 +326,9 @@ impl Dispatcher {
             }
             Work::Judge(ready) => {
                 let Ready { id, due_ms, ref task, ref at, .. } = *ready;
-                if matches!(task.role.duty(), Some(Duty::Continue | Duty::Alarm { .. })) {
-                    return Ok(Some(Done::Moves(id, Move::Wake(id))));
+                if let Some(duty @ (Duty::Continue | Duty::Alarm { .. })) = task.role.duty() {
+                    let kind = if duty == Duty::Continue { WorkKind::Advance } else { WorkKind::EndStep };
+                    return Ok(Some(Done::Moves(id, Move::Wake(id, task.owner.namespace, kind))));
                 }
                 let occurrence = at.occurrence;
                 let now_ms = self.with.clock.now_ms();
@@ -485,6 +487,7 @@ impl Dispatcher {
             Role::Own | Role::StandIn { .. } | Role::Timetable(_) | Role::Run(_) => None,
         };
         let step = step_origin(&task);
+        let step_namespace = step.map(|_| task.owner.namespace);
         let job = policy.callback.is_long().then(|| {
             let key = format!("{shown}/{shown_occurrence}/{attempt}");
             // Replays, backfills and copies use these numbers again, and are jobs of their own.
@@ -517,7 +520,7 @@ impl Dispatcher {
             dead_letter,
         };
         let attempt = Attempt { id, occurrence, attempt, dispatched_ms: now_ms };
-        Departure { attempt, delivery, permit, told, job, standing, wants_output: step.is_some() }
+        Departure { attempt, delivery, permit, told, job, standing, step_namespace }
     }
 
     /// What still stands at, or before, the instants that were handed over, which are armed.
@@ -540,8 +543,10 @@ impl Attempt {
 }
 
 fn step_origin(task: &TaskRow) -> Option<StepOrigin> {
-    let Duty::Deliver(StepDuty { run, depth, version, recalls, .. }) = task.role.duty()? else { return None };
-    Some(StepOrigin { run, depth, version, is_recall: recalls.is_some() })
+    let Duty::Deliver(StepDuty { run, depth, version, recalls, delegation, .. }) = task.role.duty()? else {
+        return None;
+    };
+    Some(StepOrigin { run, depth, version, is_recall: recalls.is_some(), delegation })
 }
 
 /// Where each of the due tasks stands. `None`: not at, or before, the instant given.

@@ -305,7 +305,9 @@ mod tests {
         for (name, session) in sessions.into_iter().chain([("admin@*".to_owned(), rig.admin())]) {
             for (request, right, is_allowed) in ask_for_all(rig, &session).await {
                 let (_, roles) = ROLES.iter().find(|(known, _)| *known == right).expect("each right is somebody's");
-                if roles.split(' ').any(|role| role == name) != is_allowed {
+                // It needs either of two rights, which the table cannot express.
+                let is_excluded = request == "CompleteStepRequest" && name == "viewer";
+                if (roles.split(' ').any(|role| role == name) && !is_excluded) != is_allowed {
                     wrong.push(format!("{name} and {request}, which takes {right:?}"));
                 }
                 tried += 1;

@@ -166,7 +166,13 @@ impl Service {
             let bulk =
                 Arc::new(BulkService { node: node.clone(), is_open: login.is_open(), changed: Default::default() });
             let (blueprints, throttle) = Default::default();
-            let workflows = Arc::new(WorkflowService { node: node.clone(), jobs: jobs.clone(), blueprints, throttle });
+            let workflows = Arc::new(WorkflowService {
+                node: node.clone(),
+                jobs: jobs.clone(),
+                login: login.clone(),
+                blueprints,
+                throttle,
+            });
             let throttle = workflows.throttle.clone();
             let admin =
                 AdminService { node: node.clone(), login: login.clone(), quotas, throttle, control, digests, settings };

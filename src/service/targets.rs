@@ -8,35 +8,41 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_callback::{JobOrigin, Queues};
+use boomerang_dispatch::propose::limiter::WorkKind;
+use boomerang_schema::rows::workflows::Delegation;
 use boomerang_task::workflow::Json;
 use boomerang_task::{
-    Callback, ClientLimits, Delivery, Failure, FailureClass, Headers, Invalid, QueueName, Role, Roles, Tags, TaskId,
+    Callback, ClientId, ClientLimits, Delivery, Failure, FailureClass, Headers, Invalid, QueueName, Role, Roles, Tags,
+    TaskId,
 };
 use boomerang_wire::convert::job_in_payload;
 use boomerang_wire::operations::Request;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{
     CancelJobRequest, CancelWorkflowRunRequest, GetJobRequest, GetWorkflowRunRequest, Job, NewJob, PlaceRunRequest,
-    RetryPolicy, job, run, workflow_run,
+    RetryPolicy, job, place_run_request, run, workflow_run,
 };
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::auth::sessions::Session;
 use crate::jobs::state::from_leader;
+use crate::jobs::submit::TaskOrigin;
 use crate::jobs::{queues, read, submit};
 use crate::node::Node;
 use crate::operation::Dispatcher;
 use crate::problem::Problem;
 use crate::workflows::{WorkflowService, start};
 
-/// Requests that wait for the end of a job. They take places that workers need for polls, so other jobs are looked at after pauses.
+/// Long polls for jobs and runs in shards that have no replica on this node. Further ones are polled.
 const WAITS_MAX: usize = 128;
 const WAIT_MS: u64 = 30_000;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
+/// First polling interval for a job or run whose end this node is notified of.
+const FALLBACK_PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// A recall submits the job that it cancels, so that a submission still under way finds the key taken. This keeps it from workers.
 const RECALLED_DELAY_MS: u64 = 3_600_000;
@@ -56,12 +62,15 @@ impl Queues for TaskJobs {
     fn run(&self, origin: JobOrigin, delivery: Delivery) -> BoxFuture<'_, Result<Bytes, Failure>> {
         async move {
             let (policy, roles) = (delivery.policy.clone(), Roles::from_iter([Role::Producer]));
-            let session =
-                Arc::new(Session::of_client(delivery.client.clone(), origin.owner, roles, ClientLimits::default()));
-            let ended = match policy.callback.is_queue() {
-                true => self.follow_job(&session, origin, delivery).boxed().await,
-                false => self.follow_run(&session, origin, delivery).boxed().await,
-            };
+            let ended: Result<Ended, Problem> = async {
+                let limits = self.limits(&origin, &delivery.client)?;
+                let session = Arc::new(Session::of_client(delivery.client.clone(), origin.owner, roles, limits));
+                match policy.callback.is_queue() {
+                    true => self.follow_job(&session, origin, delivery).boxed().await,
+                    false => self.follow_run(&session, origin, delivery).boxed().await,
+                }
+            }
+            .await;
             let Callback { protocol, endpoint, .. } = &policy.callback;
             let ended = ended.unwrap_or_else(|problem| Err((FailureClass::BadStatus, problem.text)));
             ended.map_err(|(class, why)| Failure::new(class, format!("{protocol}://{endpoint}: {why}")))
@@ -83,25 +92,30 @@ impl TaskJobs {
     ) -> Result<Ended, Problem> {
         let Delivery { task, payload, headers, policy, .. } = delivery;
         let is_recall = origin.step.is_some_and(|step| step.is_recall);
+        let from = TaskOrigin { task, author: origin.step.map(|step| step.delegation.author) };
         let (queue, job) = job_of(&policy.callback, payload, headers.as_deref(), &origin.tags, origin.key)?;
         for dedup_key in origin.cancels.into_iter().chain(is_recall.then(|| job.dedup_key.clone())) {
             let recalled = NewJob { delay_ms: RECALLED_DELAY_MS, dedup_key, ..job.clone() };
-            let job_id = self.submit(session, &queue, recalled, task).boxed().await?;
+            let job_id = self.submit(session, &queue, recalled, from).boxed().await?;
             self.cancel(session, job_id.parse()?, CancelJobRequest { job_id }).await;
         }
         if is_recall {
             return Ok(Ok(Bytes::new()));
         }
-        let job_id = self.submit(session, &queue, NewJob { delay_ms: 0, ..job }, task).boxed().await?;
+        let job_id = self.submit(session, &queue, NewJob { delay_ms: 0, ..job }, from).boxed().await?;
         if origin.step.is_some() {
-            start::link(&self.service.node, task, &job_id).await;
+            self.limited(session, start::link(&self.service.node, task, &job_id).boxed()).await;
         }
+        let reader = supervisor(session);
         let look = |wait_ms| {
-            read::get(&self.service.jobs, session, GetJobRequest { job_id: job_id.clone(), all_runs: false, wait_ms })
+            read::get(&self.service.jobs, &reader, GetJobRequest { job_id: job_id.clone(), all_runs: false, wait_ms })
                 .boxed()
         };
-        let job =
-            self.wait_for_end(look, |job| !matches!(job.state(), job::State::Waiting | job::State::Running)).await?;
+        let job = self
+            .wait_for_end(session, job_id.parse()?, look, |job| {
+                !matches!(job.state(), job::State::Waiting | job::State::Running)
+            })
+            .await?;
         Ok(match job.state() {
             job::State::Succeeded => Ok(job.runs.first().map(|run| run.result.clone()).unwrap_or_default()),
             _ => Err(failure_of(&job)),
@@ -122,17 +136,27 @@ impl TaskJobs {
             dedup_key: origin.key,
             started_by: step.map_or_else(|| format!("task:{task}"), |step| format!("run:{}", step.run)),
             depth: step.map_or(0, |step| step.depth + 1),
+            parent: step.map(|step| {
+                let Delegation { author, may_sign, budget } = step.delegation;
+                place_run_request::Parent { author: author.0, may_sign, steps: budget.steps, bytes: budget.bytes }
+            }),
             recalled: step.is_some_and(|step| step.is_recall),
             ..Default::default()
         };
         for dedup_key in origin.cancels {
             let earlier = PlaceRunRequest { dedup_key, recalled: true, ..request.clone() };
-            let run_id = until_definite(|| start::start(&self.service, session, earlier.clone()).boxed()).await?.run_id;
+            let run_id = self
+                .until_definite(session, || start::start(&self.service, session, earlier.clone()).boxed())
+                .await?
+                .run_id;
             let reason = "the next occurrence of its schedule has begun".to_owned();
             self.cancel(session, run_id.parse()?, CancelWorkflowRunRequest { run_id, reason, step: String::new() })
                 .await;
         }
-        let run_id = until_definite(|| start::start(&self.service, session, request.clone()).boxed()).await?.run_id;
+        let run_id = self
+            .until_definite(session, || start::start(&self.service, session, request.clone()).boxed())
+            .await?
+            .run_id;
         if request.recalled {
             let reason = "the step that started it has ended".to_owned();
             self.cancel(session, run_id.parse()?, CancelWorkflowRunRequest { run_id, reason, step: String::new() })
@@ -141,17 +165,22 @@ impl TaskJobs {
         }
         drop(request);
         if step.is_some() {
-            start::link(&self.service.node, task, &run_id).await;
+            self.limited(session, start::link(&self.service.node, task, &run_id).boxed()).await;
         }
+        let reader = supervisor(session);
         let look = |wait_ms| {
             crate::workflows::read::get(
                 &self.service,
-                session,
+                &reader,
                 GetWorkflowRunRequest { run_id: run_id.clone(), wait_ms },
             )
             .boxed()
         };
-        let answer = self.wait_for_end(look, |answer| answer.run.as_ref().is_some_and(|run| run.ended_ms > 0)).await?;
+        let answer = self
+            .wait_for_end(session, run_id.parse()?, look, |answer| {
+                answer.run.as_ref().is_some_and(|run| run.ended_ms > 0)
+            })
+            .await?;
         let run = answer.run.unwrap_or_default();
         let what = match run.state() {
             workflow_run::State::Succeeded => return Ok(Ok(run.output.into())),
@@ -163,7 +192,7 @@ impl TaskJobs {
 
     /// Returns when the job or run is cancelled, has ended otherwise, or is gone.
     async fn cancel<O: Request>(&self, session: &Arc<Session>, id: TaskId, request: O) {
-        let service = &self.service;
+        let (service, session) = (&self.service, &supervisor(session));
         let ask = || {
             from_leader(
                 &service.node,
@@ -174,7 +203,7 @@ impl TaskJobs {
             )
             .boxed()
         };
-        let _ = until_definite(ask).await;
+        let _ = self.until_definite(session, ask).await;
     }
 
     /// The id of the job, once the queue has it.
@@ -183,12 +212,12 @@ impl TaskJobs {
         session: &Arc<Session>,
         queue: &QueueName,
         job: NewJob,
-        task: TaskId,
+        from: TaskOrigin,
     ) -> Result<String, Problem> {
         let mut pause = PAUSE_MIN;
         loop {
-            let answers =
-                submit::submit(&self.service.jobs, session, queue, vec![job.clone()], Some(task)).boxed().await;
+            let request = submit::submit(&self.service.jobs, session, queue, vec![job.clone()], Some(from)).boxed();
+            let answers = self.limited(session, request).await;
             let answer = answers.and_then(|mut answers| answers.pop().ok_or_else(|| Problem::maybe_done("no answer")));
             let problem = match answer.map(Problem::unless_done) {
                 Ok(Ok(submitted)) => return Ok(submitted.job_id),
@@ -200,50 +229,90 @@ impl TaskJobs {
                 return Err(problem);
             }
             if pause < PAUSE_MAX && longer(pause) == PAUSE_MAX {
-                tracing::warn!(%task, %queue, why = problem.text, "the queue has not taken the job yet; still trying");
+                tracing::warn!(task = %from.task, %queue, why = problem.text, "the queue has not taken the job yet; still trying");
             }
             sleep(pause).await;
             pause = longer(pause);
         }
     }
 
-    /// `look` reads a job or a run, after waiting for its end for so many milliseconds.
+    /// `look` reads the job or run `id`, after waiting up to the given milliseconds for its end.
+    ///
+    /// If this node has a replica of its shard, applying the end wakes the wait, and polling only
+    /// covers a missed notification. Otherwise the wait is a long poll, while permits last.
     async fn wait_for_end<T, F: Future<Output = Result<T, Problem>>>(
         &self,
+        session: &Session,
+        id: TaskId,
         look: impl Fn(u64) -> F,
         has_ended: fn(&T) -> bool,
     ) -> Result<T, Problem> {
-        let mut pause = PAUSE_MIN;
+        let node = &self.service.node;
+        let (mut pause, mut was_notified) = (PAUSE_MIN, false);
         loop {
-            // Counted from before the request, so that one wait follows another without a gap.
-            let paused = sleep(pause);
-            let place = self.waits.try_acquire().ok();
-            match look(if place.is_some() { WAIT_MS } else { 0 }).await {
-                Ok(found) if !has_ended(&found) => {}
+            // Before the read, or the end could be missed.
+            let (began, mut ended) = (Instant::now(), self.service.jobs.tracker.await_end(id));
+            let has_replica = node.cluster.groups().get(node.slots().group_of(id.slot())).is_some();
+            let found = match self.waits.try_acquire().ok().filter(|_| !has_replica) {
+                Some(_permit) => look(WAIT_MS).await,
+                None => self.limited(session, look(0)).await,
+            };
+            match found {
+                // After a notification, the leader is about to apply the end as well.
+                Ok(found) if !has_ended(&found) => {
+                    if has_replica && !was_notified {
+                        pause = pause.max(FALLBACK_PAUSE_MIN);
+                    }
+                }
                 Err(problem) if problem.code != Code::NotFound => {
                     tracing::debug!(why = problem.text, "cannot look at a job or a run; trying again");
                 }
-                ended => return ended,
+                result => return result,
             }
-            drop(place);
-            paused.await;
+            match timeout_at(began + pause, ended.changed()).await {
+                Ok(_) => (pause, was_notified) = (PAUSE_MIN, true),
+                Err(_) => pause = longer(pause),
+            }
+        }
+    }
+
+    async fn until_definite<T, F: Future<Output = Result<T, Problem>>>(
+        &self,
+        session: &Session,
+        ask: impl Fn() -> F,
+    ) -> Result<T, Problem> {
+        let mut pause = PAUSE_MIN;
+        loop {
+            match self.limited(session, ask()).await {
+                Err(problem) if !start::is_definite(&problem) && problem.code != Code::TooLate => {
+                    tracing::debug!(why = problem.text, "no definite answer about a job or a run; asking again");
+                }
+                answer => return answer,
+            }
+            sleep(pause).await;
             pause = longer(pause);
         }
     }
+
+    async fn limited<T>(&self, session: &Session, request: impl Future<Output = T>) -> T {
+        self.service.node.proposer.limiter().run(session.caller.owner.namespace, WorkKind::Target, request).await
+    }
+
+    /// The client's current payload limit. A task's payload was checked at registration, but a
+    /// step's payload exists only once the step begins.
+    fn limits(&self, origin: &JobOrigin, client: &ClientId) -> Result<ClientLimits, Problem> {
+        if origin.step.is_none_or(|step| step.is_recall) {
+            return Ok(ClientLimits::default());
+        }
+        let row = self.service.node.directory.client(client)?.filter(|row| row.number == origin.owner.client);
+        Ok(ClientLimits { payload_bytes_max: row.and_then(|row| row.limits.payload_bytes_max), ..Default::default() })
+    }
 }
 
-async fn until_definite<T, F: Future<Output = Result<T, Problem>>>(ask: impl Fn() -> F) -> Result<T, Problem> {
-    let mut pause = PAUSE_MIN;
-    loop {
-        match ask().await {
-            Err(problem) if !start::is_definite(&problem) && problem.code != Code::TooLate => {
-                tracing::debug!(why = problem.text, "no definite answer about a job or a run; asking again");
-            }
-            answer => return answer,
-        }
-        sleep(pause).await;
-        pause = longer(pause);
-    }
+/// A session that can read and cancel what a task started, whoever controls it. It starts nothing.
+fn supervisor(session: &Session) -> Arc<Session> {
+    let (client, roles) = (session.caller.client.clone(), Roles::of(Role::Operator));
+    Arc::new(Session::of_client(client, session.caller.owner, roles, ClientLimits::default()))
 }
 
 fn longer(pause: Duration) -> Duration {

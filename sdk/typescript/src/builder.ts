@@ -54,6 +54,8 @@ export interface WorkflowOptions {
   description?: string;
   /** Each of these events starts a run. */
   events?: readonly string[];
+  /** What a client other than the author may do to a run that it started, besides reading it. */
+  allowStarter?: readonly ("cancel" | "signal")[];
   /** A JSON Schema that the input must fit. */
   input?: object;
   /** Further runs with the same key wait. */

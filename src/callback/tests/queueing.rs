@@ -490,7 +490,9 @@ async fn runs_that_hold_all_their_places_leave_room_for_their_steps() {
     let callbacks = sockets(settings());
     callbacks.set_waiters(Arc::new(Deaf));
     let admit = |url: &str, step| callbacks.admit_to_queue(NamespaceId::DEFAULT, &callback(url), step, ticket(0));
-    let step = |depth, is_recall| Some(StepOrigin { run: ticket(0).task, depth, version: 0, is_recall });
+    let step = |depth, is_recall| {
+        Some(StepOrigin { run: ticket(0).task, depth, version: 0, is_recall, delegation: Default::default() })
+    };
     let mut held = Vec::new();
     for (scheme, step) in
         [("workflow", None), ("workflow", step(0, false)), ("workflow", step(1, false)), ("queue", step(2, false))]

@@ -16,6 +16,7 @@ mod admission;
 pub mod backpressure;
 pub(crate) mod batch_builder;
 pub mod calendar;
+pub mod limiter;
 pub mod planner;
 pub mod slots;
 #[cfg(test)]
@@ -48,6 +49,7 @@ use boomerang_task::{
 };
 use bytes::Bytes;
 use calendar::Calendar;
+use limiter::WorkLimiter;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::rt::WatchReceiver as _;
@@ -319,6 +321,7 @@ struct ProposerInner {
     disk: watch::Receiver<DiskState>,
     turns: Turns,
     calendar: Calendar,
+    limiter: WorkLimiter,
 }
 
 /// Which shard gets the next new task, of those that may have any: tasks that arrive together go to one shard, so that
@@ -392,6 +395,7 @@ impl Proposer {
             disk: parts.disk.clone(),
             turns: Turns::starting_at(0),
             calendar: Calendar::new(parts.store.clone()),
+            limiter: WorkLimiter::default(),
             parts: Arc::new(parts),
         };
         for group in inner.groups.all() {
@@ -408,6 +412,11 @@ impl Proposer {
     /// Zones and date lists, as far as this node knows them.
     pub fn calendar(&self) -> &Calendar {
         &self.inner.calendar
+    }
+
+    /// Limits the proposals that the server generates on behalf of a namespace.
+    pub fn limiter(&self) -> &WorkLimiter {
+        &self.inner.limiter
     }
 
     /// The group that `tasks` new tasks go to: each in turn.

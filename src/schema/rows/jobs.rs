@@ -29,6 +29,8 @@ pub struct JobSpec {
     pub concurrency_key: String,
     /// The task that has handed the job over.
     pub task: Option<TaskId>,
+    /// For the job of a workflow step, the workflow's author. See [`JobRow::controller`].
+    pub author: Option<ClientNumber>,
 }
 
 impl JobSpec {
@@ -90,6 +92,11 @@ pub struct JobRow {
 impl JobRow {
     /// Runs of one job that are kept.
     pub const RUNS_KEPT: u32 = 100;
+
+    /// The client that may read and cancel the job. The starter of a run only pays for its jobs.
+    pub fn controller(&self) -> Owner {
+        Owner { client: self.spec.author.unwrap_or(self.owner.client), ..self.owner }
+    }
 
     /// The run that has a lease.
     pub fn running(&self) -> Option<&RunRow> {

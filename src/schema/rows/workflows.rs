@@ -1,11 +1,11 @@
 //! The stored values of workflows and their runs. All enums are append
 //! only. Instants are Unix milliseconds by the shard's time, and 0 until they have come.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use boomerang_task::workflow::{Child, Edges, Head, Step, StepNumber, StepState, Tally};
-use boomerang_task::{ClientId, DedupHash, InstantMs, Owner, Quota, Reach, Secret, TaskId, WorkflowName};
+use boomerang_task::workflow::{Budget, Child, Edges, Head, StarterAction, Step, StepNumber, StepState, Tally};
+use boomerang_task::{ClientId, ClientNumber, DedupHash, InstantMs, Owner, Quota, Reach, Secret, TaskId, WorkflowName};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
@@ -43,9 +43,9 @@ pub struct CatalogRow {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkflowRow {
-    /// The client that stored the first version.
+    /// The client that stored the latest version.
     pub owner: Owner,
-    /// That of the client that stored the latest version.
+    /// That client's scope when it did.
     pub reach: Reach,
     pub latest: Summary,
     /// Oldest first.
@@ -65,8 +65,10 @@ pub struct KeptVersion {
     /// The change that stored it. Unlike the version, it is not used again after a deletion.
     pub serial: u64,
     pub bytes: u64,
-    /// The client that stored it, if it came with a secret.
-    pub signer: Option<Owner>,
+    /// The client that stored it.
+    pub author: Owner,
+    /// Whether it came with a secret.
+    pub is_signed: bool,
 }
 
 /// What lists show of a version.
@@ -87,13 +89,27 @@ pub struct VersionRow {
     pub document: String,
     /// Sealed, if the cluster has a key.
     pub secret: Option<Secret>,
+    /// The client that each name in an `approvers` list meant when the version was stored.
+    pub approvers: BTreeMap<String, ClientNumber>,
 }
 
 /// The facts about a run that never change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunSpec {
+    /// The client that started the root of its tree. The run counts against that client's quota.
     pub owner: Owner,
     pub client: ClientId,
+    /// The client that stored this version. It controls the run and the jobs of its steps.
+    pub author: Owner,
+    /// The client that supplied the input: `owner`, or the author of the parent run.
+    pub starter: Owner,
+    pub allow_starter: Vec<StarterAction>,
+    /// Whether it may start sub-workflows that have a secret of its author.
+    pub may_sign: bool,
+    /// Limits for this run alone.
+    pub budget: Budget,
+    /// The budget of each step that starts sub-workflows.
+    pub step_budget: Budget,
     pub workflow: WorkflowName,
     pub version: u64,
     pub started_by: String,
@@ -107,6 +123,8 @@ pub struct RunSpec {
     pub step_count: u32,
     pub finally: Option<StepNumber>,
     pub timeout_ms: Option<u64>,
+    /// Time limit of `finally`, including retries and the wait for a worker.
+    pub finally_timeout_ms: u64,
 }
 
 impl RunSpec {
@@ -179,6 +197,8 @@ pub struct Progress {
     /// Whether it counts in [`GateRow::running`].
     pub holds_gate: bool,
     pub started_ms: InstantMs,
+    /// The start of [`Phase::Closing`], or the last resume if that is later.
+    pub closing_ms: InstantMs,
     pub ended_ms: InstantMs,
     /// Due instant of the run's own task, which exists while the run is live.
     pub wake_ms: Option<InstantMs>,
@@ -367,4 +387,16 @@ pub struct StepDuty {
     pub version: u64,
     /// The task and attempt whose job or run it cancels instead of starting one.
     pub recalls: Option<(TaskId, u32)>,
+    pub delegation: Delegation,
+}
+
+/// What a run passes on to the job or sub-workflow of a step.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delegation {
+    /// See [`RunSpec::author`].
+    pub author: ClientNumber,
+    /// See [`RunSpec::may_sign`].
+    pub may_sign: bool,
+    /// For one attempt of a sub-workflow; zero for other steps.
+    pub budget: Budget,
 }

@@ -46,6 +46,10 @@ impl Tokens {
         Ok(Self { settings, keys })
     }
 
+    pub(crate) fn issuer(&self) -> &str {
+        &self.settings.claims.issuer
+    }
+
     /// A digest of the settings that say whose word gives which roles; the same on all nodes that agree on them.
     pub fn rules(&self) -> [u8; 8] {
         let ClaimRules { issuer, client_claim, roles_claim, roles, .. } = &self.settings.claims;

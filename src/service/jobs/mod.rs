@@ -52,6 +52,12 @@ pub(crate) struct JobService {
     pub logs: logs::local::Logs,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Awaited {
+    Change,
+    End,
+}
+
 /// In-memory state of queues and waiting requests, updated as log entries are applied.
 pub struct JobTracker {
     /// Where matchers run.
@@ -60,8 +66,8 @@ pub struct JobTracker {
     matchers: Mutex<HashMap<(GroupId, Partition), mpsc::UnboundedSender<matcher::Message>>>,
     /// By shard: no deadline lies before this instant. Without an entry nothing is known.
     deadlines: Mutex<HashMap<GroupId, InstantMs>>,
-    /// Jobs whose end somebody waits for, and runs whose next change. The sender is dropped then.
-    awaited: Mutex<HashMap<TaskId, watch::Sender<()>>>,
+    /// Subscriptions to jobs and runs. The sender is dropped when the event happens.
+    awaited: Mutex<HashMap<(TaskId, Awaited), watch::Sender<()>>>,
     /// Signalled when the queues, the workers or the workflows of a namespace change.
     registries: Mutex<HashMap<NamespaceId, watch::Sender<()>>>,
     pollers: poll::Pollers,
@@ -91,9 +97,14 @@ impl JobTracker {
         })
     }
 
-    /// Closed when the job ends, or the run changes.
-    pub(crate) fn await_news(&self, id: TaskId) -> watch::Receiver<()> {
-        self.awaited.lock().entry(id).or_default().subscribe()
+    /// Closed when this node applies a change to the run.
+    pub(crate) fn await_change(&self, id: TaskId) -> watch::Receiver<()> {
+        self.awaited.lock().entry((id, Awaited::Change)).or_default().subscribe()
+    }
+
+    /// Closed when this node applies the end of the job or run, also as a follower.
+    pub(crate) fn await_end(&self, id: TaskId) -> watch::Receiver<()> {
+        self.awaited.lock().entry((id, Awaited::End)).or_default().subscribe()
     }
 
     fn registry_changes(&self, namespace: NamespaceId) -> watch::Receiver<()> {
@@ -112,7 +123,7 @@ impl JobTracker {
                 }
             }
             WorkEffect::Deadline(at_ms) => self.note_deadline(group, at_ms),
-            WorkEffect::Ended(id) => drop(self.awaited.lock().remove(&id)),
+            WorkEffect::Ended(id) => drop(self.awaited.lock().remove(&(id, Awaited::End))),
             WorkEffect::Registry(namespace) => {
                 self.registries.lock().entry(namespace).and_modify(|changes| changes.send_replace(()));
             }
@@ -125,7 +136,13 @@ impl Observer for JobTracker {
         for effect in effects {
             match effect {
                 Effect::Work(effect) => self.hear(group, **effect),
-                Effect::Run(news) => drop(self.awaited.lock().remove(&news.id)),
+                Effect::Run(news) => {
+                    let mut awaited = self.awaited.lock();
+                    awaited.remove(&(news.id, Awaited::Change));
+                    if news.end.is_some() {
+                        awaited.remove(&(news.id, Awaited::End));
+                    }
+                }
                 Effect::Owns { .. } | Effect::SetBack => self.replaced(group),
                 _ => {}
             }

@@ -36,7 +36,7 @@ pub(crate) fn lease(session: &Session, id: &str, token: &str) -> Result<Lease, P
 pub(crate) fn is_visible(session: &Session, job: &JobRow) -> bool {
     let me = session.caller.owner;
     let is_leased = job.owner.namespace == me.namespace && job.running().is_some_and(|run| run.holder == me.client);
-    is_leased || session.caller.check(Right::See).is_ok() && session.caller.reach(Right::See).holds(job.owner)
+    is_leased || session.caller.check(Right::See).is_ok() && session.caller.reach(Right::See).holds(job.controller())
 }
 
 pub(crate) fn correlation_id(id: TaskId, job: &JobRow) -> String {
@@ -167,7 +167,7 @@ pub(crate) async fn get_here(
     let group = service.node.slots().group_of(id.slot());
     if request.wait_ms > 0 {
         // Before it is read, or its end could be missed. `maintenance` removes what nobody waits for any more.
-        let mut ended = service.tracker.await_news(id);
+        let mut ended = service.tracker.await_end(id);
         let job: Option<JobRow> = read(&service.node.store, group, &WorkKey::Job(id))?;
         if job.is_some_and(|job| is_visible(session, &job) && !job.state.has_ended()) {
             let _ = tokio::time::timeout(wait(request.wait_ms)?.min(WAIT_SLICE), ended.changed()).await;

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use boomerang_schema::keys::jobs::Hash;
 use boomerang_schema::rows::jobs::{JobSpec, KeyKind};
 use boomerang_shard::jobs::{KeyAt, NewJob, Submit, Submitted, WorkRefusal, WorkReply, WorkRequest};
-use boomerang_task::{GroupId, InstantMs, Invalid, QueueName, QueueSettings, Tags, TaskId};
+use boomerang_task::{ClientNumber, GroupId, InstantMs, Invalid, QueueName, QueueSettings, Tags, TaskId};
 use boomerang_wire::answers::Answer;
 use boomerang_wire::convert::{headers_from, retry_from};
 use boomerang_wire::proto;
@@ -93,6 +93,7 @@ pub(crate) fn check(
         unique_key,
         concurrency_key,
         task: None,
+        author: None,
     };
     Ok(NewJob { spec, work: work.encode_to_vec().into(), due_ms, delay_ms, without_room: false })
 }
@@ -147,7 +148,7 @@ struct Submission<'a> {
     service: &'a Arc<JobService>,
     session: &'a Arc<Session>,
     queue: Queue,
-    task_id: String,
+    from: Option<TaskOrigin>,
     answers: Vec<SubmittedJob>,
     /// Why a partition could not be asked, the last time that one could not.
     failure: Option<Problem>,
@@ -166,7 +167,9 @@ impl Submission<'_> {
         jobs: Vec<proto::NewJob>,
         until_ms: Vec<InstantMs>,
     ) -> Result<PartitionResponse, Problem> {
-        let submit = partition_request::Submit { jobs, task_id: self.task_id.clone(), until_ms };
+        let task_id = self.from.map(|from| from.task.to_string()).unwrap_or_default();
+        let author = self.from.and_then(|from| from.author).map(|author| author.0);
+        let submit = partition_request::Submit { jobs, task_id, until_ms, author };
         self.queue.ask(self.service, self.session, partition, Ask::Submit(submit)).await
     }
 
@@ -235,14 +238,35 @@ impl Submission<'_> {
     }
 }
 
-/// Submits jobs from any node, and makes the queue if it is new. `task`: the one that hands them over.
+/// The task that submits a job.
+#[derive(Clone, Copy)]
+pub(crate) struct TaskOrigin {
+    pub task: TaskId,
+    /// See [`JobSpec::author`].
+    pub author: Option<ClientNumber>,
+}
+
+/// Whether a key begins like `TASK/OCCURRENCE/ATTEMPT`. A client that could use such a key could
+/// substitute its own job for that of a task or step.
+fn is_task_key(key: &str) -> bool {
+    let mut parts = key.split('/');
+    let (task, occurrence, attempt) = (parts.next(), parts.next(), parts.next());
+    [occurrence, attempt].into_iter().all(|part| part.is_some_and(|part| part.parse::<u64>().is_ok()))
+        && task.is_some_and(|task| task.parse::<TaskId>().is_ok())
+}
+
+/// Submits jobs from any node, and creates the queue if it is new.
 pub(crate) async fn submit(
     service: &Arc<JobService>,
     session: &Arc<Session>,
     name: &QueueName,
     jobs: Vec<proto::NewJob>,
-    task: Option<TaskId>,
+    from: Option<TaskOrigin>,
 ) -> Result<Vec<SubmittedJob>, Problem> {
+    let task = from.map(|from| from.task);
+    if task.is_none() && jobs.iter().any(|job| is_task_key(&job.dedup_key)) {
+        return Err(Problem::invalid("dedup_key: the form UUID/NUMBER/NUMBER is reserved for tasks; add a prefix"));
+    }
     if !(1..=BATCH_TASKS_MAX).contains(&jobs.len()) {
         return Err(Problem::invalid(format!("jobs: {} of them, there must be 1 to {BATCH_TASKS_MAX}", jobs.len())));
     }
@@ -250,14 +274,18 @@ pub(crate) async fn submit(
         Some(queue) => queue,
         None => {
             queues::check_room(&service.node, session.caller.owner.namespace)?;
-            // No queue is made for jobs that none would take.
-            check_all(
-                &service.node,
-                session,
-                &QueueSettings { priorities: 100, ..QueueSettings::default() },
-                jobs.clone(),
-            )?;
-            Queue::put(service, session, name, proto::QueueSettings::default()).await?
+            match rejection_by_new_queue(service, session, jobs.clone(), task).boxed().await {
+                None => Queue::put(service, session, name, proto::QueueSettings::default()).await?,
+                Some(rejection) => {
+                    // This node may lag. An existing queue may allow more priorities, or already
+                    // hold these jobs as duplicates.
+                    queues::refresh(service, session).boxed().await?;
+                    match Queue::known(&service.node, session.caller.owner.namespace, name)? {
+                        Some(queue) => queue,
+                        None => return rejection,
+                    }
+                }
+            }
         }
     };
     let settings = queue.settings;
@@ -265,8 +293,7 @@ pub(crate) async fn submit(
     let turn = u8::try_from(turn).expect("less than the partitions");
     let sought = jobs.into_iter().enumerate();
     let mut jobs: Vec<_> = sought.map(|(at, job)| Sought::new(at, job, turn, settings.partitions)).collect();
-    let task_id = task.map(|task| task.to_string()).unwrap_or_default();
-    let mut submission = Submission { service, session, queue, task_id, answers: Vec::new(), failure: None };
+    let mut submission = Submission { service, session, queue, from, answers: Vec::new(), failure: None };
     let first = jobs[0].belongs;
     if jobs.iter().all(|job| job.belongs == first && job.home.is_none()) {
         return Ok(submission.ask(first, jobs.into_iter().map(|job| job.job).collect(), Vec::new()).await?.submitted);
@@ -295,6 +322,27 @@ pub(crate) async fn submit(
     failure.filter(is_of_all).map_or(Ok(answers), Err)
 }
 
+/// The response to a submission if a new queue with default settings would accept none of its jobs.
+async fn rejection_by_new_queue(
+    service: &JobService,
+    session: &Session,
+    jobs: Vec<proto::NewJob>,
+    task: Option<TaskId>,
+) -> Option<Result<Vec<SubmittedJob>, Problem>> {
+    let jobs = match check_all(&service.node, session, &checked_by(QueueSettings::default(), task), jobs) {
+        Ok(jobs) => jobs,
+        Err(problem) => return Some(Err(problem)),
+    };
+    // As in `store`, quotas never reject the job of a task.
+    if task.is_some() {
+        return None;
+    }
+    // Jobs are admitted individually, so the queue is needed if the smallest one fits.
+    let bytes = jobs.iter().map(|job| job.work.len()).min()?;
+    let lack = service.quotas.probe(&service.node, session.caller.owner, bytes).await.err()?;
+    Some(Ok(vec![SubmittedJob::refusing(Problem::from(lack)); jobs.len()]))
+}
+
 /// A task that comes again must meet its job, even if the queue has fewer priorities by now.
 fn checked_by(settings: QueueSettings, task: Option<TaskId>) -> QueueSettings {
     QueueSettings { priorities: if task.is_some() { 100 } else { settings.priorities }, ..settings }
@@ -320,7 +368,8 @@ pub(crate) async fn store(
     let mut places = Vec::with_capacity(jobs.len());
     for job in &mut jobs {
         let place = room.place(job.work.len());
-        (job.spec.task, job.without_room) = (task, place.is_err());
+        (job.spec.task, job.spec.author) = (task, asked.author.map(ClientNumber));
+        job.without_room = place.is_err();
         places.push(place);
     }
     let (client, length_max) = (session.caller.client.clone(), settings.share(settings.length_max));

@@ -405,6 +405,62 @@ async fn a_job_is_cancelled_retried_timed_out_and_removed() {
     assert!(gone.code == Code::NotFound && (60_000..66_000).contains(&kept_ms), "{gone:?} after {kept_ms} ms");
 }
 
+fn with_payload(bytes: usize) -> NewJob {
+    NewJob { work: Some(Work { payload: vec![b'x'; bytes].into(), ..Default::default() }), ..named("") }
+}
+
+async fn set_quota(node: &TestNode, quota: Quota) {
+    node.ask(&node.admin(), QuotaRequest { quota: Some(quota), ..Default::default() }).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn finished_job_counts_against_byte_quota_until_removed() {
+    let shop = Shop::open(QueueSettings::default()).await;
+    let (node, client) = (&shop.rig, shop.rig.client());
+    set_quota(node, Quota { tasks: 1, payload_bytes: 1_000, ..Default::default() }).await;
+    let usage = async || {
+        let usage = node.ask(&client, UsageRequest::default()).await.unwrap().client.unwrap();
+        (usage.tasks, usage.payload_bytes)
+    };
+    let job_id = shop.submit([with_payload(600)]).await.remove(0).job_id;
+    let (_, work_bytes) = usage().await;
+    node.ask(&client, CancelJobRequest { job_id: job_id.clone() }).await.unwrap();
+    assert_eq!(usage().await, (0, work_bytes));
+    let rejected = shop.submit([with_payload(600)]).await.remove(0);
+    assert!(rejected.error_message.contains("finished jobs"), "{rejected:?}");
+
+    node.ask(&client, RetryJobRequest { job_id }).await.expect("a retry needs no more bytes");
+    assert_eq!(usage().await, (1, work_bytes));
+    let lease = shop.take().await;
+    shop.finish(&lease, Outcome::Complete).await.unwrap();
+    assert!(usage().await.1 > work_bytes, "the run and its result count too");
+    node.ask(&node.admin(), PurgeQueueRequest { name: "q".into(), everything: true }).await.unwrap();
+    assert_eq!(usage().await, (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_submission_creates_no_queue() {
+    let request = |queue: &str, job: NewJob| SubmitJobsRequest { queue: queue.into(), jobs: vec![job] };
+    // Each quota admits exactly one job.
+    for quota in [
+        Quota { tasks: 1, ..Default::default() },
+        Quota { payload_bytes: 1_000, ..Default::default() },
+        Quota { registrations_per_second: 1, ..Default::default() },
+    ] {
+        let node = TestNode::start().await.with_all_shards().await;
+        let client = node.client();
+        set_quota(&node, quota).await;
+        let invalid = node.refusal(&client, request("invalid", NewJob { priority: 10, ..named("") })).await;
+        assert_eq!(invalid.code, Code::InvalidRequest);
+        let accepted = node.ask(&client, request("accepted", with_payload(600))).await.unwrap().jobs;
+        assert_eq!(accepted[0].status(), Status::Ok, "{accepted:?}");
+        let rejected = node.ask(&client, request("rejected", with_payload(600))).await.unwrap().jobs;
+        assert!(rejected[0].error_message.contains("quota"), "{rejected:?}");
+        let queues = node.ask(&node.admin(), ListQueuesRequest::default()).await.unwrap().queues;
+        assert_eq!(queues.iter().map(|queue| queue.name.as_str()).collect::<Vec<_>>(), ["accepted"]);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn wrong_jobs_are_refused_by_the_name_of_the_field() {
     let rig = TestNode::start().await;

@@ -5,13 +5,14 @@ use boomerang_base::blocking;
 use boomerang_schema::keys::workflows::{At, hash_of};
 use boomerang_schema::rows::workflows::Phase;
 use boomerang_shard::workflows::{RunAction, RunRefusal, RunReply, RunRequest, Wait};
-use boomerang_task::workflow::{Json, NOTE_BYTES_MAX, StepNumber, StepState, Work, approval};
-use boomerang_task::{Right, TaskId};
+use boomerang_task::TaskId;
+use boomerang_task::workflow::{Json, NOTE_BYTES_MAX, StarterAction, StepNumber, StepState, Work, approval};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::CancelWorkflowRunResponse;
 use bytes::Bytes;
 
+use super::access::{self, RunAccess};
 use super::read::whole;
 use super::state::{self, Run, propose, quotas_of};
 use crate::auth::sessions::Session;
@@ -40,7 +41,8 @@ pub(crate) async fn cancel(
     request: proto::CancelWorkflowRunRequest,
 ) -> Result<CancelWorkflowRunResponse, Problem> {
     at_most("reason", request.reason.len(), NOTE_BYTES_MAX)?;
-    let run = Run::open(&service.node, session, &request.run_id, Right::Change)?;
+    let wanted = if request.step.is_empty() { RunAccess::Delegable(StarterAction::Cancel) } else { RunAccess::Control };
+    let run = Run::open(&service.node, session, &request.run_id, wanted)?;
     let only = run.named_if_any(&request.step)?;
     let reason =
         if request.reason.is_empty() { format!("cancelled by {}", session.caller.client) } else { request.reason };
@@ -85,7 +87,7 @@ pub(crate) async fn pause(
     session: &Session,
     request: proto::PauseWorkflowRunRequest,
 ) -> Result<proto::PauseWorkflowRunResponse, Problem> {
-    let run = Run::open(node, session, &request.run_id, Right::Change)?;
+    let run = Run::open(node, session, &request.run_id, RunAccess::Control)?;
     steer(&run, session, RunAction::Pause(request.paused)).await?;
     let run = run.again().and_then(|run| whole(&run)).map_err(unconfirmed)?;
     Ok(proto::PauseWorkflowRunResponse { run: Some(run), ..Default::default() })
@@ -96,7 +98,7 @@ pub(crate) async fn retry(
     session: &Session,
     request: proto::RetryWorkflowRunRequest,
 ) -> Result<proto::RetryWorkflowRunResponse, Problem> {
-    let mut run = Run::open(&service.node, session, &request.run_id, Right::Change)?;
+    let mut run = Run::open(&service.node, session, &request.run_id, RunAccess::Control)?;
     let from = match run.named_if_any(&request.step)? {
         Some(At { step, child: None }) => Some(step),
         Some(child) if [run.step(child)?.state, run.step(child.step.into())?.state].contains(&StepState::Succeeded) => {
@@ -126,7 +128,7 @@ pub(crate) async fn signal(
     session: &Session,
     request: proto::SignalWorkflowRunRequest,
 ) -> Result<proto::SignalWorkflowRunResponse, Problem> {
-    let run = Run::open(node, session, &request.run_id, Right::Change)?;
+    let run = Run::open(node, session, &request.run_id, RunAccess::Delegable(StarterAction::Signal))?;
     let found = blocking::in_place(|| run.find(|step| step.work[0].signal() == Some(request.signal.as_str())))?;
     let (number, step) =
         found.ok_or_else(|| Problem::new(Code::NotFound, "signal: no step of the run waits for this name"))?;
@@ -142,21 +144,27 @@ pub(crate) async fn approve(
 ) -> Result<proto::ApproveStepResponse, Problem> {
     let proto::ApproveStepRequest { run_id, step, approved, comment } = request;
     at_most("comment", comment.len(), NOTE_BYTES_MAX)?;
-    let run = Run::open_if(node, state::run_id(&run_id)?, |owner| owner.namespace == session.caller.owner.namespace)?;
+    let run =
+        Run::open_if(node, state::run_id(&run_id)?, |spec| spec.owner.namespace == session.caller.owner.namespace)?;
     // A named approver needs no right to the run. To other strangers it does not exist.
-    let is_stranger = !session.caller.reach(Right::Change).holds(run.row.spec.owner);
+    let is_stranger = !access::allows(&session.caller, &run.row.spec, RunAccess::Read);
     let (at, step) = match blocking::in_place(|| run.named(&step)) {
         Err(problem) if is_stranger && problem.code == Code::NotFound => return Err(RunRefusal::NotFound.into()),
         found => found?,
     };
     let (work, by) = (run.work(at, &step)?, session.caller.client.as_str());
-    if is_stranger && !(work.names_approvers() && work.may_approve(by)) {
+    let is_approver = work.is_approver(session.caller.owner.client);
+    if is_stranger && !is_approver {
         return Err(RunRefusal::NotFound.into());
     }
     if !work.is_approval() || step.fan.is_some() && at.child.is_none() {
         return Err(Problem::invalid("step: is no approval"));
     }
-    if !work.may_approve(by) {
+    if work.approvers().is_empty() {
+        if !access::allows(&session.caller, &run.row.spec, RunAccess::Control) {
+            return Err(access::denied(&run.row.spec, RunAccess::Control));
+        }
+    } else if !is_approver {
         return Err(Problem::unauthorized(format!("client '{by}' is not among the approvers of this step")));
     }
     let result = match approved {
@@ -178,10 +186,11 @@ pub(crate) async fn complete(
     session: &Session,
     request: proto::CompleteStepRequest,
 ) -> Result<proto::CompleteStepResponse, Problem> {
+    access::check_complete(&session.caller)?;
     at_most("error", request.error.len(), NOTE_BYTES_MAX)?;
     let unknown = || Problem::new(Code::NotFound, "token: no step has it");
     let (id, number) = parts_of_token(&request.token).ok_or_else(unknown)?;
-    let run = Run::open_if(node, id, |owner| owner.namespace == session.caller.owner.namespace);
+    let run = Run::open_if(node, id, |spec| spec.owner.namespace == session.caller.owner.namespace);
     let run = run.map_err(|problem| if problem.code == Code::NotFound { unknown() } else { problem })?;
     // By their hashes, so that the time it takes says nothing about the right one.
     let is_right = hash_of(&[run.row.spec.token(id, number).as_bytes()]) == hash_of(&[request.token.as_bytes()]);

@@ -1,6 +1,7 @@
 //! The definitions of workflows. They lie in group 0, and each node reads its own copy. Like queues they belong to their namespace:
 //! all its producers may read and start them, but replace or delete only their own, and start no other's that has a secret.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use boomerang_schema::codec::Stored;
@@ -12,7 +13,7 @@ use boomerang_schema::rows::workflows::{CatalogRow, KeptVersion, Summary, Versio
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::workflows::{Blueprint, RunRefusal, RunReply, RunRequest};
 use boomerang_task::workflow::{Document, Graph, Head};
-use boomerang_task::{Callback, GroupId, NamespaceId, Right, Secret, WorkflowName};
+use boomerang_task::{Callback, ClientId, ClientNumber, GroupId, NamespaceId, Right, Secret, WorkflowName};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::workflows::nodes;
@@ -23,10 +24,14 @@ use super::state::propose;
 use crate::audit::done_by;
 use crate::auth::sessions::Session;
 use crate::jobs::page_limit;
+use crate::login::LoginService;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::routing::pages::{ITEM_BYTES, page_bytes};
 use crate::workflows::WorkflowService;
+
+/// Distinct names in all `approvers` lists of a definition.
+const APPROVERS_MAX: usize = 256;
 
 fn read<T: Stored>(node: &Node, key: &RunKey) -> Result<Option<T>, StoreError> {
     get_row(&node.store, &Key::run(GroupId::CLUSTER, key))
@@ -61,7 +66,8 @@ fn compiled(
     let is_same = kept(node, namespace, name, wanted.version)?.0 == wanted;
     let row = row.filter(|_| is_same).ok_or(RunRefusal::Busy)?;
     let graph = Document::from_json(&row.document)?.compile(name, row.secret.as_ref())?;
-    Ok((row, graph.with_callback_retry(node.config.callback_retry)))
+    let graph = graph.with_callback_retry(node.config.callback_retry).with_approvers(&row.approvers);
+    Ok((row, graph))
 }
 
 /// A version as runs take it, and what is noted of it.
@@ -104,6 +110,36 @@ fn sealed(node: &Node, secret: Option<Secret>) -> Option<Secret> {
     node.keyring.seal(callback).options.secret
 }
 
+/// Resolves the approvers' names once, so that a client that gets one of them later inherits nothing.
+fn resolve_approvers(
+    login: &LoginService,
+    namespace: NamespaceId,
+    graph: &Graph,
+) -> Result<BTreeMap<String, ClientNumber>, Problem> {
+    let names = graph.approvers();
+    if names.len() > APPROVERS_MAX {
+        return Err(Problem::invalid(format!("approvers: {} names, the limit is {APPROVERS_MAX}", names.len())));
+    }
+    let resolve = |name: &str| -> Result<(String, ClientNumber), Problem> {
+        let unknown = || {
+            Problem::invalid(format!(
+                "approvers: no client '{name:.128}' has a role in this namespace; register it first"
+            ))
+        };
+        let client: ClientId = name.parse().map_err(|_| unknown())?;
+        let directory = &login.node.directory;
+        let registered = directory.client(&client)?.filter(|row| !row.grants.roles_in(namespace).is_empty());
+        let number = match (registered, &login.tokens) {
+            (Some(row), _) => row.number,
+            _ if login.is_open() => directory.number(&client)?,
+            (None, Some(tokens)) => ClientNumber::of_unregistered(tokens.issuer(), &client),
+            (None, None) => return Err(unknown()),
+        };
+        Ok((name.to_owned(), number))
+    };
+    names.into_iter().map(resolve).collect()
+}
+
 /// The entry of the audit log for a change. Entries are kept for long, so a client that makes too many is refused.
 fn audited(
     service: &WorkflowService,
@@ -125,14 +161,16 @@ pub(crate) async fn put(
     let name: WorkflowName = request.name.parse()?;
     let plain = (!request.secret.is_empty()).then(|| Secret::new(&request.secret)).transpose()?;
     let (its_name, secret, validate_only) = (name.clone(), sealed(&service.node, plain.clone()), request.validate_only);
+    let login = service.login.clone();
     let compile = move |node: &Node, session: &Session| {
         let document = parse(&request.text)?;
         let graph = document.compile(&its_name, secret.as_ref())?;
         let nodes = if validate_only { nodes(&graph) } else { Vec::new() };
+        let approvers = resolve_approvers(&login, session.caller.owner.namespace, &graph)?;
         let Head { description, step_count, events, .. } = graph.head;
         let (client, created_ms) = (session.caller.client.clone(), node.clock.now_ms());
         let summary = Summary { version: 0, client, created_ms, description, step_count, events };
-        Ok((VersionRow { summary, document: document.as_str().to_owned(), secret }, nodes))
+        Ok((VersionRow { summary, document: document.as_str().to_owned(), secret, approvers }, nodes))
     };
     let (mut row, graph) = service.node.read_page(session.clone(), compile).await?;
     let answer = |summary: Summary, created| {
@@ -149,10 +187,13 @@ pub(crate) async fn put(
         if known.as_ref().is_some_and(|known| !reach.holds(known.owner)) {
             return Err(RunRefusal::Foreign.into());
         }
+        let is_own = known.as_ref().is_some_and(|known| known.owner == owner);
         let latest = known.map_or(0, |known| known.latest.version);
         if let Some(before) =
             read::<VersionRow>(&service.node, &RunKey::Version(owner.namespace, name.clone(), latest))?
+            && is_own
             && before.document == row.document
+            && before.approvers == row.approvers
             && before.secret.as_ref().and_then(|secret| service.node.keyring.open(secret).ok()) == plain
         {
             return Ok(answer(before.summary, false));

@@ -6,11 +6,12 @@ use boomerang_schema::keys::workflows::RunPrefix;
 use boomerang_schema::keys::{Key, workflows};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::workflows::RunRow;
-use boomerang_task::{GroupId, Right, TaskId};
+use boomerang_task::{GroupId, TaskId};
 use boomerang_wire::proto::workflow_run::State;
 use boomerang_wire::proto::{ListWorkflowRunsRequest, ListWorkflowRunsResponse, WorkflowRun};
 use prost::Message;
 
+use super::access::{self, RunAccess};
 use crate::auth::sessions::Session;
 use crate::jobs::page_limit;
 use crate::node::Node;
@@ -75,7 +76,7 @@ impl InParts for ListWorkflowRunsRequest {
             let id = TaskId::from_stored(place.last_chunk().copied().unwrap_or_default());
             let row: Option<RunRow> = get_row(&node.store, &Key::run_part(group, workflows::Part::Run, id, 0))?;
             let row = row.filter(|row| {
-                row.progress.phase.is_visible() && session.caller.reach(Right::See).holds(row.spec.owner)
+                row.progress.phase.is_visible() && access::allows(&session.caller, &row.spec, RunAccess::Read)
             });
             if let Some(run) = row.map(|row| shown(id, row)).filter(|run| [State::Any, run.state()].contains(&wanted)) {
                 bytes += ITEM_BYTES + run.encoded_len();

@@ -2,6 +2,7 @@
 //!
 //! Runs advance in [`boomerang_shard::workflows`] and [`boomerang_dispatch`], not here.
 
+mod access;
 pub(crate) mod cache;
 pub(crate) mod control;
 pub(crate) mod definitions;
@@ -18,12 +19,14 @@ use std::sync::Arc;
 
 use crate::auth::throttle::Throttle;
 use crate::jobs::JobService;
+use crate::login::LoginService;
 use crate::node::Node;
 
 /// Dependencies of the operations on workflows.
 pub(crate) struct WorkflowService {
     pub node: Arc<Node>,
     pub jobs: Arc<JobService>,
+    pub login: Arc<LoginService>,
     pub blueprints: cache::Blueprints,
     pub throttle: Arc<Throttle>,
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use boomerang_schema::keys::workflows::{At, Part};
 use boomerang_schema::rows::workflows::{Phase, PlanRow, RunHistoryRow, RunRow, StepRow};
+use boomerang_task::TaskId;
 use boomerang_task::workflow::{StepNumber, StepState};
-use boomerang_task::{Right, TaskId};
 use boomerang_wire::proto;
 use boomerang_wire::proto::workflow_run::State;
 use boomerang_wire::proto::{GetWorkflowRunRequest, GetWorkflowRunResponse, WorkflowRun, workflow_step};
@@ -14,6 +14,7 @@ use futures::FutureExt;
 use prost::Message;
 use tokio::time::Instant;
 
+use super::access::{self, RunAccess};
 use super::state::{Run, run_id};
 use crate::auth::sessions::Session;
 use crate::jobs::state::from_leader;
@@ -77,7 +78,7 @@ pub(crate) async fn get_here(
     session: &Session,
     request: GetWorkflowRunRequest,
 ) -> Result<GetWorkflowRunResponse, Problem> {
-    let mut run = Run::open(&service.node, session, &request.run_id, Right::See)?;
+    let mut run = Run::open(&service.node, session, &request.run_id, RunAccess::Read)?;
     if request.wait_ms > 0 {
         let slice = wait(request.wait_ms)?.min(WAIT_SLICE);
         run.wait_until(&service.jobs.tracker, slice, |run| Ok(run.row.progress.phase == Phase::Ended)).await?;
@@ -194,8 +195,10 @@ pub(crate) fn steps(
     let wanted =
         workflow_step::State::try_from(request.state).map_err(|_| Problem::invalid("state: has an unknown number"))?;
     let (step, child) = cursor(&request.next_token)?;
-    let run = Run::open(node, session, &request.run_id, Right::See)?;
+    let run = Run::open(node, session, &request.run_id, RunAccess::Read)?;
     let only = (!request.step.is_empty()).then(|| run.named(&request.step)).transpose()?.map(|(at, _)| at);
+    let with_outputs =
+        request.with_outputs && access::allows(&session.caller, &run.row.spec, RunAccess::ReadStepOutputs);
     let mut looks = 0..if only.is_some() { 1 } else { LOOKED_AT_MAX };
     let (mut page, mut names) = (Page::new(node, request.limit), Names::default());
     let next = run.scan(only.unwrap_or(At { step, child: child.checked_sub(1) }), |at, plan, row| {
@@ -205,7 +208,7 @@ pub(crate) fn steps(
         if ![workflow_step::State::Any, row.state.into()].contains(&wanted) {
             return Ok(true);
         }
-        let has_output = request.with_outputs && row.state == StepState::Succeeded;
+        let has_output = with_outputs && row.state == StepState::Succeeded;
         let output = if has_output { run.json(Part::Output, at)? } else { String::new() };
         Ok(page.add(proto::WorkflowStep { output, ..shown_step(&run, &mut names, at, plan, row)? }))
     })?;
@@ -221,7 +224,7 @@ pub(crate) fn history(
     request: &proto::WorkflowHistoryRequest,
 ) -> Result<proto::WorkflowHistoryResponse, Problem> {
     let from = cursor(&request.next_token)?;
-    let run = Run::open(node, session, &request.run_id, Right::See)?;
+    let run = Run::open(node, session, &request.run_id, RunAccess::Read)?;
     let (mut page, mut names, mut next_token) = (Page::new(node, request.limit), Names::default(), String::new());
     'rows: for number in from.0..run.row.progress.history_pages {
         let RunHistoryRow(at_ms, happenings) = run.need(Part::History, number)?;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use boomerang_base::{blocking, random};
 use boomerang_schema::keys::workflows::hash_of;
-use boomerang_schema::rows::workflows::{Gate, KeptVersion, RunSpec};
+use boomerang_schema::rows::workflows::{Gate, RunSpec};
 use boomerang_shard::workflows::{Blueprint, NewRun, RunRefusal, RunReply, RunRequest};
-use boomerang_task::workflow::{Document, Json, NESTING_MAX};
-use boomerang_task::{DedupHash, GroupId, Right, SLOTS, Slot, TaskId, WorkflowName};
+use boomerang_task::workflow::{Budget, Document, Json, NESTING_MAX};
+use boomerang_task::{ClientNumber, DedupHash, GroupId, Owner, SLOTS, Slot, TaskId, WorkflowName};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::detail::UsedUp;
@@ -18,6 +18,7 @@ use boomerang_wire::proto::{PlaceRunRequest, PlaceRunResponse, StartWorkflowRequ
 use futures::FutureExt;
 use rand::RngExt;
 
+use super::access::{self, BY_EVENT};
 use super::definitions::{blueprint, by_name, serial};
 use super::state::{propose, quotas_of};
 use crate::auth::authenticator::random_bytes;
@@ -30,8 +31,6 @@ use crate::problem::Problem;
 use crate::workflows::WorkflowService;
 
 const KEY_BYTES_MAX: usize = 256;
-/// The beginning of `started_by` for a run that an event starts. Clients cannot choose that field.
-const BY_EVENT: &str = "event:";
 const SECRET_BYTES: usize = 16;
 /// The definition of a recalled run that has no room. It is stored all the same, and only has to hold its idempotency key.
 const PLACEHOLDER: &str = r#"{"steps": [{"id": "recalled", "sleep": 0}]}"#;
@@ -43,6 +42,10 @@ struct Checked {
     blueprint: Arc<Blueprint>,
     input: Json,
     gate: Option<Gate>,
+    author: Owner,
+    may_sign: bool,
+    /// See [`Budget::divide`].
+    budgets: (Budget, Budget),
 }
 
 async fn check(service: &WorkflowService, session: &Session, request: &PlaceRunRequest) -> Result<Checked, Problem> {
@@ -51,14 +54,8 @@ async fn check(service: &WorkflowService, session: &Session, request: &PlaceRunR
     }
     at_most("started_by", request.started_by.len(), KEY_BYTES_MAX)?;
     let (namespace, workflow) = (session.caller.owner.namespace, request.name.parse::<WorkflowName>()?);
-    let (blueprint, KeptVersion { version, signer, .. }) =
-        blueprint(service, namespace, &workflow, request.version).await?;
-    // An event reaches only workflows whose author has asked for those of its publisher.
-    let may_sign = signer.is_none_or(|signer| session.caller.reach(Right::Change).holds(signer));
-    if !may_sign && !request.started_by.starts_with(BY_EVENT) {
-        let why = "has the secret of another client, which alone may start it";
-        return Err(Problem::unauthorized(format!("version {version} of workflow '{workflow}' {why}")));
-    }
+    let (blueprint, kept) = blueprint(service, namespace, &workflow, request.version).await?;
+    let may_sign = access::check_start(&session.caller, request, &kept)?;
     let head = &blueprint.head.head;
     let input = head.input(&request.input)?;
     let gate = head.concurrency_key(&input)?.zip(head.concurrency.as_ref()).map(|(key, concurrency)| Gate {
@@ -66,7 +63,17 @@ async fn check(service: &WorkflowService, session: &Session, request: &PlaceRunR
         key,
         limit: concurrency.limit,
     });
-    Ok(Checked { workflow, version, blueprint, input, gate })
+    let budget = request.parent.map_or(Budget::TREE, |parent| Budget { steps: parent.steps, bytes: parent.bytes });
+    let cost = Budget { steps: head.step_count.into(), bytes: (blueprint.bytes + input.as_str().len()) as u64 };
+    let budgets = budget.divide(cost, blueprint.workflow_steps).ok_or_else(|| {
+        let Budget { steps, bytes } = budget;
+        let text = format!(
+            "workflow '{workflow}' exceeds the budget of {steps} steps and {bytes} bytes that its parent run passes \
+             on; use fewer sub-workflows or attempts"
+        );
+        Problem::new(Code::LimitReached, text)
+    })?;
+    Ok(Checked { workflow, version: kept.version, blueprint, input, gate, author: kept.author, may_sign, budgets })
 }
 
 fn idempotency_key(session: &Session, request: &PlaceRunRequest) -> Option<DedupHash> {
@@ -270,7 +277,8 @@ async fn store(
     // The sender has checked the same, so the definition has changed since: it has to look again.
     let checked = check(service, session, &request).await.ok();
     let checked = checked.filter(|checked| checked.gate.as_ref().is_none_or(|gate| gate.hash.slot() == slot));
-    let Checked { workflow, version, mut blueprint, mut input, gate } = checked.ok_or(RunRefusal::Busy)?;
+    let Checked { workflow, version, mut blueprint, mut input, gate, author, may_sign, budgets } =
+        checked.ok_or(RunRefusal::Busy)?;
     let (owner, bytes) = (session.caller.owner, blueprint.bytes + input.as_str().len());
     let mut room = service.jobs.quotas.room(&service.node, owner, 1, bytes).await;
     let place = room.place(bytes);
@@ -282,6 +290,13 @@ async fn store(
     let spec = RunSpec {
         owner,
         client: session.caller.client.clone(),
+        author,
+        starter: request.parent.map_or(owner, |parent| Owner { client: ClientNumber(parent.author), ..owner }),
+        allow_starter: head.head.allow_starter.clone(),
+        may_sign,
+        budget: budgets.0,
+        step_budget: budgets.1,
+        finally_timeout_ms: blueprint.finally_timeout_ms,
         workflow,
         version,
         dedup: idempotency_key(session, &request),

@@ -8,14 +8,17 @@ use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::{At, Part};
 use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::workflows::{ITEMS_PER_PAGE, ItemsRow, PlanRow, RunQuotas, RunRow, StepRow, ValueRow};
+use boomerang_schema::rows::workflows::{
+    ITEMS_PER_PAGE, ItemsRow, PlanRow, RunQuotas, RunRow, RunSpec, StepRow, ValueRow,
+};
 use boomerang_shard::workflows::{RunRefusal, RunReply, RunRequest};
 use boomerang_shard::{Reply, Request};
 use boomerang_task::workflow::{Step, StepNumber, Work};
-use boomerang_task::{GroupId, Invalid, Owner, Right, TaskId};
+use boomerang_task::{GroupId, Invalid, Owner, TaskId};
 use boomerang_wire::problems::Code;
 use tokio::time::{Instant, timeout_at};
 
+use super::access::{self, RunAccess};
 use crate::auth::sessions::Session;
 use crate::jobs::JobTracker;
 use crate::node::Node;
@@ -70,17 +73,21 @@ pub(super) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    /// A run that is within the caller's reach for this right.
-    pub fn open(node: &'a Node, session: &Session, id: &str, right: Right) -> Result<Self, Problem> {
-        Self::open_if(node, run_id(id)?, |owner| session.caller.reach(right).holds(owner))
+    /// Authorizes `wanted`. A run that the caller may not even read is reported as not found.
+    pub fn open(node: &'a Node, session: &Session, id: &str, wanted: RunAccess) -> Result<Self, Problem> {
+        let run = Self::open_if(node, run_id(id)?, |spec| access::allows(&session.caller, spec, RunAccess::Read))?;
+        if !access::allows(&session.caller, &run.row.spec, wanted) {
+            return Err(access::denied(&run.row.spec, wanted));
+        }
+        Ok(run)
     }
 
-    pub fn open_if(node: &'a Node, id: TaskId, is_reached: impl Fn(Owner) -> bool) -> Result<Self, Problem> {
+    pub fn open_if(node: &'a Node, id: TaskId, is_reached: impl Fn(&RunSpec) -> bool) -> Result<Self, Problem> {
         let group = node.slots().group_of(id.slot());
         node.still_owns(group, id.slot())?;
         let row: Option<RunRow> = get_row(&node.store, &Key::run_part(group, Part::Run, id, 0))?;
         node.still_owns(group, id.slot())?;
-        let row = row.filter(|row| row.progress.phase.is_visible() && is_reached(row.spec.owner));
+        let row = row.filter(|row| row.progress.phase.is_visible() && is_reached(&row.spec));
         Ok(Self { node, group, id, row: row.ok_or(RunRefusal::NotFound)? })
     }
 
@@ -109,7 +116,7 @@ impl<'a> Run<'a> {
         let until = Instant::now() + within;
         loop {
             // Before it is read, or a change could be missed.
-            let mut changed = tracker.await_news(self.id);
+            let mut changed = tracker.await_change(self.id);
             *self = self.again()?;
             let is_so = is_wanted(self)?;
             if is_so || Instant::now() >= until {

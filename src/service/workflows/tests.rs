@@ -1,11 +1,16 @@
 //! The operations of workflows on a node without sockets.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use boomerang_task::Role;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::workflow_run::State;
 use boomerang_wire::proto::{StartWorkflowRequest, WorkflowRun, WorkflowStep};
 use serde_json::{Value, json};
 
+use crate::auth::sessions::Session;
 use crate::test_util::{Receivers, TestNode, check, in_an_hour};
 
 const URL: &str = "http://receiver/";
@@ -30,6 +35,17 @@ fn one_call() -> Value {
 
 async fn put(rig: &TestNode, name: &str, definition: Value) -> u64 {
     rig.ask(&rig.client(), putting(name, &definition)).await.unwrap().workflow.unwrap().version
+}
+
+/// Registers a producer.
+async fn register(rig: &TestNode, name: &str) -> Arc<Session> {
+    let client = proto::ClientRegistrationRequest {
+        client_id: name.into(),
+        password: "a password".into(),
+        ..Default::default()
+    };
+    rig.ask(&rig.admin(), client).await.unwrap();
+    rig.session_of(name)
 }
 
 async fn run(rig: &TestNode, definition: Value) -> String {
@@ -123,11 +139,12 @@ async fn an_idempotency_key_holds_whatever_becomes_of_the_concurrency_key() {
 #[tokio::test(start_paused = true)]
 async fn outputs_pass_through_jobs_tokens_and_sub_workflows() {
     let rig = rig().await;
+    let boss = register(&rig, "boss").await;
     put(&rig, "echo", json!({"steps": [{"id": "nap", "sleep": 100}], "output": "{{input.n}}"})).await;
     let definition = json!({"output": ["{{steps.sub.output}}", "{{steps.paid.output}}"], "steps": [
         {"id": "job", "queue": "q", "payload": "{{steps.paid.token}}"},
         {"id": "paid", "after": ["job"], "token": {}},
-        {"id": "ok", "approval": {"prompt": "Go?", "approvers": ["orders"]}},
+        {"id": "ok", "approval": {"prompt": "Go?", "approvers": ["boss"]}},
         {"id": "sub", "after": ["paid", "ok"], "for_each": "{{steps.job.output}}", "workflow": "echo", "input": {"n": "{{item}}"}},
     ]});
     let run_id = run(&rig, definition).await;
@@ -144,12 +161,12 @@ async fn outputs_pass_through_jobs_tokens_and_sub_workflows() {
     let approve =
         proto::ApproveStepRequest { run_id: run_id.clone(), step: "ok".into(), approved: true, ..Default::default() };
     check("approval", &rig.refusal(&rig.admin(), approve.clone()).await, Code::Unauthorized, "approvers");
-    rig.ask(&rig.client(), approve).await.unwrap();
+    rig.ask(&boss, approve).await.unwrap();
     assert_eq!(ended(&rig, &run_id).await.output, "[[4,5],6]");
     let names: Vec<_> = steps(&rig, &run_id).await.into_iter().map(|step| step.id).collect();
     assert_eq!(names, ["job", "paid", "ok", "sub", "sub[0]", "sub[1]"]);
     let history = rig.ask(&rig.client(), proto::WorkflowHistoryRequest { run_id, ..Default::default() }).await.unwrap();
-    assert!(history.entries.iter().any(|entry| entry.what == "approved" && entry.client_id == "orders"), "{history:?}");
+    assert!(history.entries.iter().any(|entry| entry.what == "approved" && entry.client_id == "boss"), "{history:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -215,13 +232,9 @@ async fn tasks_and_events_start_runs_and_nesting_has_an_end() {
 async fn no_producer_hears_the_events_of_another() {
     let rig = rig().await;
     let listening = |sleep: u32| json!({"events": ["paid"], "steps": [{"id": "a", "sleep": sleep}]});
-    for (author, name, sleep) in [
-        (rig.admin(), "audit", 0),
-        (rig.client(), "own", 0),
-        (rig.stranger(), "spy", 0),
-        (rig.admin(), "spy", 1),
-        (rig.stranger(), "spy", 2),
-    ] {
+    for (author, name, sleep) in
+        [(rig.admin(), "audit", 0), (rig.client(), "own", 0), (rig.stranger(), "spy", 0), (rig.stranger(), "spy", 2)]
+    {
         rig.ask(&author, putting(name, &listening(sleep))).await.unwrap();
     }
     for (publisher, expected) in [(rig.client(), "audit own"), (rig.admin(), "audit")] {
@@ -234,8 +247,10 @@ async fn no_producer_hears_the_events_of_another() {
 #[tokio::test(start_paused = true)]
 async fn another_producer_decides_only_approvals_that_name_it() {
     let rig = rig().await;
+    let boss = register(&rig, "boss").await;
+    register(&rig, "alice").await;
     let all = json!([
-        {"id": "named", "approval": {"approvers": ["stranger"]}},
+        {"id": "named", "approval": {"approvers": ["boss"]}},
         {"id": "other", "approval": {"approvers": ["alice"]}},
         {"id": "open", "approval": {}},
     ]);
@@ -243,10 +258,10 @@ async fn another_producer_decides_only_approvals_that_name_it() {
     let reject =
         |step: &str| proto::ApproveStepRequest { run_id: run_id.clone(), step: step.into(), ..Default::default() };
     for step in ["other", "open", "missing"] {
-        check(step, &rig.refusal(&rig.stranger(), reject(step)).await, Code::NotFound, "the run is not known");
+        check(step, &rig.refusal(&boss, reject(step)).await, Code::NotFound, "the run is not known");
     }
-    rig.ask(&rig.stranger(), reject("named")).await.unwrap();
-    assert_eq!(ended(&rig, &run_id).await.reason, "step 'named' failed: rejected by stranger");
+    rig.ask(&boss, reject("named")).await.unwrap();
+    assert_eq!(ended(&rig, &run_id).await.reason, "step 'named' failed: rejected by boss");
 }
 
 #[tokio::test(start_paused = true)]
@@ -291,4 +306,218 @@ async fn the_audit_log_has_each_change_of_a_workflow_and_nothing_else() {
     let entries = rig.ask(&rig.admin(), proto::ListAuditRequest::default()).await.unwrap().entries;
     let told: Vec<_> = entries.into_iter().map(|one| [one.client_id, one.action, one.subject, one.note]).collect();
     assert_eq!(told, [["admin", "workflow.delete", "w", ""], ["orders", "workflow.put", "w", "version 1"]]);
+}
+
+/// Stores a workflow as the administrator, and starts it as the producer `orders`.
+async fn foreign_run(rig: &TestNode, definition: Value) -> String {
+    rig.ask(&rig.admin(), putting("w", &definition)).await.unwrap();
+    rig.ask(&rig.client(), starting("w")).await.unwrap().run_id
+}
+
+async fn first_step_when(rig: &TestNode, run_id: &str, is_ready: fn(&WorkflowStep) -> bool) -> WorkflowStep {
+    rig.until("the first step", async || Some(steps(rig, run_id).await.remove(0)).filter(is_ready)).await
+}
+
+fn cancelling(run_id: &str, step: &str) -> proto::CancelWorkflowRunRequest {
+    proto::CancelWorkflowRunRequest { run_id: run_id.into(), step: step.into(), ..Default::default() }
+}
+
+fn signalling(run_id: &str) -> proto::SignalWorkflowRunRequest {
+    proto::SignalWorkflowRunRequest { run_id: run_id.into(), signal: "go".into(), payload: "7".into() }
+}
+
+fn approving(run_id: &str, step: &str) -> proto::ApproveStepRequest {
+    proto::ApproveStepRequest { run_id: run_id.into(), step: step.into(), approved: true, ..Default::default() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn starter_cannot_control_a_run() {
+    let rig = rig().await;
+    let all = json!([{"id": "wait", "signal": "go"}, {"id": "review", "approval": {}}]);
+    let (run_id, starter) = (foreign_run(&rig, json!({"steps": all})).await, rig.client());
+    let pause = proto::PauseWorkflowRunRequest { run_id: run_id.clone(), paused: true };
+    for (what, problem) in [
+        ("cancel", rig.refusal(&starter, cancelling(&run_id, "")).await),
+        ("cancel a step", rig.refusal(&starter, cancelling(&run_id, "wait")).await),
+        ("pause", rig.refusal(&starter, pause).await),
+        ("signal", rig.refusal(&starter, signalling(&run_id)).await),
+        ("approve", rig.refusal(&starter, approving(&run_id, "review")).await),
+    ] {
+        check(what, &problem, Code::Unauthorized, "author");
+    }
+    let as_task = proto::CancellationRequest { task_id: run_id.clone() };
+    assert_eq!(rig.refusal(&starter, as_task).await.code, Code::NotFound);
+
+    let operator = rig.with_role(Role::Operator);
+    rig.ask(&operator, signalling(&run_id)).await.unwrap();
+    rig.ask(&operator, approving(&run_id, "review")).await.unwrap();
+    assert_eq!(ended(&rig, &run_id).await.state(), State::Succeeded);
+    let retry = proto::RetryWorkflowRunRequest { run_id: run_id.clone(), step: "wait".into() };
+    check("retry", &rig.refusal(&starter, retry).await, Code::Unauthorized, "author");
+    let list = proto::ListWorkflowStepsRequest { run_id, with_outputs: true, ..Default::default() };
+    for (reader, output) in [(starter, ""), (operator, "7")] {
+        assert_eq!(rig.ask(&reader, list.clone()).await.unwrap().steps[0].output, output);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn author_can_allow_cancel_and_signal_to_the_starter() {
+    let rig = rig().await;
+    let all = json!([{"id": "wait", "signal": "go"}, {"id": "review", "approval": {}}]);
+    let run_id = foreign_run(&rig, json!({"allow_starter": ["cancel", "signal"], "steps": all})).await;
+    check("one step", &rig.refusal(&rig.client(), cancelling(&run_id, "review")).await, Code::Unauthorized, "author");
+    check("not the starter", &rig.refusal(&rig.stranger(), signalling(&run_id)).await, Code::NotFound, "not known");
+    rig.ask(&rig.client(), signalling(&run_id)).await.unwrap();
+    rig.ask(&rig.client(), cancelling(&run_id, "")).await.unwrap();
+    assert_eq!(ended(&rig, &run_id).await.state(), State::Cancelled);
+}
+
+#[tokio::test(start_paused = true)]
+async fn starter_cannot_reach_or_replace_what_steps_start() {
+    let rig = rig().await;
+    rig.ask(&rig.admin(), putting("child", &one_call())).await.unwrap();
+    let all = json!([{"id": "job", "queue": "q"}, {"id": "sub", "after": ["job"], "workflow": "child"}]);
+    let run_id = foreign_run(&rig, json!({"steps": all})).await;
+    let WorkflowStep { job_id, task_id, .. } = first_step_when(&rig, &run_id, |step| !step.job_id.is_empty()).await;
+    let get = proto::GetJobRequest { job_id: job_id.clone(), ..Default::default() };
+    check("read", &rig.refusal(&rig.client(), get).await, Code::NotFound, "not known");
+    check("cancel", &rig.refusal(&rig.client(), proto::CancelJobRequest { job_id }).await, Code::NotFound, "not known");
+    let job = proto::NewJob { dedup_key: format!("{task_id}/0/2"), ..Default::default() };
+    let submit = proto::SubmitJobsRequest { queue: "q".into(), jobs: vec![job] };
+    check("the next attempt's key", &rig.refusal(&rig.client(), submit).await, Code::InvalidRequest, "reserved");
+
+    let poll =
+        proto::PollRequest { queues: vec!["q".into()], worker_id: "w".into(), slots: 1, wait_ms: 5_000, free: None };
+    let proto::Lease { job, token, .. } = rig.ask(&rig.admin(), poll).await.unwrap().leases.remove(0);
+    let (job_id, outcome) = (job.unwrap().job_id, proto::finish_job_request::Outcome::Complete.into());
+    rig.ask(&rig.admin(), proto::FinishJobRequest { job_id, token, outcome, ..Default::default() }).await.unwrap();
+    assert_eq!(ended(&rig, &run_id).await.state(), State::Succeeded);
+    let child = proto::GetWorkflowRunRequest { run_id: steps(&rig, &run_id).await.remove(1).child_run_id, wait_ms: 0 };
+    check("the sub-workflow", &rig.refusal(&rig.client(), child).await, Code::NotFound, "not known");
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelling_an_earlier_step_does_not_skip_an_approval() {
+    let rig = rig().await;
+    let all = json!([
+        {"id": "prepare", "sleep": "1h"},
+        {"id": "review", "after": ["prepare"], "approval": {}},
+        {"id": "charge", "after": ["review"], "when": "none_failed", "callback": URL},
+    ]);
+    let run_id = run(&rig, json!({"steps": all})).await;
+    rig.ask(&rig.with_role(Role::Operator), cancelling(&run_id, "prepare")).await.unwrap();
+    let counts = ended(&rig, &run_id).await.steps.unwrap();
+    assert_eq!((counts.omitted, counts.succeeded), (2, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn viewer_cannot_complete_a_step() {
+    let rig = rig().await;
+    let all = json!([{"id": "job", "queue": "q", "payload": "{{steps.paid.token}}"}, {"id": "paid", "token": {}}]);
+    run(&rig, json!({"steps": all})).await;
+    let token = work(&rig, "").await.as_str().unwrap().to_owned();
+    let complete = proto::CompleteStepRequest { token, output: "1".into(), error: String::new() };
+    assert_eq!(rig.refusal(&rig.with_role(Role::Viewer), complete.clone()).await.code, Code::Unauthorized);
+    rig.ask(&rig.with_role(Role::Worker), complete).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn reused_name_inherits_no_approval() {
+    let rig = rig().await;
+    let definition = json!({"steps": [{"id": "review", "approval": {"approvers": ["boss"]}}]});
+    check("unknown", &rig.refusal(&rig.client(), putting("w", &definition)).await, Code::InvalidRequest, "'boss'");
+    register(&rig, "boss").await;
+    let open = run(&rig, definition.clone()).await;
+    let remove = proto::ClientDeregistrationRequest { client_id: "boss".into(), ..Default::default() };
+    rig.ask(&rig.admin(), remove).await.unwrap();
+    let successor = register(&rig, "boss").await;
+    let later = rig.ask(&rig.client(), starting("w")).await.unwrap().run_id;
+    for run_id in [open, later] {
+        assert_eq!(rig.refusal(&successor, approving(&run_id, "review")).await.code, Code::NotFound);
+    }
+    let rebound = run(&rig, definition).await;
+    rig.ask(&successor, approving(&rebound, "review")).await.expect("the definition was stored again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_author_cannot_borrow_an_administrators_authority() {
+    let rig = rig().await;
+    let pay = json!({"steps": [{"id": "a", "callback": {"url": URL, "signed": true}}]});
+    let pay = proto::PutWorkflowRequest { secret: "whsec_c2VjcmV0IG9mIHRoZSBzaG9w".into(), ..putting("pay", &pay) };
+    rig.ask(&rig.admin(), pay).await.unwrap();
+    let calls_pay = json!({"steps": [{"id": "a", "workflow": "pay"}]});
+    put(&rig, "w", calls_pay.clone()).await;
+    let run_id = rig.ask(&rig.admin(), starting("w")).await.unwrap().run_id;
+    assert!(ended(&rig, &run_id).await.reason.contains("secret of another client"));
+
+    // Even an identical definition transfers the name.
+    let run_id = foreign_run(&rig, calls_pay).await;
+    check("overwrite", &rig.refusal(&rig.client(), putting("w", &one_call())).await, Code::Conflict, "another client");
+    assert!(ended(&rig, &run_id).await.reason.contains("secret of another client"), "started by a producer");
+    let run_id = rig.ask(&rig.admin(), starting("w")).await.unwrap().run_id;
+    let get = proto::GetWorkflowRunRequest { run_id, wait_ms: 50_000 };
+    assert_eq!(rig.ask(&rig.admin(), get).await.unwrap().run.unwrap().state(), State::Succeeded);
+}
+
+#[tokio::test(start_paused = true)]
+async fn recursive_fan_out_exhausts_its_budget() {
+    let rig = rig().await;
+    // Each child gets a budget of 90 steps per attempt, too few for its own 100 children.
+    let step =
+        json!({"id": "a", "for_each": 100, "limit": 1, "workflow": "w", "retry": {"attempts": 100, "interval": "1h"}});
+    let run_id = run(&rig, json!({"steps": [step]})).await;
+    let failed = proto::ListWorkflowRunsRequest { state: State::Failed.into(), ..Default::default() };
+    let child =
+        rig.until("a failed child", async || rig.ask(&rig.client(), failed.clone()).await.unwrap().runs.pop()).await;
+    assert_eq!(child.started_by, format!("run:{run_id}"));
+    assert!(child.reason.contains("exceed its budget of 45 steps"), "{child:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn stuck_finally_times_out_and_releases_the_concurrency_key() {
+    let rig = rig().await;
+    let (all, finally) = (json!([{"id": "a", "sleep": 1}]), json!({"queue": "no-workers"}));
+    let first = run(&rig, json!({"timeout": "1s", "concurrency": {}, "steps": all, "finally": finally})).await;
+    let second = rig.ask(&rig.client(), starting("w")).await.unwrap().run_id;
+    for run_id in [first, second] {
+        assert_eq!(ended(&rig, &run_id).await.reason, "step 'finally' failed: it has timed out");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn step_ends_with_its_job_beside_many_waiting_steps() {
+    let rig = rig().await;
+    put(&rig, "idle", json!({"steps": [{"id": "a", "for_each": 150, "queue": "no-workers"}]})).await;
+    rig.ask(&rig.client(), starting("idle")).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let run_id = run(&rig, json!({"steps": [{"id": "a", "queue": "q", "payload": 1}]})).await;
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    work(&rig, "").await;
+    let job_ended = tokio::time::Instant::now();
+    assert_eq!(ended(&rig, &run_id).await.state(), State::Succeeded);
+    assert!(job_ended.elapsed() < Duration::from_millis(200), "{:?} on the paused clock", job_ended.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_of_a_step_obeys_the_clients_payload_limit() {
+    let rig = rig().await;
+    let limits = Some(proto::ClientLimits { payload_bytes_max: 10, ..Default::default() });
+    let (client_id, password) = ("small".into(), "a password".into());
+    let client = proto::ClientRegistrationRequest { client_id, password, limits, ..Default::default() };
+    rig.ask(&rig.admin(), client).await.unwrap();
+    put(&rig, "w", json!({"steps": [{"id": "a", "queue": "q", "payload": "x".repeat(20)}]})).await;
+    let run_id = rig.ask(&rig.session_of("small"), starting("w")).await.unwrap().run_id;
+    assert!(ended(&rig, &run_id).await.reason.contains("the limit is 10 bytes"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_suspends_the_timeout_of_finally() {
+    let rig = rig().await;
+    let all = json!([{"id": "a", "sleep": "1s"}]);
+    let run_id = run(&rig, json!({"timeout": "2s", "steps": all, "finally": {"callback": URL}})).await;
+    let pause = |paused| proto::PauseWorkflowRunRequest { run_id: run_id.clone(), paused };
+    rig.ask(&rig.client(), pause(true)).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    rig.ask(&rig.client(), pause(false)).await.unwrap();
+    assert_eq!(ended(&rig, &run_id).await.state(), State::Succeeded);
 }

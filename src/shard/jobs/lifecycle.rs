@@ -178,7 +178,7 @@ impl Shard<'_, '_> {
     }
 
     fn cancel_job(&mut self, id: TaskId, reach: Reach) -> Result<WorkReply, StoreError> {
-        let Some(mut job) = self.job(id)?.filter(|job| reach.holds(job.owner)) else {
+        let Some(mut job) = self.job(id)?.filter(|job| reach.holds(job.controller())) else {
             return Ok(WorkReply::Refused(WorkRefusal::NotFound));
         };
         if let JobState::Succeeded | JobState::Failed = job.state {
@@ -202,7 +202,7 @@ impl Shard<'_, '_> {
     }
 
     fn retry_job(&mut self, id: TaskId, reach: Reach) -> Result<WorkReply, StoreError> {
-        let Some(mut job) = self.job(id)?.filter(|job| reach.holds(job.owner)) else {
+        let Some(mut job) = self.job(id)?.filter(|job| reach.holds(job.controller())) else {
             return Ok(WorkReply::Refused(WorkRefusal::NotFound));
         };
         if !matches!(job.state, JobState::Failed | JobState::Cancelled) {

@@ -224,6 +224,7 @@ fn any_job(rng: &mut StdRng) -> NewJob {
         unique_key,
         concurrency_key,
         task: rng.random_bool(0.1).then(|| TaskId::new(1, Slot(1), 1)),
+        author: Some(OWNER.client),
     };
     NewJob { spec, work: "work".into(), delay_ms: rng.random_range(0..5_000), ..NewJob::default() }
 }

@@ -28,10 +28,9 @@ impl Shard<'_, '_> {
     ) -> Result<RunReply, StoreError> {
         let (namespace, version, bytes) = (owner.namespace, row.summary.version, row.document.len() as u64);
         let key = Key::run(self.group, &RunKey::Workflow(namespace, name.clone()));
-        let signer = row.secret.is_some().then_some(owner);
         let known: Option<WorkflowRow> = self.rows.get(&key)?;
-        let (owner, mut kept) = known.map_or((owner, Default::default()), |known| (known.owner, known.kept));
-        if !reach.holds(owner) {
+        let (previous_owner, mut kept) = known.map_or((owner, Default::default()), |known| (known.owner, known.kept));
+        if !reach.holds(previous_owner) {
             return Ok(RunReply::Refused(RunRefusal::Foreign));
         }
         if version != kept.back().map_or(1, |latest| latest.version + 1) {
@@ -50,7 +49,13 @@ impl Shard<'_, '_> {
         if let Some(dropped) = dropped {
             self.rows.delete(Key::run(self.group, &RunKey::Version(namespace, name.clone(), dropped.version)));
         }
-        kept.push_back(KeptVersion { version, serial: catalog.serial, bytes, signer });
+        kept.push_back(KeptVersion {
+            version,
+            serial: catalog.serial,
+            bytes,
+            author: owner,
+            is_signed: row.secret.is_some(),
+        });
         self.rows.put(key, &WorkflowRow { owner, reach, latest: row.summary.clone(), kept });
         self.rows.put(Key::run(self.group, &RunKey::Version(namespace, name, version)), row);
         self.put_catalog(namespace, catalog);

@@ -63,7 +63,7 @@ impl Shard<'_, '_> {
     /// Cancels a run by its own task, as the removal of its client does: not even `finally` runs. `None`: it is no live run.
     pub(crate) fn abort_run(&mut self, id: TaskId, reach: Reach) -> Result<Option<Reply>, StoreError> {
         let found =
-            Driver::open(self, id)?.filter(|driver| driver.run.phase.is_live() && reach.holds(driver.spec.owner));
+            Driver::open(self, id)?.filter(|driver| driver.run.phase.is_live() && reach.holds(driver.spec.author));
         let Some(mut driver) = found else { return Ok(None) };
         if !std::mem::replace(&mut driver.run.skips_finally, true) {
             driver.stop(StepState::Cancelled, "its task was cancelled, or its client removed".to_owned())?;
@@ -114,6 +114,7 @@ impl Driver<'_, '_, '_> {
         if std::mem::replace(&mut self.run.is_paused, paused) != paused {
             self.record(None, if paused { "paused" } else { "resumed" }, "", Some(by));
             if !paused {
+                self.run.closing_ms = self.now_ms;
                 self.sweep();
             }
         }

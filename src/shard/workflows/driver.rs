@@ -31,7 +31,6 @@ const ENTRY_UNITS_MAX: usize = 8_192;
 const HISTORY_PAGES_MAX: u32 = 250_000;
 /// What an entry of the history counts for besides its reason.
 const HAPPENING_BYTES: usize = 32;
-const RUN_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// Why a step cannot go on.
 pub(super) enum Halt {
@@ -122,8 +121,10 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
     /// Counts bytes that the run is about to store against its limit.
     pub fn take_room(&mut self, bytes: usize) -> Result<(), Halt> {
         self.spend_bytes(bytes);
-        if self.run.bytes + bytes as u64 > RUN_BYTES_MAX {
-            return Err(Halt::Fails(format!("the payloads and outputs of the run exceed {RUN_BYTES_MAX} bytes")));
+        let limit = self.spec.budget.bytes;
+        // `finally` is one step, and must run even on the smallest budget.
+        if self.run.phase != Phase::Closing && self.run.bytes + bytes as u64 > limit {
+            return Err(Halt::Fails(format!("the payloads and outputs of the run exceed its budget of {limit} bytes")));
         }
         self.check_quota(bytes)?;
         self.run.bytes += bytes as u64;

@@ -8,8 +8,6 @@ use boomerang_task::workflow::{Child, Fan, Json, Scope, Step, StepNumber, StepSt
 use super::driver::{Driver, Halt, failure};
 use super::lifecycle::verdict_of;
 
-/// Steps and children of one run together.
-const RUN_STEPS_MAX: usize = 100_000;
 /// Children that cost one unit of work to make.
 const CHILDREN_PER_UNIT: usize = 32;
 /// What the row of a child counts for in a quota.
@@ -26,8 +24,9 @@ impl Driver<'_, '_, '_> {
             let children =
                 self.render(scope, |scope| fan.children(scope)).inspect_err(|_| self.spend_bytes(VALUE_BYTES_MAX))?;
             self.spend(children.len() / CHILDREN_PER_UNIT);
-            if self.run.counts.iter().sum::<u32>() as usize + children.len() > RUN_STEPS_MAX {
-                return Err(Halt::Fails(format!("the run would have more than {RUN_STEPS_MAX} steps and children")));
+            let limit = self.spec.budget.steps;
+            if u64::from(self.run.counts.iter().sum::<u32>()) + children.len() as u64 > limit {
+                return Err(Halt::Fails(format!("the run would exceed its budget of {limit} steps and children")));
             }
             let (of_items, of_rows) = (item_bytes(&children), children.len() * CHILD_BYTES);
             self.check_quota(of_items + of_rows)?;

@@ -27,7 +27,10 @@ impl Driver<'_, '_, '_> {
     /// Does what there is to do as far as the budget goes, arranges for the rest, and stores the run.
     pub fn drive(mut self) -> Result<(), StoreError> {
         if self.deadline_ms() <= self.now_ms {
-            self.stop(StepState::Failed, "the run has timed out".to_owned())?;
+            match self.spec.finally.filter(|_| self.run.phase == Phase::Closing) {
+                Some(finally) => self.report(finally.into(), self.step(finally)?, Err("it has timed out".to_owned())),
+                None => self.stop(StepState::Failed, "the run has timed out".to_owned())?,
+            }
         }
         let mut has_work = true;
         while has_work && self.has_budget() {
@@ -46,6 +49,10 @@ impl Driver<'_, '_, '_> {
     }
 
     fn deadline_ms(&self) -> InstantMs {
+        // `finally` does not begin while the run is paused. Resuming restarts its timeout.
+        if self.run.phase == Phase::Closing && !self.run.is_paused {
+            return self.run.closing_ms.saturating_add(self.spec.finally_timeout_ms);
+        }
         let timeout_ms =
             self.spec.timeout_ms.filter(|_| self.run.phase == Phase::Running && self.run.verdict.is_none());
         timeout_ms.map_or(NEVER, |timeout_ms| self.run.started_ms.saturating_add(timeout_ms))
@@ -107,8 +114,7 @@ impl Driver<'_, '_, '_> {
         {
             (self.run.verdict, self.run.reason) = (Some(StepState::Failed), reason);
         }
-        // `finally` has room even if the other steps have used it up.
-        (self.run.phase, self.run.bytes) = (Phase::Closing, 0);
+        (self.run.phase, self.run.closing_ms) = (Phase::Closing, self.now_ms);
         if let Some(finally) = self.spec.finally {
             self.agenda.push_back(finally.into());
         }

@@ -26,13 +26,15 @@ use boomerang_schema::codec::write_fields;
 use boomerang_schema::keys::workflows::At;
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::rows::workflows::{HeadRow, PlanRow, RunQuotas, RunSpec, VersionRow};
-use boomerang_task::workflow::{Graph, StepNumber, StepState};
+use boomerang_task::workflow::{Graph, StepNumber, StepState, Work};
 use boomerang_task::{ClientId, DedupHash, NamespaceId, Owner, Reach, Slot, TaskId, WorkflowName};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// Time for which an ended run can be read and retried.
 pub const KEPT_MS: u64 = 7 * 24 * 3_600_000;
+/// Time limit of `finally` in a run without a timeout. It outlasts the default callback retries.
+const FINALLY_TIMEOUT_MS: u64 = 48 * 3_600_000;
 /// What the definition of a step counts for at least, so that the bytes of a log entry bound its rows as well.
 const PLAN_BYTES_MIN: usize = 1024;
 const LOAD_BYTES_MAX: usize = 256 * PLAN_BYTES_MIN;
@@ -199,6 +201,10 @@ pub struct Blueprint {
     /// At least one: the first for [`RunRequest::Start`], the others for [`RunRequest::Load`].
     pub parts: Vec<Vec<PlanRow>>,
     pub has_tokens: bool,
+    /// Number of steps that can start a sub-workflow.
+    pub workflow_steps: u64,
+    /// See [`RunSpec::finally_timeout_ms`].
+    pub finally_timeout_ms: u64,
     /// Approximate size, in memory and as the rows of a run.
     pub bytes: usize,
 }
@@ -211,6 +217,9 @@ impl From<Graph> for Blueprint {
             encoded.len()
         }
         let has_tokens = graph.steps.iter().any(|step| step.work[0].is_token());
+        let workflow_steps = graph.steps.iter().filter(|step| step.work.iter().any(Work::is_workflow)).count() as u64;
+        let attempt_ms = graph.head.finally.and_then(|finally| graph.steps[finally as usize].work[0].timeout_ms);
+        let finally_timeout_ms = graph.head.timeout_ms.unwrap_or(FINALLY_TIMEOUT_MS).max(attempt_ms.unwrap_or(0));
         let waits_for: Vec<u32> = graph.steps.iter().map(|step| step.waits_for).collect();
         let head = HeadRow { bytes: size(&graph.head), head: graph.head };
         let (mut parts, mut part, mut in_part, mut bytes) = (Vec::new(), Vec::new(), head.bytes, head.bytes);
@@ -226,6 +235,6 @@ impl From<Graph> for Blueprint {
             part.push(plan);
         }
         parts.push(part);
-        Self { head, parts, has_tokens, bytes }
+        Self { head, parts, has_tokens, workflow_steps, finally_timeout_ms, bytes }
     }
 }

@@ -160,6 +160,7 @@ impl Driver<'_, '_, '_> {
             self.spend(1);
             let mut successor = self.step(next)?;
             successor.before.add(row.state, plan.step.on_failure);
+            successor.before.blocked += u32::from(row.state == StepState::Omitted && row.before.has_failure());
             self.put(Part::Step, next, &successor);
             // The definition of a wide join is large, and is not read for each step that it waits for.
             if successor.before.ended() >= plan.next_wait_for[row.told as usize] || Fault::StepTooEarly.is_on() {

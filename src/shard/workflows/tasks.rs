@@ -3,9 +3,9 @@
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::workflows::{At, Part};
-use boomerang_schema::rows::workflows::{Duty, StepDuty, StepRow, ValueRow};
+use boomerang_schema::rows::workflows::{Delegation, Duty, StepDuty, StepRow, ValueRow};
 use boomerang_schema::rows::{CursorRow, Payload, Role, TaskRow};
-use boomerang_task::workflow::{Begin, Scope, Step, StepState};
+use boomerang_task::workflow::{Begin, Budget, Scope, Step, StepState};
 use boomerang_task::{Callback, Headers, InstantMs, Outcome, Policy, Protocol, Retry, Tags, TaskId};
 use boomerang_wire::convert::JOB_CONTENT_TYPE;
 use boomerang_wire::workflows::job_payload;
@@ -115,11 +115,25 @@ impl Driver<'_, '_, '_> {
             Begin::Sleep { until_ms } => Some((self.now_ms.max(*until_ms), false)),
             _ => work.timeout_ms.map(|timeout_ms| (self.now_ms.saturating_add(timeout_ms), true)),
         };
+        let mut budget = Budget::default();
+        if work.is_workflow() {
+            // Each attempt of each child is a run of its own.
+            let children = if at.child.is_some() { self.step(at.step)?.children() } else { 1 };
+            budget = self.spec.step_budget.share(u64::from(children) * u64::from(work.retry.attempts_max));
+        }
+        let delegation = Delegation { author: self.spec.author.client, may_sign: self.spec.may_sign, budget };
         let mut deliver = |callback: Callback, payload: Bytes, content_type: &str, version| -> Result<String, Halt> {
             self.take_room(callback.endpoint.as_str().len() + payload.len())?;
             let tags = Some(Tags::new(&at.name(&step.id), [])?);
             let headers = Headers::new(if payload.is_empty() { "" } else { content_type }, &scope.run_id, "")?;
-            let duty = Duty::Deliver(StepDuty { run: self.id, at, depth: self.spec.depth, version, recalls: None });
+            let duty = Duty::Deliver(StepDuty {
+                run: self.id,
+                at,
+                depth: self.spec.depth,
+                version,
+                recalls: None,
+                delegation,
+            });
             let (id, task) = (self.new_task_id(), self.new_task(duty, self.now_ms, callback, work.retry));
             let payload = self.shard.lay(id, 1, payload);
             self.add_task(id, &TaskRow { tags, headers, payload, ..task })?;

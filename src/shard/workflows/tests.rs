@@ -12,8 +12,8 @@ use boomerang_schema::overlay::{MemoryRows, Overlay, Rows, get_row};
 use boomerang_schema::rows::workflows::{Duty, Gate, Phase, Progress, RunRow, StepRow, Summary, ValueRow};
 use boomerang_schema::rows::{ShardMetaRow, UsageRow};
 use boomerang_seed::rounds;
-use boomerang_task::workflow::Document;
 use boomerang_task::workflow::StepState::{Cancelled, Failed, Omitted, Ready, Skipped, Succeeded};
+use boomerang_task::workflow::{Budget, Document};
 use boomerang_task::{ClientNumber, Failure, FailureClass, GroupId, Outcome, Quota, Retry, ShardId, Slots};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -106,10 +106,17 @@ impl World {
         let workflow: WorkflowName = "w".parse().unwrap();
         let graph = Document::from_json(&definition.to_string()).unwrap().compile(&workflow, None).unwrap();
         let graph = graph.with_callback_retry(Retry { attempts_max: 1, ..Retry::CALLBACK });
-        let Blueprint { head, mut parts, .. } = graph.into();
+        let Blueprint { head, mut parts, finally_timeout_ms, .. } = graph.into();
         let spec = RunSpec {
             owner: OWNER,
             client: "me".parse().unwrap(),
+            author: OWNER,
+            starter: OWNER,
+            allow_starter: Vec::new(),
+            may_sign: true,
+            budget: Budget::RUN,
+            step_budget: Budget::RUN,
+            finally_timeout_ms,
             workflow,
             version: 1,
             started_by: "request".into(),
@@ -264,7 +271,8 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
     let client = "me".parse().unwrap();
     let summary =
         Summary { version: 1, client, created_ms: 1, description: "d".into(), step_count: 5, events: vec!["e".into()] };
-    let version = Box::new(VersionRow { summary, document: definition.to_string(), secret: None });
+    let approvers = [("me".to_owned(), OWNER.client)].into();
+    let version = Box::new(VersionRow { summary, document: definition.to_string(), secret: None, approvers });
     let entry = Box::new(AuditRow {
         at_ms: 0,
         client: "me".into(),
@@ -344,15 +352,18 @@ impl Node {
 /// The dumb twin: the state of each step, and the payload of each call by its name.
 fn twin(nodes: &[Node]) -> (Vec<StepState>, BTreeMap<String, Value>) {
     let (mut states, mut outputs, mut calls) = (Vec::<StepState>::new(), Vec::<Value>::new(), BTreeMap::new());
+    // The failed steps, and those omitted after one.
+    let mut failures = BTreeSet::new();
     for (number, node) in nodes.iter().enumerate() {
         let any = |state: StepState| node.after.iter().any(|earlier| states[*earlier] == state);
+        let follows_failure = node.after.iter().any(|earlier| failures.contains(earlier));
         let runs = match node.when {
             "all_succeeded" => {
                 !any(Omitted) && node.after.iter().all(|at| states[*at] != Failed || nodes[*at].is_tolerated)
             }
             "any_succeeded" => any(Succeeded),
             "any_failed" => any(Failed),
-            "none_failed" => !any(Failed),
+            "none_failed" => !follows_failure,
             _ => true,
         };
         let names: Vec<String> = match node.children {
@@ -370,6 +381,9 @@ fn twin(nodes: &[Node]) -> (Vec<StepState>, BTreeMap<String, Value>) {
         if runs && node.is_wanted {
             let payload: Value = node.after.iter().map(|earlier| outputs[*earlier].clone()).collect();
             calls.extend(names.into_iter().map(|name| (name, payload.clone())));
+        }
+        if state == Failed || state == Omitted && follows_failure {
+            failures.insert(number);
         }
         states.push(state);
         outputs.push(output);

@@ -17,6 +17,13 @@ async fn put(nodes: &Nodes<'_>, name: &str, definition: Value) {
     answer(with_json(request, &definition), 201).await;
 }
 
+/// Registers a client, so that a definition can name it as an approver.
+async fn approver<'a>(nodes: &Nodes<'_>, name: &'a str) -> &'a str {
+    let client = json!({"password": "approvers-own", "roles": [format!("producer@{}", nodes.namespace)]});
+    nodes.ask(Method::PUT, &format!("/v1/clients/{name}"), client, 204).await;
+    name
+}
+
 struct Run<'a> {
     nodes: &'a Nodes<'a>,
     id: String,
@@ -129,7 +136,7 @@ pub async fn workers_do_steps_and_a_failed_run_is_retried(nodes: &Nodes<'_>) {
     let steps = json!([
         {"id": "a", "handler": "count", "payload": "{{input}}", "retry": {"attempts": 2, "interval": 0}},
         {"id": "b", "after": ["a"], "command": "echo $N", "env": {"N": "{{steps.a.output.n}}"}, "output": {"type": "array"}},
-        {"id": "c", "after": ["b"], "container": {"image": "tool"}, "command": ["show", "{{steps.b.output.0}}"]},
+        {"id": "c", "after": ["b"], "container": {"image": "tool"}, "command": ["show"], "env": {"WORD": "{{steps.b.output.0}}"}},
     ]);
     put(nodes, "w", json!({"steps": steps})).await;
     let run = Run::start(nodes, json!({"order": 7})).await;
@@ -145,19 +152,21 @@ pub async fn workers_do_steps_and_a_failed_run_is_retried(nodes: &Nodes<'_>) {
         run.post("/retry", from, 200).await;
         assert_eq!(work(nodes, "complete", json!({"result": [word]})).await["env"]["N"], "3", "a is not run again");
         let job = work(nodes, "complete", json!({})).await;
-        assert_eq!((&job["command"], text(&job["container"]["image"])), (&json!(["show", word]), "tool"));
+        assert_eq!((&job["command"], text(&job["container"]["image"])), (&json!(["show"]), "tool"));
+        assert_eq!(job["env"]["WORD"], word);
         run.ends("succeeded").await;
     }
 }
 
 pub async fn steps_wait_for_tokens_approvals_and_signals(nodes: &Nodes<'_>) {
     let mut inbox = Inbox::open().await;
+    let approver = approver(nodes, "slow-approver").await;
     let steps = json!([
         {"id": "ask", "callback": {"url": inbox.url(), "signed": true}, "payload": "{{steps.paid.token}}"},
         {"id": "paid", "after": ["ask"], "token": {}},
         {"id": "yes", "after": ["paid"], "approval": {"prompt": "Is {{steps.paid.output}} enough?"}},
         {"id": "no", "approval": {}, "on_failure": "continue"},
-        {"id": "theirs", "approval": {"approvers": ["somebody"]}, "on_failure": "continue", "timeout": 1},
+        {"id": "theirs", "approval": {"approvers": [approver]}, "on_failure": "continue", "timeout": 1},
         {"id": "early", "after": ["yes", "no"], "when": "any_failed", "signal": "go"},
     ]);
     let output = json!(["{{steps.yes.output}}", "{{steps.early.output}}", "{{steps.theirs.state}}"]);
@@ -230,13 +239,15 @@ pub async fn events_and_tasks_start_runs(nodes: &Nodes<'_>) {
 pub async fn wrong_workflows_and_verbs_are_refused(nodes: &Nodes<'_>) {
     for (definition, why) in [
         ("steps: [", "JSON or YAML"),
+        ("steps: [{id: a, approval: {approvers: [unknown]}}]", "no client 'unknown'"),
         ("steps: [{id: a, after: [b], sleep: 0}, {id: b, after: [a], sleep: 0}]", "a -> b -> a"),
         ("steps: [{id: a, command: 'rm {{input}}'}]", "steps.a.command"),
     ] {
         let problem = answer(nodes.request(Method::PUT, "/v1/workflows/w").body(definition), 400).await;
         assert!(text(&problem["detail"]).contains(why), "{definition}: {problem}");
     }
-    let steps = json!([{"id": "a", "approval": {"approvers": ["somebody"]}}]);
+    let approver = approver(nodes, "other-approver").await;
+    let steps = json!([{"id": "a", "approval": {"approvers": [approver]}}]);
     put(nodes, "w", json!({"input": {"type": "object"}, "steps": steps})).await;
     let (run, start) = (Run::start(nodes, json!({})).await, "/v1/workflows/w/runs".to_owned());
     run.step("a", "running").await;

@@ -1,5 +1,7 @@
 //! What a step does: its kinds, as they are written, stored and begun.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +14,7 @@ use super::reader::{DAY_MS, Fields, Reader, SPAN_MS_MAX, clip};
 use super::schema::{Schema, Types};
 use super::template::{Scope, Template, Text};
 use crate::when::parse_instant;
-use crate::{Backoff, Callback, InstantMs, Invalid, Policy, Retry, Secret, WorkflowName};
+use crate::{Backoff, Callback, ClientNumber, InstantMs, Invalid, Policy, Retry, Secret, WorkflowName};
 
 const APPROVERS_MAX: usize = 64;
 const HOUR_MS: u64 = 3_600_000;
@@ -65,7 +67,7 @@ enum Action {
     SleepUntil(Template),
     Signal(String),
     Token,
-    Approval { prompt: Text, approvers: Option<Vec<String>> },
+    Approval { prompt: Text, approvers: Vec<String>, bound: Vec<ClientNumber> },
 }
 
 /// Work with the values of its run filled in.
@@ -144,7 +146,8 @@ impl Work {
                 if approvers.as_ref().is_some_and(Vec::is_empty) {
                     return Err(fields.need("approvers")?.invalid("is empty, so nobody could approve"));
                 }
-                Action::Approval { prompt: fields.or_default("prompt", |prompt| names.text(prompt))?, approvers }
+                let prompt = fields.or_default("prompt", |prompt| names.text(prompt))?;
+                Action::Approval { prompt, approvers: approvers.unwrap_or_default(), bound: Vec::new() }
             }
             _ => Action::Job(Box::new(JobTemplate::read(step, timeout_ms, names)?)),
         };
@@ -231,15 +234,25 @@ impl Work {
         matches!(self.action, Action::Approval { .. })
     }
 
-    /// Whether it is an approval with a list of approvers.
-    pub fn names_approvers(&self) -> bool {
-        matches!(self.action, Action::Approval { approvers: Some(_), .. })
+    /// Whether it begins as [`Begin::Workflow`].
+    pub fn is_workflow(&self) -> bool {
+        matches!(self.action, Action::Workflow { .. })
     }
 
-    /// Whether it is an approval that names this client, or leaves open who decides.
-    pub fn may_approve(&self, client: &str) -> bool {
-        let Action::Approval { approvers, .. } = &self.action else { return false };
-        approvers.as_ref().is_none_or(|all| all.iter().any(|approver| approver == client))
+    /// Empty unless it is an approval that names its approvers.
+    pub fn approvers(&self) -> &[String] {
+        if let Action::Approval { approvers, .. } = &self.action { approvers } else { &[] }
+    }
+
+    pub(super) fn bind_approvers(&mut self, clients: &BTreeMap<String, ClientNumber>) {
+        if let Action::Approval { approvers, bound, .. } = &mut self.action {
+            *bound = approvers.iter().filter_map(|name| clients.get(name).copied()).collect();
+        }
+    }
+
+    /// Whether one of the approvers' names meant this client when the version was stored.
+    pub fn is_approver(&self, client: ClientNumber) -> bool {
+        matches!(&self.action, Action::Approval { bound, .. } if bound.contains(&client))
     }
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::action::Work;
 use super::condition::Condition;
-use super::graph::{Concurrency, Edges, Fan, Graph, Head, Step};
+use super::graph::{Concurrency, Edges, Fan, Graph, Head, StarterAction, Step};
 use super::json::{Json, check_size};
 use super::names::{Declared, Names};
 use super::order;
@@ -26,8 +26,10 @@ const LIMIT_MAX: u32 = CHILDREN_MAX as u32;
 /// Steps of a cycle that an error names.
 const NAMED_MAX: usize = 100;
 const FINALLY: &str = "finally";
-const KEYS: [&str; 9] =
-    ["name", "description", "events", "input", "concurrency", "timeout", "steps", FINALLY, "output"];
+const STARTER_ACTIONS: [(&str, StarterAction); 2] =
+    [("cancel", StarterAction::Cancel), ("signal", StarterAction::Signal)];
+const KEYS: [&str; 10] =
+    ["name", "description", "events", "allow_starter", "input", "concurrency", "timeout", "steps", FINALLY, "output"];
 const ON_FAILURE: [(&str, OnFailure); 3] =
     [("fail_run", OnFailure::FailRun), ("continue", OnFailure::Continue), ("fail_branch", OnFailure::FailBranch)];
 
@@ -85,6 +87,9 @@ impl Document {
         let head = Head {
             description: top.or_default("description", Reader::string)?,
             events: events.into_iter().collect(),
+            allow_starter: top.or_default("allow_starter", |all| {
+                all.each(STARTER_ACTIONS.len(), |action| action.one_of(&STARTER_ACTIONS))
+            })?,
             step_count: steps.len() as u32,
             finally: finally.map(|_| written.len() as StepNumber),
             timeout_ms: top.read("timeout", |timeout| timeout.duration(1..=SPAN_MS_MAX))?,

@@ -1,6 +1,7 @@
 //! A definition after validation, in parts that can be stored and read one by one.
 
 use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +13,7 @@ use super::rules::{OnFailure, When};
 use super::schema::Schema;
 use super::template::{Scope, Template, Text};
 use super::{CHILDREN_MAX, StepNumber};
-use crate::{Invalid, Retry};
+use crate::{ClientNumber, Invalid, Retry};
 
 const KEY_BYTES_MAX: usize = 256;
 
@@ -37,6 +38,26 @@ impl Graph {
         }
         self
     }
+
+    /// The names in all `approvers` lists.
+    pub fn approvers(&self) -> BTreeSet<&str> {
+        self.steps.iter().flat_map(|step| &step.work).flat_map(Work::approvers).map(String::as_str).collect()
+    }
+
+    /// Binds those names to clients. Call it before starting a run.
+    pub fn with_approvers(mut self, clients: &BTreeMap<String, ClientNumber>) -> Self {
+        self.steps.iter_mut().flat_map(|step| &mut step.work).for_each(|work| work.bind_approvers(clients));
+        self
+    }
+}
+
+/// What `allow_starter` can permit to the client that started a run. Append only.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StarterAction {
+    /// Cancel the whole run.
+    Cancel,
+    /// Send it signals.
+    Signal,
 }
 
 /// The neighbours of a step, in ascending order. `finally` has none.
@@ -55,6 +76,8 @@ pub struct Head {
     pub description: String,
     /// The events that start a run; at most 16.
     pub events: Vec<String>,
+    /// What the starter of a run may do besides reading it.
+    pub allow_starter: Vec<StarterAction>,
     /// Number of steps, with `finally`.
     pub step_count: u32,
     /// The step that runs when all others have ended, however they have.

@@ -20,6 +20,7 @@
 //! ```
 
 mod action;
+mod budget;
 mod call;
 mod condition;
 mod document;
@@ -36,8 +37,9 @@ mod template;
 mod tests;
 
 pub use action::{Begin, Work, approval};
+pub use budget::Budget;
 pub use document::Document;
-pub use graph::{Child, Concurrency, Edges, Fan, Graph, Head, Step};
+pub use graph::{Child, Concurrency, Edges, Fan, Graph, Head, StarterAction, Step};
 pub use job::{Job, Pull};
 pub use json::Json;
 pub use rules::{OnFailure, StepState, Tally, When};

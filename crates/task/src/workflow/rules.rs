@@ -61,6 +61,8 @@ pub struct Tally {
     pub omitted: u32,
     /// Steps that were cancelled.
     pub cancelled: u32,
+    /// The omitted steps that follow a failed or cancelled one, directly or through other omissions.
+    pub blocked: u32,
 }
 
 impl Tally {
@@ -75,6 +77,11 @@ impl Tally {
             StepState::Omitted => self.omitted += 1,
             StepState::Cancelled => self.cancelled += 1,
         }
+    }
+
+    /// Whether any step failed or was cancelled, or was omitted after such a step.
+    pub fn has_failure(&self) -> bool {
+        self.failed + self.tolerated + self.cancelled + self.blocked > 0
     }
 
     /// Number of all that were counted.
@@ -99,7 +106,7 @@ pub enum When {
     AnySucceeded,
     /// At least one has failed.
     AnyFailed,
-    /// None has failed or was cancelled.
+    /// None has failed, was cancelled, or was omitted after a failure or cancellation.
     NoneFailed,
 }
 
@@ -120,7 +127,7 @@ impl When {
             Self::AllDone => true,
             Self::AnySucceeded => before.succeeded > 0,
             Self::AnyFailed => before.failed + before.tolerated > 0,
-            Self::NoneFailed => before.is_success() && before.tolerated == 0,
+            Self::NoneFailed => !before.has_failure(),
         })
     }
 }

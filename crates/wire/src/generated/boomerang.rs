@@ -5143,6 +5143,9 @@ pub mod partition_request {
         /// Empty, or one for each job: it is stored only while the partition's time is before this, and else only looked for.
         #[prost(uint64, repeated, tag = "3")]
         pub until_ms: ::prost::alloc::vec::Vec<u64>,
+        /// For the job of a workflow step: client number of the workflow's author.
+        #[prost(uint64, optional, tag = "4")]
+        pub author: ::core::option::Option<u64>,
     }
     /// About deduplication keys whose jobs may lie in another partition than their home.
     #[allow(clippy::all)]
@@ -5495,9 +5498,27 @@ pub struct PlaceRunRequest {
     /// If it is new, it is cancelled from the outset.
     #[prost(bool, tag = "11")]
     pub recalled: bool,
+    #[prost(message, optional, tag = "12")]
+    pub parent: ::core::option::Option<place_run_request::Parent>,
 }
 /// Nested message and enum types in `PlaceRunRequest`.
 pub mod place_run_request {
+    /// What the parent of a sub-workflow passes on.
+    #[allow(clippy::all)]
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Parent {
+        /// Client number of the parent's author.
+        #[prost(uint64, tag = "1")]
+        pub author: u64,
+        /// Whether the parent may use its author's secrets.
+        #[prost(bool, tag = "2")]
+        pub may_sign: bool,
+        /// The budget of the new run and its sub-workflows.
+        #[prost(uint64, tag = "3")]
+        pub steps: u64,
+        #[prost(uint64, tag = "4")]
+        pub bytes: u64,
+    }
     #[allow(clippy::all)]
     #[derive(
         Clone,

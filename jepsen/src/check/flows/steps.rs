@@ -60,7 +60,14 @@ fn is_met(run: &Run<'_>, when: When, before: &[&Step]) -> bool {
         When::AllDone => true,
         When::AnySucceeded => any(State::Succeeded),
         When::AnyFailed => any(State::Failed),
-        When::NoneFailed => !any(State::Failed) && !any(State::Cancelled),
+        When::NoneFailed => !before.iter().any(|step| passes_on_failure(run, step)),
+    }
+}
+
+fn passes_on_failure(run: &Run<'_>, step: &Step) -> bool {
+    match run.state_of(&step.id) {
+        State::Omitted => run.steps.iter().any(|other| step.after.contains(&other.id) && passes_on_failure(run, other)),
+        state => matches!(state, State::Failed | State::Cancelled),
     }
 }
 

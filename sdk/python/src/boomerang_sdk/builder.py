@@ -73,6 +73,8 @@ class WorkflowOptions(TypedDict, total=False):
     description: str
     events: Sequence[str]
     """Each of these events starts a run."""
+    allow_starter: Sequence[str]
+    """What a client other than the author may do to a run that it started: `cancel`, `signal`."""
     input: Mapping[str, Any]
     """A JSON Schema that the input must fit."""
     concurrency: Mapping[str, Any]

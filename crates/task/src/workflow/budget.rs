@@ -1,0 +1,60 @@
+//! The limit on the work that one start can cause.
+//!
+//! The runs of a tree live in different shards and cannot share a counter. Instead, each run
+//! divides its budget between itself and its sub-workflows, so their sum never exceeds the root's.
+
+use serde::{Deserialize, Serialize};
+
+/// Limits for a run, or for a run together with its sub-workflows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Budget {
+    /// Steps, including the children of a fan-out.
+    pub steps: u64,
+    /// Bytes of definitions, inputs, payloads and outputs.
+    pub bytes: u64,
+}
+
+impl Budget {
+    /// The budget of a run that has no parent.
+    pub const TREE: Self = Self { steps: 1_000_000, bytes: 4 << 30 };
+    /// The most that one run uses itself.
+    pub const RUN: Self = Self { steps: 100_000, bytes: 256 << 20 };
+
+    /// One of `parts` equal shares.
+    pub fn share(self, parts: u64) -> Self {
+        Self { steps: self.steps / parts.max(1), bytes: self.bytes / parts.max(1) }
+    }
+
+    /// Returns the limits of the run itself, and the budget of each of its `workflow_steps` steps
+    /// that start sub-workflows. `None` if the cost of the `start` alone exceeds the budget.
+    ///
+    /// The run's step limit includes the steps of `start`. Its byte limit does not.
+    pub fn divide(self, start: Self, workflow_steps: u64) -> Option<(Self, Self)> {
+        let rest = Self { steps: self.steps.checked_sub(start.steps)?, bytes: self.bytes.checked_sub(start.bytes)? };
+        let kept = rest.share(if workflow_steps == 0 { 1 } else { 2 });
+        let own =
+            Self { steps: (start.steps + kept.steps).min(Self::RUN.steps), bytes: kept.bytes.min(Self::RUN.bytes) };
+        let delegated = Self { steps: self.steps - own.steps, bytes: rest.bytes - own.bytes };
+        Some((own, delegated.share(workflow_steps)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shares_never_exceed_the_whole() {
+        let start = Budget { steps: 7, bytes: 7_000 };
+        for whole in [start, Budget { steps: 90, bytes: 400_000 }, Budget::TREE] {
+            for workflow_steps in [0, 1, 7] {
+                let (own, each) = whole.divide(start, workflow_steps).unwrap();
+                assert!(own.steps >= start.steps && own.steps + workflow_steps * each.steps <= whole.steps);
+                assert!(start.bytes + own.bytes + workflow_steps * each.bytes <= whole.bytes);
+            }
+        }
+        assert_eq!(Budget::TREE.divide(start, 1).unwrap().0, Budget::RUN);
+        assert_eq!(Budget { steps: 6, ..start }.divide(start, 0), None);
+        assert_eq!(Budget { bytes: 6_999, ..start }.divide(start, 0), None);
+    }
+}

@@ -1,0 +1,90 @@
+//! Limits the proposals that the server generates for a namespace.
+//!
+//! [`backpressure`](super::backpressure) can only reject client requests, but one accepted request
+//! can start thousands of workflow steps. Those wait here instead of in the shards' queues, so log
+//! entries stay small and other namespaces are served in between.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use boomerang_task::NamespaceId;
+use boomerang_task::locks::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+/// A slower operation releases its permit, so that one leaderless shard cannot stall a namespace.
+const HOLD_MAX: Duration = Duration::from_millis(500);
+
+/// Each kind has its own queue, so that a cancelled run stops without waiting behind its starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WorkKind {
+    /// Advances a run, which can start or cancel hundreds of steps.
+    Advance,
+    /// Records the end of one step.
+    EndStep,
+    /// Starts, reads or cancels the job or run of a task or step.
+    Target,
+}
+
+impl WorkKind {
+    /// Concurrent operations per namespace and node.
+    fn limit(self) -> usize {
+        match self {
+            Self::Advance => 4,
+            Self::EndStep | Self::Target => 32,
+        }
+    }
+}
+
+/// Per-namespace concurrency limits. Entries are never removed; administrators create namespaces.
+#[derive(Default)]
+pub struct WorkLimiter(Mutex<HashMap<(NamespaceId, u8), Arc<Semaphore>>>);
+
+impl WorkLimiter {
+    fn permits(&self, namespace: NamespaceId, kind: WorkKind) -> Arc<Semaphore> {
+        self.0.lock().entry((namespace, kind as u8)).or_insert_with(|| Arc::new(Semaphore::new(kind.limit()))).clone()
+    }
+
+    /// Runs `work` once the namespace has a permit, in arrival order.
+    pub async fn run<T>(&self, namespace: NamespaceId, kind: WorkKind, work: impl Future<Output = T>) -> T {
+        let permit = self.permits(namespace, kind).acquire_owned().await;
+        let mut work = pin!(work);
+        if let Ok(result) = timeout(HOLD_MAX, &mut work).await {
+            return result;
+        }
+        drop(permit);
+        work.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn backlog_delays_only_its_own_namespace_and_kind() {
+        let (limiter, start) = (WorkLimiter::default(), Instant::now());
+        let started_after = async |namespace, kind, takes_ms| {
+            let work = async {
+                let waited = start.elapsed();
+                sleep(Duration::from_millis(takes_ms)).await;
+                waited
+            };
+            limiter.run(NamespaceId(namespace), kind, work).await
+        };
+        let (backlog, stuck, other_namespace, other_kind) = tokio::join!(
+            join_all((0..12).map(|_| started_after(1, WorkKind::Advance, 10))),
+            join_all((0..5).map(|_| started_after(2, WorkKind::Advance, 60_000))),
+            started_after(3, WorkKind::Advance, 10),
+            started_after(1, WorkKind::Target, 10),
+        );
+        assert_eq!(backlog.into_iter().max(), Some(Duration::from_millis(20)));
+        assert_eq!(stuck.into_iter().max(), Some(HOLD_MAX));
+        assert_eq!([other_namespace, other_kind], [Duration::ZERO; 2]);
+    }
+}
