@@ -180,6 +180,7 @@ fn group_status(cluster: &Cluster, group: &Group) -> peer::GroupStatus {
         node_id: member.node_id,
         voter: voters.contains(replica),
         matching: matching(replica),
+        stuck: false,
     });
     let committed = metrics.committed_membership_config == metrics.membership_config;
     peer::GroupStatus {

@@ -378,6 +378,10 @@ pub struct GroupMember {
     /// The last entry that the member is known to have stored. Only the leader reports it.
     #[prost(message, optional, tag = "4")]
     pub matching: ::core::option::Option<LogId>,
+    /// The member is missing entries and has stopped catching up, so it does not count as a copy. Only
+    /// the leader reports it.
+    #[prost(bool, tag = "5")]
+    pub stuck: bool,
 }
 /// Asks the leader of a group to append a digest marker to its log. Each replica computes a digest
 /// of its state when it applies the marker.

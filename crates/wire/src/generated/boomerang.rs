@@ -529,7 +529,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 116, 117, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 116, 117, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163, 180, 181"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -869,6 +869,10 @@ pub mod boomerang_envelope {
         PlaceRunRequest(super::PlaceRunRequest),
         #[prost(message, tag = "163")]
         PlaceRunResponse(super::PlaceRunResponse),
+        #[prost(message, tag = "180")]
+        BackupRequest(super::BackupRequest),
+        #[prost(message, tag = "181")]
+        BackupResponse(super::BackupResponse),
     }
 }
 /// Machine-readable error details. Which fields are set depends on the response's status.
@@ -2716,6 +2720,129 @@ pub struct UpgradeResponse {
     pub to_format: u32,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
+}
+/// One step of an online backup: begin it, read every shard page by page, and end it. All steps must
+/// go to the same node. `boomtool backup create` sends them. Requires `admin@*`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupRequest {
+    #[prost(oneof = "backup_request::Step", tags = "1, 2, 3")]
+    pub step: ::core::option::Option<backup_request::Step>,
+}
+/// Nested message and enum types in `BackupRequest`.
+pub mod backup_request {
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Step {
+        #[prost(message, tag = "1")]
+        Begin(super::BeginBackup),
+        #[prost(message, tag = "2")]
+        Read(super::ReadBackup),
+        #[prost(message, tag = "3")]
+        End(super::EndBackup),
+    }
+}
+/// Takes a snapshot of all shards at one instant.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BeginBackup {}
+/// Reads a page of one shard's rows from the snapshot.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadBackup {
+    /// From `BackupSnapshot.handle`.
+    #[prost(uint64, tag = "1")]
+    pub handle: u64,
+    /// From `BackupShard.group`.
+    #[prost(uint32, tag = "2")]
+    pub group: u32,
+    /// `BackupPage.next` of the previous page. Empty for the first page.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub after: ::prost::bytes::Bytes,
+}
+/// Releases the snapshot. An abandoned snapshot is released after a timeout.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndBackup {
+    /// From `BackupSnapshot.handle`.
+    #[prost(uint64, tag = "1")]
+    pub handle: u64,
+    /// The URL of the complete backup, for the audit log. Empty if the backup failed.
+    #[prost(string, tag = "2")]
+    pub stored_at: ::prost::alloc::string::String,
+}
+/// The result of a `BackupRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    /// Set in the response to `begin`.
+    #[prost(message, optional, tag = "3")]
+    pub snapshot: ::core::option::Option<BackupSnapshot>,
+    /// Set in the response to `read`.
+    #[prost(message, optional, tag = "4")]
+    pub page: ::core::option::Option<BackupPage>,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+}
+/// A snapshot of the whole cluster.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupSnapshot {
+    /// Identifies the snapshot in the later steps.
+    #[prost(uint64, tag = "1")]
+    pub handle: u64,
+    /// When the snapshot was taken, in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub taken_ms: u64,
+    /// The cluster's name.
+    #[prost(string, tag = "3")]
+    pub cluster: ::prost::alloc::string::String,
+    /// The release that the responding node runs.
+    #[prost(string, tag = "4")]
+    pub version: ::prost::alloc::string::String,
+    /// The newest storage format of any row in the snapshot.
+    #[prost(uint32, tag = "5")]
+    pub format: u32,
+    /// The number of shards that the cluster was created with (`--shards`).
+    #[prost(uint32, tag = "6")]
+    pub initial_shards: u32,
+    /// Fingerprint of the `--secrets-key-file` key that a restored cluster needs. Empty if the cluster
+    /// stores webhook secrets unencrypted.
+    #[prost(string, tag = "7")]
+    pub secrets_key: ::prost::alloc::string::String,
+    /// Every Raft group, in ascending order, starting with the system shard.
+    #[prost(message, repeated, tag = "8")]
+    pub shards: ::prost::alloc::vec::Vec<BackupShard>,
+}
+/// One Raft group in a `BackupSnapshot`.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupShard {
+    /// The Raft group. See `ClusterGroup.group`.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// Number of tasks in the shard.
+    #[prost(uint64, tag = "2")]
+    pub tasks: u64,
+    /// Number of dead letters in the shard.
+    #[prost(uint64, tag = "3")]
+    pub dead_letters: u64,
+}
+/// Consecutive rows of one shard.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupPage {
+    /// The rows in key order. Each is the key's length, the key, the value's length and the value.
+    /// Lengths are 32-bit big-endian.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub rows: ::prost::bytes::Bytes,
+    /// The cursor for the next page. Empty after the shard's last page.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub next: ::prost::bytes::Bytes,
 }
 /// Lists the audit log of administrative actions and rejected logins, newest first.
 #[allow(clippy::all)]
