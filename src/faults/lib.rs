@@ -103,6 +103,12 @@ faults! {
     DropExpired = "drop-expired",
     /// Job results are not stored.
     DropResults = "drop-results",
+    /// A backup snapshots the shards one after another, 100 ms apart and without the write barrier
+    /// (`src/service`).
+    SkipBackupBarrier = "skip-backup-barrier",
+    /// A backup contains the state as of the node's previous backup, or else its start
+    /// (`src/service`).
+    StaleBackup = "stale-backup",
     /// A workflow step starts after only one of its dependencies.
     StepTooEarly = "step-too-early",
     /// A workflow run that has more work than one command may do never continues with the rest.

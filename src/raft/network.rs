@@ -7,7 +7,7 @@
 //! ```text
 //!   control     votes, lease requests, heartbeats, transfers   small and latency-critical
 //!   appends     pipelined log entries                          one long-lived stream per group
-//!   snapshots   the rows of whole shards                       limited only by bandwidth
+//!   snapshots   the rows of whole shards, backup pages         limited only by bandwidth
 //!   requests    non-Raft traffic: forwarded requests, status
 //! ```
 //!
@@ -298,6 +298,12 @@ impl PeerNetwork {
     pub fn requests_to(&self, node_id: u64) -> Result<Channel, String> {
         let remote = self.remote(node_id).map_err(|error| error.to_string())?;
         Ok(remote.connections().map_err(|error| error.to_string())?.requests.clone())
+    }
+
+    /// Like [`Self::requests_to`], but returns the connection for bulk transfers.
+    pub fn snapshots_to(&self, node_id: u64) -> Result<Channel, String> {
+        let remote = self.remote(node_id).map_err(|error| error.to_string())?;
+        Ok(remote.connections().map_err(|error| error.to_string())?.snapshots.clone())
     }
 
     pub fn cluster(&self) -> &str {

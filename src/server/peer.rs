@@ -157,6 +157,18 @@ impl Requests for PeerRequestServer {
         ))
     }
 
+    async fn backup_step(
+        &self,
+        request: Request<peer::BackupStepRequest>,
+    ) -> Result<Response<peer::BackupStepResponse>, Status> {
+        let Some(handler) = self.handler() else {
+            return Err(Status::unavailable("the node is starting"));
+        };
+        Ok(Response::new(
+            self.serve(async move { handler.backup_step(request.into_inner()).await }).await?,
+        ))
+    }
+
     async fn report(
         &self,
         request: Request<peer::ReportRequest>,

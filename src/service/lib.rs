@@ -9,7 +9,8 @@
 //! 4. [`node`]: access to replicated state
 //! 5. [`routing`]: gets a request to the leader
 //! 6. The features: [`audit`], [`login`], [`quotas`], [`jobs`], [`workflows`], [`targets`],
-//!    [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`], [`alerts`]
+//!    [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`], [`alerts`],
+//!    [`backup`]
 //! 7. The entry points ([`Service`], its request dispatcher [`api`], and [`peer`]) and the settings
 //!    ([`flags`])
 //!
@@ -21,6 +22,7 @@ pub mod alerts;
 pub mod api;
 pub mod audit;
 pub mod auth;
+mod backup;
 mod bulk;
 mod dead_letters;
 mod events;
@@ -55,7 +57,8 @@ use boomerang_schema::sealing::Keyring;
 use boomerang_store::Store;
 use boomerang_task::{InstantMs, NamespaceId, Permission, QueueName, QueueSettings};
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use boomerang_wire::proto::{GetJobRequest, Job};
+use boomerang_wire::proto::{BackupRequest, BackupResponse, GetJobRequest, Job};
+use boomerang_wire::responses::ResponseMessage;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
@@ -70,6 +73,7 @@ use crate::auth::authenticator::Authenticator;
 use crate::auth::directory::Directory;
 use crate::auth::jwt::JwtVerifier;
 use crate::auth::sessions::{Session, Sessions};
+use crate::backup::BackupService;
 use crate::bulk::BulkService;
 use crate::jobs::logs::local::Logs;
 use crate::jobs::{JobService, JobTracker};
@@ -115,6 +119,7 @@ pub struct Service {
     jobs: Arc<JobService>,
     workflows: Arc<WorkflowService>,
     bulk: Arc<BulkService>,
+    backup: Arc<BackupService>,
     admin: Arc<AdminService>,
     alerts: Arc<Alerts>,
 }
@@ -140,6 +145,7 @@ provides! {
     JobService => jobs;
     WorkflowService => workflows;
     BulkService => bulk;
+    BackupService => backup;
     AuditService => login.audit;
     AdminService => admin;
 }
@@ -173,6 +179,7 @@ impl Service {
                 cluster: deps.cluster,
             });
             let audit = Arc::new(AuditService { node: node.clone(), buffer: Default::default() });
+            let backup = Arc::new(BackupService::new(node.clone(), audit.clone()));
             let login = Arc::new(LoginService {
                 node: node.clone(),
                 authenticator,
@@ -218,6 +225,7 @@ impl Service {
                 jobs,
                 workflows,
                 bulk,
+                backup,
                 admin: Arc::new(admin),
                 alerts: deps.alerts,
             }
@@ -282,6 +290,12 @@ impl Service {
             response.await.ok()
         }
         .boxed()
+    }
+
+    /// Executes one step of a backup on behalf of the node itself. A failure is reported in the
+    /// response's status.
+    pub async fn backup_step(self: &Arc<Self>, request: BackupRequest) -> BackupResponse {
+        self.backup.step(None, request).await.unwrap_or_else(BackupResponse::rejecting)
     }
 
     pub fn now_ms(&self) -> InstantMs {

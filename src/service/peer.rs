@@ -263,6 +263,19 @@ impl PeerHandler {
         Ok(peer::PollEndsResponse { result: Some(result) })
     }
 
+    /// Executes one step of a backup that another node coordinates.
+    pub async fn backup_step(
+        &self,
+        request: peer::BackupStepRequest,
+    ) -> Result<peer::BackupStepResponse, Status> {
+        self.check_cluster(&request.cluster)?;
+        let result = self.service.backup.participant.serve(request).await;
+        Ok(result.unwrap_or_else(|problem| peer::BackupStepResponse {
+            problem: encode_problem(problem),
+            ..Default::default()
+        }))
+    }
+
     /// Stores another node's audit batch.
     pub async fn report(
         &self,

@@ -211,6 +211,17 @@ impl Requests for FakePeer {
         Ok(tonic::Response::new(response))
     }
 
+    async fn backup_step(
+        &self,
+        request: tonic::Request<peer::BackupStepRequest>,
+    ) -> Result<tonic::Response<peer::BackupStepResponse>, tonic::Status> {
+        let Some(service) = self.service.clone() else {
+            return Err(tonic::Status::unimplemented("not scripted"));
+        };
+        let response = PeerHandler::new(service).backup_step(request.into_inner()).await?;
+        Ok(tonic::Response::new(response))
+    }
+
     async fn list_partial(
         &self,
         _: tonic::Request<peer::ListPartialRequest>,

@@ -17,6 +17,8 @@ use boomerang_task::GroupId;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
+use crate::snapshot::Page;
+
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
@@ -146,6 +148,9 @@ pub trait Engine: Send + Sync {
         head: Vec<Key>,
     ) -> BoxFuture<'static, Result<Export, StoreError>>;
 
+    /// Takes a snapshot of the state of all groups. No later write or ingest affects it.
+    fn snapshot(self: Arc<Self>) -> Arc<dyn StateSnapshot>;
+
     /// Creates a staging area for rows that will replace `group`'s state. An engine that needs
     /// files puts them in `dir`. Do not use `dir` for anything else: it is deleted when the
     /// returned value is dropped.
@@ -195,6 +200,12 @@ pub type RowVisitor<'a> = &'a mut dyn FnMut(BorrowedRow<'_>) -> ControlFlow<()>;
 pub trait PinnedRows {
     /// Returns the next row, or `None` at the end.
     fn next(&mut self) -> Result<Option<BorrowedRow<'_>>, StoreError>;
+}
+
+/// The engine's side of a [`Snapshot`](crate::snapshot::Snapshot).
+pub trait StateSnapshot: Send + Sync {
+    /// See [`Snapshot::page`](crate::snapshot::Snapshot::page).
+    fn page(&self, from: &Key, until: &Key, bytes_max: usize) -> Result<Page, StoreError>;
 }
 
 /// Rows staged for a group. They do not affect the state until [`StagedRows::ingest`], and dropping

@@ -26,6 +26,7 @@ mod multi_get;
 mod owner_index;
 mod rocks;
 mod row_cache;
+pub mod snapshot;
 pub mod space;
 mod sync_marker;
 pub mod syncer;

@@ -31,8 +31,9 @@ use tokio::sync::mpsc;
 use crate::Store;
 use crate::engine::{
     BorrowedRow, Chunk, Chunks, ColumnFamily, Engine, Export, LogWrite, PinnedRows, Row,
-    RowVisitor, StagedRows,
+    RowVisitor, StagedRows, StateSnapshot,
 };
+use crate::snapshot::Page;
 
 /// Number of rows per export chunk. Small, because simulations have few rows.
 const ROWS_PER_CHUNK: usize = 16;
@@ -319,8 +320,22 @@ impl Engine for MemoryEngine {
         .boxed()
     }
 
+    fn snapshot(self: Arc<Self>) -> Arc<dyn StateSnapshot> {
+        let rows = self.lock().state.visible.clone();
+        Arc::new(MemorySnapshot(rows))
+    }
+
     fn stage(&self, group: GroupId, _dir: PathBuf) -> Result<Box<dyn StagedRows>, StoreError> {
         Ok(Box::new(StagedInMemory { disk: self.clone(), group, rows: Vec::new() }))
+    }
+}
+
+struct MemorySnapshot(Map);
+
+impl StateSnapshot for MemorySnapshot {
+    fn page(&self, from: &Key, until: &Key, bytes_max: usize) -> Result<Page, StoreError> {
+        let rows: Vec<Row> = range(&self.0, from.as_ref(), Some(until.as_ref())).map(row).collect();
+        Page::read(&mut CopiedRows { rows: rows.into_iter(), current: None }, bytes_max)
     }
 }
 

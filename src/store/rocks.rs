@@ -13,8 +13,8 @@ use boomerang_schema::overlay::Write;
 use boomerang_schema::{StoreError, keys};
 use boomerang_task::GroupId;
 use boomerang_task::locks::Mutex;
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BoundColumnFamily, Cache, ColumnFamilyDescriptor,
     DBCompactionStyle, DBCompressionType, DBRawIteratorWithThreadMode, DBWithThreadMode, ErrorKind,
@@ -26,9 +26,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::engine::{
     BorrowedRow, Chunk, Chunks, ColumnFamily, Engine, Export, LogWrite, PinnedRows, Row,
-    RowVisitor, StagedRows,
+    RowVisitor, StagedRows, StateSnapshot,
 };
 use crate::file_deletion::{FileDeleter, ReaderLock};
+use crate::snapshot::Page;
 use crate::space::DiskSpace;
 use crate::tombstones::TombstoneCompactor;
 use crate::traffic::{Traffic, Workload};
@@ -546,6 +547,10 @@ impl Engine for RocksEngine {
         export(self, group, head).boxed()
     }
 
+    fn snapshot(self: Arc<Self>) -> Arc<dyn StateSnapshot> {
+        Arc::new(RocksSnapshot::new(self))
+    }
+
     fn stage(&self, group: GroupId, dir: PathBuf) -> Result<Box<dyn StagedRows>, StoreError> {
         // A killed process may have left files here.
         let _ = std::fs::remove_dir_all(&dir);
@@ -638,6 +643,62 @@ impl PinnedRows for PinnedIterator<'_> {
         }
         Ok(self.iterator.item())
     }
+}
+
+/// The arguments of [`StateSnapshot::page`], and the sender for its result.
+type PageRequest = (Key, Key, usize, oneshot::Sender<Result<Page, StoreError>>);
+
+/// A RocksDB snapshot that keeps its database open.
+///
+/// A snapshot borrows the database, so a struct cannot hold both without unsafe code. A future can.
+/// `owner` is such a future, and serves the queued requests whenever it is polled. It is not a
+/// Tokio task: the caller of [`StateSnapshot::page`] polls it, so the read runs on that caller's
+/// thread.
+struct RocksSnapshot {
+    requests: futures::channel::mpsc::UnboundedSender<PageRequest>,
+    owner: Mutex<BoxFuture<'static, ()>>,
+}
+
+impl RocksSnapshot {
+    fn new(engine: Arc<RocksEngine>) -> Self {
+        let (requests, mut queue) = futures::channel::mpsc::unbounded::<PageRequest>();
+        let mut owner: BoxFuture<'static, ()> = Box::pin(async move {
+            let snapshot = engine.db.snapshot();
+            while let Some((from, until, bytes_max, result)) = queue.next().await {
+                let _ = result.send(read_page(&engine, &snapshot, from, &until, bytes_max));
+            }
+        });
+        // The first poll takes the snapshot.
+        let _ = owner.as_mut().now_or_never();
+        Self { requests, owner: Mutex::new(owner) }
+    }
+}
+
+impl StateSnapshot for RocksSnapshot {
+    fn page(&self, from: &Key, until: &Key, bytes_max: usize) -> Result<Page, StoreError> {
+        let (sender, mut result) = oneshot::channel();
+        let mut owner = self.owner.lock();
+        let _ = self.requests.unbounded_send((from.clone(), until.clone(), bytes_max, sender));
+        let _ = owner.as_mut().now_or_never();
+        result.try_recv().expect("one poll serves all queued requests")
+    }
+}
+
+fn read_page(
+    engine: &RocksEngine,
+    snapshot: &rocksdb::SnapshotWithThreadMode<'_, Db>,
+    from: Key,
+    until: &Key,
+    bytes_max: usize,
+) -> Result<Page, StoreError> {
+    let family = ColumnFamily::State;
+    let mut options = scan_options();
+    options.set_iterate_upper_bound(until.as_ref());
+    options.fill_cache(false);
+    options.set_verify_checksums(true);
+    let iterator = snapshot.raw_iterator_cf_opt(&engine.family(family), options);
+    let mut rows = PinnedIterator { engine, iterator, family, from: Some(from) };
+    Page::read(&mut rows, bytes_max)
 }
 
 /// Reads on a dedicated thread, which is joined when the returned export is dropped.

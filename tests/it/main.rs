@@ -11,6 +11,7 @@ mod access;
 mod administration;
 mod agent;
 mod any_node;
+mod backup_snapshot;
 mod bad_input;
 mod bulk;
 mod callback_guard;

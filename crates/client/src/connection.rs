@@ -36,8 +36,9 @@ pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A long poll extends [`SILENCE_TIMEOUT`] by its wait time, but by no more than this. An idle
 /// worker, which is always in a long poll, therefore sends one probe every five seconds.
 const LONG_POLL_SILENCE_MAX: Duration = Duration::from_secs(4);
-/// Far larger than the request limit, because a page of tasks includes their payloads.
-const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Far larger than the request limit, because a page of tasks includes their payloads. It also
+/// exceeds the largest `--frame-max`, because a backup page can hold a row of about that size.
+const RESPONSE_BYTES_MAX: usize = 72 * 1024 * 1024;
 
 /// Fits about a thousand registration responses in one read.
 const READ_BYTES: usize = 64 * 1024;

@@ -48,8 +48,8 @@ use tokio_util::codec::LengthDelimitedCodec;
 
 use proto::BoomerangEnvelope;
 use proto::boomerang_envelope::Payload;
-// The generated `peer` module refers to this as `super::LogChunk`.
-use proto::LogChunk;
+// The generated `peer` module refers to these through `super`.
+use proto::{BackupPage, BackupShard, LogChunk, ReadBackup};
 
 /// The messages of `proto/client.proto` and `proto/callback.proto`.
 #[allow(clippy::pedantic, clippy::large_enum_variant, missing_docs)]

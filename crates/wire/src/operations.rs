@@ -98,6 +98,7 @@ macro_rules! for_each_operation {
             QuotaRequest: QuotaRequest => QuotaResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
             UsageRequest: UsageRequest => UsageResponse, read_only, See, |_, _| Target::Any;
             UpgradeRequest: UpgradeRequest => UpgradeResponse, idempotent, Steer, |_, _| Target::SYSTEM_WRITE;
+            BackupRequest: BackupRequest => BackupResponse, backup_effect, Steer, |_, _| Target::Any;
             ListAuditRequest: ListAuditRequest => ListAuditResponse, read_only, Administer, |_, _| Target::SYSTEM_READ;
             SubmitJobsRequest: SubmitJobsRequest => SubmitJobsResponse, submit_effect, Register, |_, _| Target::Any;
             GetJobRequest: GetJobRequest => GetJobResponse, read_only, See, |request, context| context.job(&request.job_id, Access::Read);
@@ -169,6 +170,14 @@ fn registration_effect(task: &proto::Task) -> Effect {
 fn batch_effect(batch: &proto::RegistrationBatch) -> Effect {
     let is_deduplicated = batch.origin.is_some() || batch.tasks.iter().all(is_safe_to_resend);
     if is_deduplicated { Effect::Idempotent } else { Effect::NonIdempotent }
+}
+
+/// Repeating `begin` takes a second snapshot, and repeating `end` writes a second audit entry.
+fn backup_effect(request: &proto::BackupRequest) -> Effect {
+    match request.step {
+        Some(proto::backup_request::Step::Read(_)) => Effect::ReadOnly,
+        _ => Effect::NonIdempotent,
+    }
 }
 
 fn submit_effect(request: &proto::SubmitJobsRequest) -> Effect {

@@ -18,6 +18,7 @@
 
 mod admission;
 pub mod backpressure;
+pub mod barrier;
 pub(crate) mod batch_builder;
 pub mod calendar;
 pub mod limiter;
@@ -33,7 +34,7 @@ use std::time::Duration;
 
 pub use admission::Admission;
 use admission::{Message, Queue, QueuedProposal};
-use backpressure::{Backpressure, QueueLoad};
+use backpressure::{Backpressure, OverloadReason, QueueLoad};
 pub use batch_builder::shard_share;
 use batch_builder::{BatchBuilder, Entry};
 use boomerang_base::clock::Clock;
@@ -59,7 +60,7 @@ use openraft::impls::ProgressResponder;
 use openraft::rt::WatchReceiver as _;
 use slots::SlotOwners;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{RwLock, RwLockReadGuard, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -375,6 +376,9 @@ struct ProposerInner {
     rotation: ShardRotation,
     calendar: Calendar,
     limiter: WorkLimiter,
+    /// Read-locked while a proposer task hands an entry to Raft, and write-locked by a
+    /// [`barrier::WriteBarrier`].
+    barrier: Arc<RwLock<()>>,
 }
 
 /// Chooses shards round-robin for new tasks that are not tied to a particular shard.
@@ -433,7 +437,8 @@ impl ProposerInner {
         self.queues[usize::from(group.0)].get_or_init(|| {
             let (sender, receiver) = mpsc::unbounded_channel();
             let load = Arc::new(QueueLoad::with_total(&self.queued_total));
-            let task = run(group, self.deps.clone(), receiver, load.clone(), self.shutdown.clone());
+            let (barrier, shutdown) = (self.barrier.clone(), self.shutdown.clone());
+            let task = run(group, self.deps.clone(), receiver, load.clone(), barrier, shutdown);
             self.tasks.spawn_on(task, &self.runtime);
             Queue::new(sender, load)
         })
@@ -458,6 +463,7 @@ impl Proposer {
             rotation: ShardRotation::starting_at(0),
             calendar: Calendar::new(deps.store.clone()),
             limiter: WorkLimiter::default(),
+            barrier: Arc::default(),
             deps: Arc::new(deps),
         };
         for group in inner.groups.all() {
@@ -502,6 +508,12 @@ impl Proposer {
     /// Returns an error if backpressure currently rejects new work for `group`.
     fn check_backpressure(&self, group: GroupId) -> Option<ProposeError> {
         let reason = self.inner.backpressure.overload_reason(self.inner.queue(group).load())?;
+        // These two limits depend on the length of the queues, which a write barrier inflates.
+        if matches!(reason, OverloadReason::QueueDelay(_) | OverloadReason::RuntimeLag(_))
+            && self.inner.barrier.try_read().is_err()
+        {
+            return None;
+        }
         Some(overloaded(reason.to_string(), reason.retry_after()))
     }
 
@@ -533,6 +545,7 @@ async fn run(
     deps: Arc<ProposerDeps>,
     mut receiver: mpsc::UnboundedReceiver<Message>,
     load: Arc<QueueLoad>,
+    barrier: Arc<RwLock<()>>,
     shutdown: CancellationToken,
 ) {
     let _panic_guard = deps.groups.panic_guard("proposer");
@@ -585,6 +598,11 @@ async fn run(
                 continue;
             }
         };
+        let Ok(barrier_guard) = barrier.try_read() else {
+            // Start over after the wait, to check the lease again and to batch the new proposals.
+            drop(barrier.read().await);
+            continue;
+        };
         let fitting_count = count_fitting(&queued);
         let rest = queued.split_off(fitting_count);
         // Replace the vector instead of draining it, so that an idle shard does not keep the buffer
@@ -595,7 +613,7 @@ async fn run(
         builder.begin(term, &deps.store);
         if let Some(entry) = builder.build(deps.store.formats().write_format(), batch) {
             let watermark_ms = entry.watermark_ms;
-            if propose(&replica, term, entry, &deps.tracker).await {
+            if propose(&replica, term, entry, &deps.tracker, barrier_guard).await {
                 builder.watermark_ms = watermark_ms;
             }
             drop(round);
@@ -654,6 +672,7 @@ async fn propose(
     term: u64,
     entry: Entry,
     tracker: &Arc<dyn DispatchTracker>,
+    barrier_guard: RwLockReadGuard<'_, ()>,
 ) -> bool {
     // Write only in this term: the dispatch statuses in the entry are valid only for this leader.
     let (responder, reply) = ProgressResponder::complete_only();
@@ -663,7 +682,9 @@ async fn propose(
         .with_leader(leader_of(term))
         .responder(responder);
     let mut reply = Box::pin(reply);
-    let result = match write.await {
+    let submitted = write.await;
+    drop(barrier_guard);
+    let result = match submitted {
         Err(_fatal) => Err(ProposeError::Unknown),
         Ok(()) => match tokio::time::timeout(APPLY_TIMEOUT, &mut reply).await {
             Err(_) => {

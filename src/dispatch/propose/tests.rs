@@ -306,6 +306,26 @@ impl Incarnation {
 }
 
 #[tokio::test(start_paused = true)]
+async fn write_barrier_delays_proposals_without_causing_overload() {
+    let node = Incarnation::start(&MemoryDisk::default(), DAY_MS).await;
+    node.register("before").await;
+    // After such a slow round, a long queue would exceed the delay limit.
+    let round = node.proposer.inner.queue(GROUP).load().start_round();
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    drop(round);
+    let deadline = tokio::time::Instant::now() + Duration::from_millis(300);
+    let _barrier = node.proposer.raise_barrier(deadline).await.unwrap();
+    let keys: Vec<String> = (0..200).map(|number| format!("key-{number}")).collect();
+    let node = &node;
+    let registrations = keys.iter().map(|key| async move {
+        node.register(key).await;
+        tokio::time::Instant::now()
+    });
+    let first_reply_at = futures::future::join_all(registrations).await.into_iter().min().unwrap();
+    assert!(first_reply_at >= deadline, "a reply arrived {:?} early", deadline - first_reply_at);
+}
+
+#[tokio::test(start_paused = true)]
 async fn restarted_single_voter_skips_election_timeout() {
     let disk = MemoryDisk::default();
     let first = Incarnation::start(&disk, DAY_MS).await;

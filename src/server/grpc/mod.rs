@@ -279,6 +279,7 @@ serve! {
     get_usage: UsageRequest => UsageResponse;
     list_audit: ListAuditRequest => ListAuditResponse;
     cluster: ClusterRequest => ClusterResponse;
+    backup: proto::BackupRequest => proto::BackupResponse;
 }
 
 macro_rules! serve_workers {

@@ -15,6 +15,7 @@ use boomerang_base::blocking;
 use boomerang_wire::problems::Code;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+use tokio::task::JoinError;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -112,12 +113,27 @@ impl ReadPool {
         if timeout(self.queue_timeout, started_rx).await.is_err() {
             return Err(overloaded(self.queue_timeout));
         }
-        read_handle.await.map_err(|error| match error.is_panic() {
-            true => {
-                Problem::new(Code::Failed, "the node failed to read this list; see the server log")
-            }
-            false => Problem::new(Code::Failed, "the node is stopping"),
-        })?
+        read_handle.await.map_err(read_failed)?
+    }
+
+    /// Runs `read_fn` on the pool, however long it has to wait. The caller must limit the number of
+    /// concurrent calls.
+    pub(crate) async fn read_without_timeout<T: Send + 'static>(
+        &self,
+        read_fn: impl FnOnce() -> Result<T, Problem> + Send + 'static,
+    ) -> Result<T, Problem> {
+        if blocking::is_single_threaded() {
+            return read_fn();
+        }
+        let read_handle = AbortOnDropHandle::new(self.runtime.spawn(async move { read_fn() }));
+        read_handle.await.map_err(read_failed)?
+    }
+}
+
+fn read_failed(error: JoinError) -> Problem {
+    match error.is_panic() {
+        true => Problem::new(Code::Failed, "the node failed to read this page; see the server log"),
+        false => Problem::new(Code::Failed, "the node is stopping"),
     }
 }
 

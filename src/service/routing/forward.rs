@@ -317,6 +317,26 @@ pub(crate) async fn poll_ends(
     }
 }
 
+/// Sends one step of a backup to another node. The caller sets the timeout.
+pub(crate) async fn backup_step(
+    node: &Node,
+    node_id: u64,
+    request: peer::BackupStepRequest,
+) -> Result<peer::BackupStepResponse, Problem> {
+    let failed = |reason: &str| Problem::overloaded(format!("no response ({reason})"), BUSY_RETRY);
+    let network = node.router.cluster().network();
+    // On the usual connection, pages would delay forwarded requests and clock comparisons.
+    let channel = match request.step {
+        Some(peer::backup_step_request::Step::Read(_)) => network.snapshots_to(node_id),
+        _ => network.requests_to(node_id),
+    };
+    let channel = channel.map_err(|reason| failed(&reason))?;
+    let mut client = RequestsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let response = client.backup_step(request).await;
+    let response = response.map_err(|status| failed(status.message()))?.into_inner();
+    if response.problem.is_empty() { Ok(response) } else { Err(decode_problem(response.problem)) }
+}
+
 /// Sends an audit batch to the leader of the system shard. Returns true if the leader confirmed
 /// that it was stored.
 pub(crate) async fn report(node: &Node, batch: &AuditBatch) -> bool {

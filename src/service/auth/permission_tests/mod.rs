@@ -73,6 +73,7 @@ macro_rules! rows {
 /// and the request, in which `x` is that object. A *cell* is one role in one column.
 #[allow(unused_variables, clippy::needless_update)]
 fn table() -> Vec<Row> {
+    use proto::backup_request::Step;
     use proto::bulk_change::Action;
     use proto::finish_job_request::Outcome;
 
@@ -218,6 +219,8 @@ fn table() -> Vec<Row> {
         "-----G"               Succeeds Nothing:
             ClusterRequest { ask: Some(proto::cluster_request::Ask::Nodes(proto::ClusterNodesRequest {})) };
         "-----G"               Succeeds Nothing: UpgradeRequest { dry_run: true };
+        "-----G"               Succeeds Nothing: BackupRequest { step: Some(Step::Begin(proto::BeginBackup {})) };
+        "-----G"               Succeeds Nothing: BackupRequest { step: Some(Step::End(proto::EndBackup::default())) };
 
         // Between nodes only
         "------"               Succeeds Nothing:

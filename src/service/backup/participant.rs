@@ -1,0 +1,257 @@
+//! A leader's part in a backup: it snapshots the groups that it leads, and serves their rows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use boomerang_dispatch::propose::barrier::WriteBarrier;
+use boomerang_faults::Fault;
+use boomerang_raft::Group;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::{AccessMetaRow, ShardMetaRow, SlotsRow};
+use boomerang_store::snapshot::Snapshot;
+use boomerang_task::GroupId;
+use boomerang_task::locks::Mutex;
+use boomerang_wire::peer::backup_step_request::Step;
+use boomerang_wire::peer::{BackupStepRequest, BackupStepResponse, DrainGroups};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::{BackupPage, BackupShard, ReadBackup};
+use futures::future::{BoxFuture, try_join_all};
+use openraft::rt::WatchReceiver as _;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::{Instant, timeout_at};
+
+use super::handles::Handles;
+use crate::node::Node;
+use crate::problem::Problem;
+
+/// Maximum size of a page, unless it consists of one larger row.
+pub(super) const PAGE_BYTES: usize = 1024 * 1024;
+/// Upper bound for `DrainGroups.timeout_ms`, and so for the duration of a write barrier.
+pub(super) const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+/// A snapshot is released if the coordinator does not confirm it within this time.
+const UNCONFIRMED_TTL: Duration = Duration::from_secs(10);
+/// A confirmed snapshot is released if the coordinator neither reads nor renews it for this long.
+pub(super) const SNAPSHOT_TTL: Duration = Duration::from_secs(60);
+
+pub(crate) struct Participant {
+    pub node: Arc<Node>,
+    snapshots: Handles<PinnedGroups>,
+    /// One permit, so that backups occupy at most one core and one thread of the read pool.
+    read_permits: Arc<Semaphore>,
+    /// Used only by [`Fault::StaleBackup`].
+    stale_snapshot: Mutex<Option<Snapshot>>,
+}
+
+struct PinnedGroups {
+    snapshot: Snapshot,
+    positions: Vec<LogPosition>,
+    barrier: Option<WriteBarrier>,
+}
+
+/// The end of a leader's log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct LogPosition {
+    group: GroupId,
+    term: u64,
+    index: u64,
+}
+
+impl Participant {
+    pub fn new(node: Arc<Node>) -> Self {
+        let stale_snapshot = Mutex::new(Fault::StaleBackup.is_on().then(|| node.store.snapshot()));
+        let read_permits = Arc::new(Semaphore::new(1));
+        Self { node, snapshots: Handles::new(), read_permits, stale_snapshot }
+    }
+
+    /// Executes one step for a coordinator, which may be this node.
+    pub fn serve(
+        &self,
+        request: BackupStepRequest,
+    ) -> BoxFuture<'_, Result<BackupStepResponse, Problem>> {
+        Box::pin(async move {
+            let id = request.snapshot_id;
+            match request.step.ok_or_else(|| Problem::invalid("step: is missing"))? {
+                Step::Probe(drain) => {
+                    drain_all(&self.node, &drain.groups, deadline_of(&drain)).await?;
+                }
+                Step::Pin(drain) => self.pin(id, drain).await?,
+                Step::Confirm(_) => return self.confirm(id).await,
+                Step::Renew(_) => drop(self.renew(id)?),
+                Step::Read(read) => return self.read(id, read).await,
+                Step::Release(_) => self.snapshots.remove(id),
+            }
+            Ok(BackupStepResponse::default())
+        })
+    }
+
+    #[cfg(test)]
+    pub fn snapshot_count(&self) -> usize {
+        self.snapshots.count()
+    }
+
+    fn renew(&self, id: u64) -> Result<Arc<PinnedGroups>, Problem> {
+        let text = "the snapshot has expired, or the node has restarted; begin a new backup";
+        self.snapshots.renew(id, SNAPSHOT_TTL).ok_or_else(|| Problem::new(Code::NotFound, text))
+    }
+
+    async fn pin(&self, id: u64, drain: DrainGroups) -> Result<(), Problem> {
+        let deadline = deadline_of(&drain);
+        let mut barrier = None;
+        if drain.barrier {
+            let text = "cannot pause writes: another backup is beginning, or a shard is stuck";
+            let raised = self.node.proposer.raise_barrier(deadline).await;
+            barrier = Some(raised.ok_or_else(|| Problem::new(Code::Conflict, text))?);
+        }
+        let positions = drain_all(&self.node, &drain.groups, deadline).await?;
+        let stale_snapshot = self.stale_snapshot.lock().clone();
+        let snapshot = stale_snapshot.unwrap_or_else(|| self.node.store.snapshot());
+        self.snapshots.insert(id, PinnedGroups { snapshot, positions, barrier }, UNCONFIRMED_TTL);
+        Ok(())
+    }
+
+    /// Checks that the snapshot still equals the committed state of its groups, and describes it.
+    ///
+    /// The check does not rely on the barrier, which may have timed out or been bypassed. If this
+    /// node leads a group in the same term and its log has not grown, then nothing was committed.
+    async fn confirm(&self, id: u64) -> Result<BackupStepResponse, Problem> {
+        let pinned = self.renew(id)?;
+        if let Some(barrier) = &pinned.barrier {
+            let checks: Vec<_> =
+                pinned.positions.iter().map(|at| check_unchanged(&self.node, *at)).collect();
+            let checked = try_join_all(checks).await;
+            barrier.lower();
+            checked?;
+        }
+        if Fault::StaleBackup.is_on() {
+            let snapshot = self.node.store.snapshot();
+            *self.stale_snapshot.lock() = Some(snapshot);
+        }
+        Ok(describe(&pinned, self.node.proposer.slots().initial_shards())?)
+    }
+
+    async fn read(&self, id: u64, read: ReadBackup) -> Result<BackupStepResponse, Problem> {
+        let (pinned, group) = (self.renew(id)?, parse_group(read.group)?);
+        if !pinned.positions.iter().any(|position| position.group == group) {
+            return Err(unknown_group(read.group));
+        }
+        let (mut from, until) = Key::group_range(group);
+        if !read.after.is_empty() {
+            if !read.after.starts_with(from.as_ref()) {
+                return Err(Problem::invalid(format!("after: not a cursor of shard {group}")));
+            }
+            from = Key::from_stored(read.after.to_vec()).join(&[0]);
+        }
+        let permit = self.read_permits.clone().acquire_owned().await;
+        let read_page = move || {
+            // Held here, because a running read continues even if its caller has gone.
+            let _permit = permit;
+            pinned.snapshot.page(&from, &until, PAGE_BYTES).map_err(|error| {
+                tracing::error!(shard = %group, %error, "cannot read backup page");
+                Problem::new(Code::Failed, format!("cannot read shard {group}: {error}"))
+            })
+        };
+        let page = self.node.readers.read_without_timeout(read_page).await?;
+        let next = page.resume_after.unwrap_or_default().into();
+        let page = Some(BackupPage { rows: page.rows.into(), next });
+        Ok(BackupStepResponse { page, ..Default::default() })
+    }
+}
+
+pub(super) fn unknown_group(group: u32) -> Problem {
+    Problem::invalid(format!("group: {group} is not in the snapshot"))
+}
+
+fn parse_group(group: u32) -> Result<GroupId, Problem> {
+    u16::try_from(group).map(GroupId).map_err(|_| unknown_group(group))
+}
+
+fn deadline_of(drain: &DrainGroups) -> Instant {
+    Instant::now() + Duration::from_millis(drain.timeout_ms).min(DRAIN_TIMEOUT_MAX)
+}
+
+fn not_leader(group: GroupId) -> Problem {
+    Problem::new(Code::Conflict, format!("no valid leader lease for shard {group}"))
+}
+
+/// Returns this node's replica of `group` and the end of its log. The position includes every entry
+/// that was handed to Raft before this call. Fails unless the node has a valid leader lease.
+async fn log_position(node: &Node, group: GroupId) -> Result<(Group, LogPosition), Problem> {
+    let replica = node.cluster.groups().get(group).ok_or_else(|| not_leader(group))?;
+    let term = replica.leads(Duration::ZERO).ok_or_else(|| not_leader(group))?;
+    let (sender, last_index) = oneshot::channel::<Option<u64>>();
+    // Unlike `with_raft_state`, this logs no error if the caller is cancelled. If the group has
+    // stopped, the sender is dropped.
+    let request = replica.raft.external_request(move |state| {
+        let _ = sender.send(state.log_ids.last().map(|id| id.index));
+    });
+    let _ = request.await;
+    let index = last_index.await.ok().flatten().ok_or_else(|| not_leader(group))?;
+    Ok((replica, LogPosition { group, term, index }))
+}
+
+async fn drain_all(
+    node: &Node,
+    groups: &[u32],
+    deadline: Instant,
+) -> Result<Vec<LogPosition>, Problem> {
+    let drains: Vec<_> = groups.iter().map(|group| drain_group(node, *group, deadline)).collect();
+    try_join_all(drains).await
+}
+
+/// Waits until the whole log of `group`, including the entries of earlier terms, is applied and
+/// written to the store.
+async fn drain_group(node: &Node, group: u32, deadline: Instant) -> Result<LogPosition, Problem> {
+    let group = parse_group(group)?;
+    let drained = async {
+        let (replica, position) = log_position(node, group).await?;
+        let mut metrics = replica.raft.metrics();
+        loop {
+            let applied = metrics.borrow_watched().last_applied.map(|id| id.index);
+            if applied >= Some(position.index) {
+                return Ok::<_, Problem>(position);
+            }
+            metrics.changed().await.map_err(|_| not_leader(group))?;
+        }
+    };
+    timeout_at(deadline, drained).await.map_err(|_| {
+        let text = format!("shard {group} did not commit and apply its pending writes in time");
+        Problem::new(Code::Conflict, text)
+    })?
+}
+
+async fn check_unchanged(node: &Node, pinned_at: LogPosition) -> Result<(), Problem> {
+    let (_, position) = log_position(node, pinned_at.group).await?;
+    if position == pinned_at {
+        return Ok(());
+    }
+    let text = format!(
+        "shard {} changed during the snapshot, because the write barrier timed out or the shard's \
+         leader or membership changed",
+        pinned_at.group
+    );
+    Err(Problem::new(Code::Conflict, text))
+}
+
+/// Builds the response to `confirm` from the rows in the snapshot.
+fn describe(pinned: &PinnedGroups, initial_shards: u16) -> Result<BackupStepResponse, StoreError> {
+    let (rows, mut response) = (&pinned.snapshot, BackupStepResponse::default());
+    for &LogPosition { group, .. } in &pinned.positions {
+        let meta: ShardMetaRow = get_row(rows, &Key::shard_meta(group))?.unwrap_or_default();
+        response.format = response.format.max(u32::from(meta.format.0));
+        response.shards.push(BackupShard {
+            group: group.0.into(),
+            tasks: meta.pending,
+            dead_letters: meta.dead_letters,
+        });
+        if group == GroupId::SYSTEM {
+            let slots: Option<SlotsRow> = get_row(rows, &Key::slots())?;
+            response.shard_count = u32::from(slots.map_or(initial_shards, |slots| slots.shards));
+            let access: AccessMetaRow = get_row(rows, &Key::access_meta())?.unwrap_or_default();
+            response.secrets_key =
+                access.sealing.map(|key| key.wrapped_by.to_string()).unwrap_or_default();
+        }
+    }
+    Ok(response)
+}
