@@ -121,7 +121,8 @@ struct Run {
     /// How long the workloads keep running after all faults are healed
     #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = parse_duration)]
     recovery_time: Duration,
-    /// Maximum lateness once the cluster has recovered; raise it on a busy machine
+    /// Maximum lateness once the cluster has recovered; raise it on a busy machine. A value above
+    /// the bound of hung-disk (5s) or egress faults (15s) raises that bound too
     #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = parse_duration)]
     lateness_max: Duration,
     /// Directory that contains boomerang and boomtool [default: this program's directory]
@@ -223,8 +224,11 @@ fn run_cluster(args: Run) -> ExitCode {
     let flag_values = flag_values.into_iter().filter(|(_, value)| !value.is_empty());
     let mut settings: BTreeMap<String, String> =
         flag_values.map(|(name, value)| (name.to_owned(), value)).collect();
-    let flags: Vec<String> =
+    let mut flags: Vec<String> =
         settings.iter().map(|(name, value)| format!("--{name} {value}")).collect();
+    if args.loopback {
+        flags.push("--loopback".to_owned());
+    }
     let command = format!("jepsen run {}", flags.join(" "));
     print_line(&command);
     settings.insert(report::COMMAND.to_owned(), command);

@@ -154,7 +154,7 @@ pub async fn run(settings: RunSettings, progress: impl Fn(&str)) -> Result<Outco
     progress(&format!("injected {injected} faults; healing"));
     let mut problems = Vec::new();
     if injected == 0 && !kinds.is_empty() {
-        problems.push("no fault was injected, so the run tested nothing".to_owned());
+        problems.push("no fault took effect, so the run tested nothing".to_owned());
     }
     match fault::heal(&cluster).await {
         Ok(()) => progress(&format!("healed; workloads continue for {recovery_time:?}")),
@@ -172,6 +172,7 @@ pub async fn run(settings: RunSettings, progress: impl Fn(&str)) -> Result<Outco
     }
     problems.extend(cluster.unexpected_exits());
     let history = recorder.snapshot();
+    problems.extend(fault::run::failed_recoveries(&history));
     progress(&format!("checking {} events", history.events.len()));
     let late_us = u64::try_from(lateness_max.as_micros()).unwrap_or(u64::MAX);
     let mut verdicts = check::all(&history, &Limits { late_us, ..Limits::default() });

@@ -1,5 +1,5 @@
-//! Tests the real-cluster harness: startup, partitions, power cuts, healing, and cleanup after the
-//! harness is killed.
+//! Tests the real-cluster harness: startup, partitions, power cuts, disk and egress faults,
+//! healing, and cleanup after the harness is killed.
 //!
 //! `BIN` overrides the directory of the server binaries.
 
@@ -10,11 +10,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use boomerang_faults::Fault;
 use boomerang_testkit::ProcessHandle;
+use jepsen::check::{self, Limits};
 use jepsen::cluster::links::cut_between;
 use jepsen::cluster::{Cluster, ClusterSettings, NodeState, find_binaries};
 use jepsen::fault::{self, FaultKind};
 use jepsen::history::{EventType, FaultStage, HistoryClock, Recorder};
-use tokio::time::timeout;
+use jepsen::workload::{Target, WorkloadSettings, Workloads};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -141,6 +143,65 @@ async fn loopback_runs_process_faults_and_skips_network_faults() {
     cluster.stop().await;
 }
 
+/// Injects one fault of `kind`, ends it after `duration`, and asserts that it took effect.
+async fn run_one_fault(cluster: &Cluster, kind: FaultKind, duration: Duration) {
+    let stop = CancellationToken::new();
+    let match_begin = |event_type: &EventType| match event_type {
+        EventType::Fault(note) if note.fault == kind.name() => {
+            (note.stage == FaultStage::Begin).then_some(())
+        }
+        _ => None,
+    };
+    let stopping = async {
+        wait_for_event(cluster.recorder(), &format!("{kind} begins"), match_begin).await;
+        sleep(duration).await;
+        stop.cancel();
+    };
+    let kinds = [kind];
+    let (injected_count, ()) = tokio::join!(fault::run::run(cluster, 1, &kinds, &stop), stopping);
+    assert!(injected_count > 0, "{kind} should take effect");
+    let failures = cluster.recorder().with_history(fault::run::failed_recoveries);
+    assert_eq!(failures, Vec::<String>::new());
+}
+
+/// The faults are too short to test their lateness bounds. The nightly tests in `run.rs` do that.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "ci: needs root"]
+async fn cluster_survives_hung_disk_lost_egress_wipe_and_old_snapshot() {
+    let recorder = jepsen::run::recorder();
+    let cluster = Cluster::start(ClusterSettings { shards: 3, ..settings() }, recorder.clone())
+        .await
+        .unwrap();
+    assert!(cluster.has_disks(), "this test needs root, for loop devices");
+    let target = Target {
+        addresses: cluster.addresses(),
+        password: cluster.password().to_owned(),
+        receiver_host: cluster.receiver_host(),
+    };
+    let workload_settings =
+        WorkloadSettings { workloads: vec!["races".to_owned()], seed: 1, rate: 30 };
+    let mut workloads =
+        Box::pin(Workloads::start(&target, &workload_settings, recorder.clone())).await.unwrap();
+    for (kind, seconds) in [
+        (FaultKind::HungDisk, 4),
+        (FaultKind::EgressReject, 2),
+        (FaultKind::Wipe, 0),
+        (FaultKind::OldSnapshot, 0),
+    ] {
+        Box::pin(run_one_fault(&cluster, kind, Duration::from_secs(seconds))).await;
+    }
+    fault::heal(&cluster).await.unwrap();
+    workloads.stop().await;
+    Box::pin(workloads.finish(TIMEOUT)).await.unwrap();
+    cluster.record_digests().await.unwrap();
+    let limits = Limits { late_us: 30_000_000, ..Limits::default() };
+    let mut violated = check::all(&recorder.snapshot(), &limits);
+    violated.retain(|verdict| !verdict.holds());
+    assert!(violated.is_empty(), "{violated:#?}");
+    assert_eq!(cluster.unexpected_exits(), Vec::<String>::new());
+    cluster.stop().await;
+}
+
 /// Uses a fake server script: node 2 exits, and the other nodes hang. The script's `certs` command
 /// does nothing, because no fake node reads a certificate.
 #[tokio::test(flavor = "multi_thread")]
@@ -198,6 +259,7 @@ async fn blackout_loses_tasks_only_without_fsync() {
 async fn run_child_cluster() {
     let cluster = Cluster::start(settings(), recorder()).await.unwrap();
     cluster.pause_node(1).unwrap();
+    cluster.freeze_disk(2).await.unwrap();
     let pids: Vec<String> = cluster
         .statuses()
         .iter()
@@ -259,4 +321,18 @@ async fn killed_harness_leaves_nothing_behind() {
     for process in &processes {
         assert!(process.exits_within(Duration::from_secs(60)), "every node process should exit");
     }
+    // A disk that was unmounted while frozen would keep its loop device. The kernel detaches the
+    // others in the background.
+    let has_loop_device = || {
+        std::fs::read_dir("/sys/block").unwrap().flatten().any(|device| {
+            let image = std::fs::read_to_string(device.path().join("loop/backing_file"));
+            image.is_ok_and(|image| image.starts_with(&format!("{dir}/")))
+        })
+    };
+    let detached = async {
+        while has_loop_device() {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(TIMEOUT, detached).await.expect("every loop device should be detached");
 }

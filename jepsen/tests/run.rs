@@ -10,33 +10,27 @@ use jepsen::cluster::find_binaries;
 /// Runs a short test on loopback, which does not need root, with workloads whose tasks are due
 /// soon.
 fn run(extra_args: &[&str]) -> Output {
+    run_with(
+        "--loopback --shards 3 --time 8s --recovery-time 4s --lateness-max 30s --faults kill \
+         --workloads races,dedup",
+        extra_args,
+    )
+}
+
+/// Runs a test of the given faults in network namespaces, which needs root.
+fn run_faults(faults: &str, time: &str, extra_args: &[&str]) -> Output {
+    let args = format!(
+        "--faults {faults} --time {time} --lateness-max 2s --workloads one-shot,recurring,fenced"
+    );
+    run_with(&args, extra_args)
+}
+
+/// `args` is split at spaces.
+fn run_with(args: &str, extra_args: &[&str]) -> Output {
     let binaries = find_binaries().expect("boomerang and boomtool are missing; run `make build`");
     let out = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_jepsen"));
-    command.args([
-        "run",
-        "--loopback",
-        "--nodes",
-        "3",
-        "--shards",
-        "3",
-        "--seed",
-        "3",
-        "--rate",
-        "60",
-    ]);
-    command.args([
-        "--time",
-        "8s",
-        "--recovery-time",
-        "4s",
-        "--lateness-max",
-        "30s",
-        "--faults",
-        "kill",
-        "--workloads",
-        "races,dedup",
-    ]);
+    command.args(["run", "--nodes", "3", "--seed", "3", "--rate", "60"]).args(args.split(' '));
     command.arg("--binaries").arg(binaries).arg("--out").arg(out.path()).args(extra_args);
     let output = command.output().unwrap();
     assert!(out.path().join("index.html").exists(), "{}", output_text(&output));
@@ -57,6 +51,11 @@ fn correct_cluster_passes() {
     let output = run(&[]);
     let text = output_text(&output);
     assert!(output.status.success(), "{text}");
+    let reproduction = text.lines().next().unwrap();
+    assert!(
+        reproduction.starts_with("jepsen run ") && reproduction.contains(" --loopback"),
+        "{text}"
+    );
     for checker in ["lost", "answers", "unique", "digests", "reads"] {
         assert!(text.contains(&format!("holds   {checker}")), "{text}");
     }
@@ -71,6 +70,48 @@ fn injected_bugs_are_detected() {
     for checker in ["early", "unique", "digests"] {
         assert!(text.contains(&format!("BROKEN  {checker}")), "{checker}: {text}");
     }
+}
+
+/// The faults with a lateness bound, each with the bug that makes a cluster exceed it.
+const BOUNDED_FAULTS: [(&str, &str); 3] =
+    [("hung-disk", "ignore-stall"), ("egress-drop", "skip-relay"), ("egress-reject", "skip-relay")];
+
+#[test]
+#[ignore = "nightly: asserts lateness, and needs root"]
+fn nightly_correct_cluster_meets_lateness_bounds() {
+    for (fault, _) in BOUNDED_FAULTS {
+        let output = run_faults(fault, "60s", &[]);
+        let text = output_text(&output);
+        assert!(output.status.success(), "{text}");
+        assert!(!text.contains(" bounded 0,"), "the bound should apply to some tasks: {text}");
+    }
+}
+
+#[test]
+#[ignore = "nightly: injected fault, and needs root"]
+fn nightly_exceeded_lateness_bounds_are_detected() {
+    for (fault, bug) in BOUNDED_FAULTS {
+        let output = run_faults(fault, "60s", &["--inject", bug]);
+        let text = output_text(&output);
+        assert_eq!(output.status.code(), Some(1), "{text}");
+        assert!(text.contains(&format!("but {fault} allows only")), "{text}");
+    }
+}
+
+#[test]
+#[ignore = "nightly: slow"]
+fn nightly_correct_cluster_replaces_lost_replicas() {
+    let output = run_faults("wipe,wipe-with-etcd,replace,old-snapshot", "3m", &[]);
+    assert!(output.status.success(), "{}", output_text(&output));
+}
+
+#[test]
+#[ignore = "nightly: injected fault, and waits minutes for the cluster to heal"]
+fn nightly_trusted_old_state_is_detected() {
+    let output = run_faults("old-snapshot", "20s", &["--inject", "trust-old-state"]);
+    let text = output_text(&output);
+    assert_eq!(output.status.code(), Some(1), "{text}");
+    assert!(text.contains("lost its state but kept its ID"), "{text}");
 }
 
 fn check(file: &Path, extra_args: &[&str]) -> Output {

@@ -9,11 +9,16 @@
 //! After recovery, no first attempt should be lost. If a first attempt never arrives, the lateness
 //! of the earliest retry is measured instead. This does not apply to datagrams, because the network
 //! may drop them even without a fault.
+//!
+//! Some faults have a lateness bound of their own (see [`super::bounds`]). They may cause attempts
+//! to be lost, so that bound applies to the first arrival of any attempt.
 
 use std::collections::BTreeMap;
 
+use super::bounds::LatenessBounds;
 use super::tasks::{Arrival, TaskHistory, TaskIndex};
 use super::{Findings, Limits, Verdict};
+use crate::fault::FaultKind;
 use crate::history::{FIRST_VERSION, History};
 
 /// Lateness samples in microseconds, grouped by the phase in which the delivery was due.
@@ -25,16 +30,43 @@ struct Lateness {
     during: Vec<u64>,
     /// Due after the recovery time. Only these deliveries must be on time.
     after: Vec<u64>,
+    /// Due while a fault's lateness bound applied. The other phases count these deliveries too.
+    bounded: Vec<u64>,
 }
 
 pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
     let tasks = TaskIndex::from_history(history);
-    let mut findings =
-        Findings::new("lateness", "After recovery from faults, deliveries arrive on time");
+    let guarantee = "After recovery from faults, deliveries arrive on time. A hung disk or lost \
+                     egress delays them only briefly";
+    let mut findings = Findings::new("lateness", guarantee);
     let recovered_us = tasks.recovered_us(limits.recovery_us).unwrap_or(u64::MAX);
     let first_fault_us = tasks.first_fault_us.unwrap_or(recovered_us);
     let mut lateness = Lateness::default();
+    let bounds = LatenessBounds::from_history(history, limits);
     for task in &tasks.all {
+        for FirstArrival { due_us, blocked_until_us, arrival } in
+            earliest_arrivals(history, task, limits)
+        {
+            let ready_us = due_us.max(blocked_until_us);
+            let Some(bound) = bounds.find(due_us, ready_us) else { continue };
+            // A datagram needs no connection, so a node cannot tell lost egress from a receiver
+            // that does not respond.
+            if arrival.delivery.datagram && bound.kind != FaultKind::HungDisk {
+                continue;
+            }
+            let late_us = arrival.at_us.saturating_sub(due_us);
+            lateness.bounded.push(late_us);
+            if arrival.at_us > ready_us.saturating_add(bound.late_us) {
+                let message = format!(
+                    "{}, occurrence {}: arrived {late_us} us late, but {} allows only {} us",
+                    task.name(),
+                    arrival.delivery.occurrence,
+                    bound.kind,
+                    bound.late_us
+                );
+                findings.add([arrival.index], message);
+            }
+        }
         for FirstArrival { due_us, blocked_until_us, arrival } in
             first_attempts(history, task, limits, recovered_us)
         {
@@ -67,6 +99,7 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
         (&mut lateness.before, ["before", "before_p50_us", "before_p99_us", "before_max_us"]),
         (&mut lateness.during, ["during", "during_p50_us", "during_p99_us", "during_max_us"]),
         (&mut lateness.after, ["after", "after_p50_us", "after_p99_us", "after_max_us"]),
+        (&mut lateness.bounded, ["bounded", "bounded_p50_us", "bounded_p99_us", "bounded_max_us"]),
     ];
     for (samples, [count, p50, p99, max]) in names {
         samples.sort_unstable();
@@ -84,7 +117,7 @@ pub fn percentile(sorted: &[u64], percent: usize) -> u64 {
     sorted.get(index).copied().unwrap_or(0)
 }
 
-/// The first arrival of an occurrence's first attempt, or of a retry if the first attempt was lost.
+/// The arrival at which an occurrence's lateness is measured.
 struct FirstArrival<'a, 'h> {
     /// The time from which lateness is measured.
     due_us: u64,
@@ -93,6 +126,20 @@ struct FirstArrival<'a, 'h> {
     arrival: &'a Arrival<'h>,
 }
 
+/// For each occurrence, the first arrival of any attempt.
+fn earliest_arrivals<'a, 'h>(
+    history: &History,
+    task: &'a TaskHistory<'h>,
+    limits: &Limits,
+) -> Vec<FirstArrival<'a, 'h>> {
+    let mut firsts: BTreeMap<u64, &Arrival<'h>> = BTreeMap::new();
+    for arrival in &task.deliveries {
+        firsts.entry(arrival.delivery.occurrence).or_insert(arrival);
+    }
+    with_due_times(history, task, limits, firsts)
+}
+
+/// For each occurrence, the first arrival of its first attempt, or of a retry if that was lost.
 fn first_attempts<'a, 'h>(
     history: &History,
     task: &'a TaskHistory<'h>,
@@ -101,10 +148,8 @@ fn first_attempts<'a, 'h>(
 ) -> Vec<FirstArrival<'a, 'h>> {
     let mut firsts: BTreeMap<u64, &Arrival<'h>> = BTreeMap::new();
     let mut retries: BTreeMap<u64, &Arrival<'h>> = BTreeMap::new();
-    let mut last_arrivals: BTreeMap<u64, u64> = BTreeMap::new();
     for arrival in &task.deliveries {
         let (occurrence, attempt) = arrival.cursor();
-        last_arrivals.insert(occurrence, arrival.at_us);
         if attempt == 1 {
             firsts.entry(occurrence).or_insert(arrival);
         } else {
@@ -119,6 +164,21 @@ fn first_attempts<'a, 'h>(
         if is_due_after_recovery(arrival) && !arrival.delivery.datagram {
             firsts.entry(occurrence).or_insert(arrival);
         }
+    }
+    with_due_times(history, task, limits, firsts)
+}
+
+/// Determines from when the lateness of each arrival in `firsts` is measured. The keys are
+/// occurrences.
+fn with_due_times<'a, 'h>(
+    history: &History,
+    task: &TaskHistory<'h>,
+    limits: &Limits,
+    firsts: BTreeMap<u64, &'a Arrival<'h>>,
+) -> Vec<FirstArrival<'a, 'h>> {
+    let mut last_arrivals: BTreeMap<u64, u64> = BTreeMap::new();
+    for arrival in &task.deliveries {
+        last_arrivals.insert(arrival.delivery.occurrence, arrival.at_us);
     }
     let mut acknowledged_us: BTreeMap<u32, Option<u64>> = BTreeMap::new();
     let mut first_arrivals = Vec::with_capacity(firsts.len());
@@ -209,6 +269,54 @@ mod tests {
             .fault(2_000, FaultStage::Begin)
             .acknowledged(0, one_shot(1, 20_000));
         never_healed.delivered(30_000, delivery(1, 20_000)).passes(check);
+    }
+
+    /// `fault` lasts from second 30 to second 55, and a task is due at second 31.
+    fn task_during(fault: &str) -> HistoryBuilder {
+        HistoryBuilder::new()
+            .named_fault(fault, 30_000, FaultStage::Begin)
+            .named_fault(fault, 55_000, FaultStage::End)
+            .acknowledged(0, one_shot(1, 31_000))
+    }
+
+    #[test]
+    fn hung_disk_and_lost_egress_have_bounds() {
+        for (fault, bound_ms) in
+            [("hung-disk", 5_000), ("egress-drop", 15_000), ("egress-reject", 15_000)]
+        {
+            let late_by = |ms: u64| task_during(fault).delivered(31_000 + ms, delivery(1, 31_000));
+            assert_eq!(late_by(bound_ms).passes(check).count("bounded"), 1);
+            late_by(bound_ms + 1).fails(check, &format!("{fault} allows only {bound_ms}000 us"));
+            let relaxed = Limits { late_us: 30_000_000, ..LIMITS };
+            assert!(check(&late_by(bound_ms + 1).history(), &relaxed).holds());
+        }
+    }
+
+    #[test]
+    fn bound_applies_to_first_arrival_of_any_attempt() {
+        let retry = || Delivery { attempt: 3, ..delivery(1, 31_000) };
+        task_during("egress-drop").delivered(56_000, retry()).fails(check, "25000000 us late");
+        // TCP retransmits the first attempt once the fault has ended.
+        task_during("egress-drop")
+            .delivered(36_000, retry())
+            .delivered(56_000, delivery(1, 31_000))
+            .passes(check);
+        let datagram = || Delivery { datagram: true, ..retry() };
+        task_during("egress-drop").delivered(56_000, datagram()).passes(check);
+        task_during("hung-disk").delivered(56_000, datagram()).fails(check, "25000000 us late");
+    }
+
+    #[test]
+    fn bound_applies_only_if_no_other_fault_can_delay_the_task() {
+        let late = || task_during("hung-disk").delivered(56_000, delivery(1, 31_000));
+        let with_kill =
+            |begin, end| late().fault(begin, FaultStage::Begin).fault(end, FaultStage::End);
+        // The recovery time is 10 s, and a fault may start 2 s before its event.
+        with_kill(10_000, 21_000).passes(check);
+        with_kill(38_000, 40_000).passes(check);
+        late().fault(32_000, FaultStage::Note).passes(check);
+        with_kill(10_000, 20_999).fails(check, "hung-disk allows only");
+        with_kill(38_001, 40_000).fails(check, "hung-disk allows only");
     }
 
     #[test]

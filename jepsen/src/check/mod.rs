@@ -11,6 +11,7 @@ use crate::fault;
 use crate::history::History;
 
 mod answers;
+mod bounds;
 mod clocks;
 mod digests;
 mod duplicates;
@@ -57,7 +58,7 @@ impl Default for Limits {
         Self {
             early_us: 0,
             early_during_skew_us: fault::EARLY_US_MAX,
-            recovery_us: 15_000_000,
+            recovery_us: fault::RECOVERY_US,
             late_us: 500_000,
             response_us: 1_500_000,
             stale_us: 60_000_000,

@@ -33,6 +33,9 @@ const TAG_VARIABLE: &str = "JEPSEN_RUN";
 /// Waits for end of input, then removes everything that belongs to test run `$CLEANUP_RUN_ID` and
 /// its directory `$CLEANUP_DIR`. Two consecutive scans must find no tagged process, because a
 /// single scan can miss a process that is just starting.
+///
+/// Frozen disks are thawed before each scan: a process with a blocked write cannot exit, and a disk
+/// that is unmounted while frozen keeps its loop device forever.
 const CLEANUP_SCRIPT: &str = r#"
 trap '' INT TERM HUP
 read -r _
@@ -40,6 +43,9 @@ marked() { grep -lsxz "JEPSEN_RUN=$CLEANUP_RUN_ID" /proc/[0-9]*/environ | cut -d
 quiet=0 looks=0
 while [ "$quiet" -lt 2 ] && [ "$looks" -lt 200 ]; do
     looks=$((looks + 1)) quiet=$((quiet + 1))
+    for disk in "$CLEANUP_DIR"/machine-*/disk/lost+found; do
+        if [ -d "$disk" ]; then fsfreeze --unfreeze "$disk" 2>/dev/null; fi
+    done
     for pid in $(marked); do kill -9 "$pid" 2>/dev/null && quiet=0; done
     sleep 0.05
 done

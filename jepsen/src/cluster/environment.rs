@@ -154,7 +154,7 @@ impl Environment {
     }
 
     /// Mounts a machine's disk unless it is already mounted. A node must not start without its
-    /// disk: it would find an empty directory at the mount point and vote with no Raft state.
+    /// disk: it would find an empty directory at the mount point, as if it had been wiped.
     pub fn ensure_mounted(&self, dir: &Path) -> io::Result<()> {
         let Some(tag) = self.disk_tag() else { return Ok(()) };
         let (image, copy, disk) = (dir.join("image"), dir.join(POWER_CUT_IMAGE), dir.join("disk"));

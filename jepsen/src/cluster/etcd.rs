@@ -19,6 +19,8 @@ pub(super) struct Etcd {
     host: Host,
     pub config: boomerang_testkit::Etcd,
     process: Mutex<Option<Arc<Process>>>,
+    /// Held while etcd is being started, killed or wiped, because two faults may do so at once.
+    pub lifecycle_lock: tokio::sync::Mutex<()>,
 }
 
 impl Etcd {
@@ -35,7 +37,12 @@ impl Etcd {
             log: create_empty_log(logs, "etcd.log")?,
             tls: None,
         };
-        Ok(Self { host, config, process: Mutex::new(None) })
+        Ok(Self {
+            host,
+            config,
+            process: Mutex::new(None),
+            lifecycle_lock: tokio::sync::Mutex::default(),
+        })
     }
 
     /// Starts etcd on its existing data, if any. If etcd is already running, returns that process.

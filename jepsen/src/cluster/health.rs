@@ -8,6 +8,7 @@ use boomerang_task::GroupId;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::links::Host;
 use super::{Cluster, ClusterError, ToolOutput};
 use crate::history::EventType;
 use crate::polling;
@@ -17,6 +18,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// apply the same log entry, so a replica that skips that entry by installing a snapshot reports
 /// none.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// A replica that lacks more Raft log entries than this has not caught up. Under load, a healthy
+/// replica lacks one or two.
+const LAG_MAX: u64 = 32;
+
+/// A group ID and a replica ID. Replica IDs are unique only within their group.
+pub type ReplicaKey = (u16, u64);
 
 /// A Raft group, as listed by `boomtool cluster shards`.
 #[derive(Debug, Clone, Deserialize)]
@@ -29,9 +36,17 @@ pub struct Group {
 
 #[derive(Debug, Clone, Deserialize)]
 pub struct Replica {
+    pub id: u64,
     #[serde(rename = "node")]
     pub node_id: u64,
     pub voter: bool,
+    /// Whether the replica is assigned to the group but has not joined yet.
+    pub coming: bool,
+    /// How many Raft log entries the replica lacks. `None` if the leader does not know.
+    pub lag: Option<u64>,
+    /// Whether the replica has stopped catching up.
+    #[serde(default)]
+    pub stuck: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -73,12 +88,39 @@ enum VerifyError {
 }
 
 impl Group {
-    /// Whether the group has a leader, at least `replicas` voters, and no replica outside `nodes`.
-    fn is_replicated(&self, replicas: usize, nodes: &BTreeSet<u64>) -> bool {
+    /// Describes why the group is not fully replicated. `None` if it has a leader and at least
+    /// `voters_min` voters, and every replica is caught up, on one of `nodes`, and not in `lost`.
+    fn problem(
+        &self,
+        voters_min: usize,
+        nodes: &BTreeSet<u64>,
+        lost: &BTreeSet<ReplicaKey>,
+    ) -> Option<String> {
+        let replica_problem = self.replicas.iter().find_map(|replica| {
+            let problem = if lost.contains(&(self.group, replica.id)) {
+                "lost its state but kept its ID"
+            } else if !nodes.contains(&replica.node_id) {
+                "belongs to a replaced node"
+            } else if replica.stuck {
+                "is stuck"
+            } else if replica.lag.is_none_or(|lag| lag > LAG_MAX) {
+                "has not caught up"
+            } else {
+                return None;
+            };
+            Some(format!(", and replica {} on node {} {problem}", replica.id, replica.node_id))
+        });
         let voters = self.replicas.iter().filter(|replica| replica.voter).count();
-        self.state == "ok"
-            && voters >= replicas
-            && self.replicas.iter().all(|replica| nodes.contains(&replica.node_id))
+        if self.state == "ok" && voters >= voters_min && replica_problem.is_none() {
+            return None;
+        }
+        Some(format!(
+            "shard {} is {} on {:?}{}",
+            GroupId(self.group),
+            self.state,
+            replica_nodes(self),
+            replica_problem.unwrap_or_default()
+        ))
     }
 }
 
@@ -93,8 +135,26 @@ impl Cluster {
             .collect()
     }
 
-    /// Waits until every shard has a leader, has all its replicas on current nodes, and has no
-    /// replica move in progress.
+    /// Lists the replicas on `host` that have joined their group.
+    pub async fn replicas_on(&self, host: Host) -> Result<Vec<ReplicaKey>, ClusterError> {
+        let node = self.status(host)?.node;
+        let mut keys = Vec::new();
+        for group in self.groups().await? {
+            let members =
+                group.replicas.iter().filter(|replica| replica.node_id == node && !replica.coming);
+            keys.extend(members.map(|replica| (group.group, replica.id)));
+        }
+        Ok(keys)
+    }
+
+    /// Records that a fault has erased or rolled back the data of `replicas`. From now on, a shard
+    /// that lists one of them is not fully replicated.
+    pub fn mark_lost(&self, replicas: Vec<ReplicaKey>) {
+        self.inner.lost_replicas.lock().extend(replicas);
+    }
+
+    /// Waits until every shard has a leader and no replica move in progress, and all its replicas
+    /// are on current nodes, caught up and not lost ([`Cluster::mark_lost`]).
     pub async fn wait_until_replicated(&self, timeout: Duration) -> Result<(), ClusterError> {
         let result =
             polling::retry_request(timeout, POLL_INTERVAL, || self.check_replicated()).await;
@@ -108,19 +168,10 @@ impl Cluster {
         if groups.is_empty() {
             return Err("there are no shards".to_owned());
         }
-        let replicas = self.settings().replicas;
-        let degraded_shards = groups.iter().filter(|group| !group.is_replicated(replicas, &nodes));
-        let degraded_shards: Vec<String> = degraded_shards
-            .map(|group| {
-                format!(
-                    "shard {} is {} on {:?}",
-                    GroupId(group.group),
-                    group.state,
-                    replica_nodes(group)
-                )
-            })
-            .collect();
-        if degraded_shards.is_empty() { Ok(()) } else { Err(degraded_shards.join("; ")) }
+        let (replicas, lost) = (self.settings().replicas, self.inner.lost_replicas.lock().clone());
+        let problems: Vec<String> =
+            groups.iter().filter_map(|group| group.problem(replicas, &nodes, &lost)).collect();
+        if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
     }
 
     /// Runs `boomtool cluster verify`, records each replica's digest in the history, and returns
@@ -216,6 +267,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn shard_with_lost_or_lagging_replica_is_not_replicated() {
+        let problem = |lag: Option<u64>, stuck: bool, lost: ReplicaKey| {
+            let replica = Replica { id: 4, node_id: 7, voter: true, coming: false, lag, stuck };
+            let group = Group { group: 2, state: "ok".to_owned(), replicas: vec![replica] };
+            group.problem(1, &BTreeSet::from([7]), &BTreeSet::from([lost]))
+        };
+        let expected =
+            |text: &str| Some(format!("shard 1 is ok on [7], and replica 4 on node 7 {text}"));
+        assert_eq!(problem(Some(LAG_MAX), false, (3, 4)), None);
+        assert_eq!(problem(Some(0), false, (2, 4)), expected("lost its state but kept its ID"));
+        assert_eq!(problem(Some(1), true, (3, 4)), expected("is stuck"));
+        assert_eq!(problem(Some(LAG_MAX + 1), false, (3, 4)), expected("has not caught up"));
+        assert_eq!(problem(None, false, (3, 4)), expected("has not caught up"));
+    }
 
     #[test]
     fn replicas_without_digest_are_listed() {

@@ -3,7 +3,7 @@
 //! Each ordered pair of machines has its own [`Link`], so a cut can affect just one direction. A
 //! [`LinkFault`] changes a set of links, and faults can be applied and removed in any order. Faults
 //! on the same link combine: the link is cut if any fault cuts it, delays add up, and the largest
-//! value of each probability wins.
+//! value of each probability, like the strictest [`Egress`] rule, wins.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,6 +29,18 @@ pub struct Link {
     pub duplicate: f64,
     /// Probability that a packet is delayed so that later packets can overtake it.
     pub reorder: f64,
+    pub egress: Egress,
+}
+
+/// What happens to a node's packets to the receivers. Its responses to clients are not affected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum Egress {
+    #[default]
+    Allow,
+    /// Discards the packet and returns an ICMP error, so a connection attempt fails at once.
+    Reject,
+    /// Discards the packet silently, so a connection attempt times out.
+    Drop,
 }
 
 impl Link {
@@ -39,6 +51,7 @@ impl Link {
         loss: 0.0,
         duplicate: 0.0,
         reorder: 0.0,
+        egress: Egress::Allow,
     };
 
     fn combine(self, other: Link) -> Link {
@@ -49,6 +62,7 @@ impl Link {
             loss: self.loss.max(other.loss),
             duplicate: self.duplicate.max(other.duplicate),
             reorder: self.reorder.max(other.reorder),
+            egress: self.egress.max(other.egress),
         }
     }
 
@@ -112,6 +126,8 @@ pub struct Links {
     next_id: LinkFaultId,
     /// The combined effect of all faults on each link, indexed by `from * machines + to`.
     combined: Vec<Link>,
+    /// How many packets of each machine an [`Egress`] rule has discarded.
+    pub blocked_callbacks: BTreeMap<Host, u64>,
 }
 
 impl Links {
@@ -122,6 +138,7 @@ impl Links {
             faults: BTreeMap::new(),
             next_id: 1,
             combined: vec![Link::default(); machines * machines],
+            blocked_callbacks: BTreeMap::new(),
         }
     }
 

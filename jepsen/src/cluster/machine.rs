@@ -1,8 +1,9 @@
 //! A test machine: its disk, its clock and the node process running on it, if any.
 //!
-//! A machine's addresses never change, but its node ID does when the disk is wiped. Reusing the ID
-//! would let a node that has lost its Raft state vote as if it still had it.
+//! A machine's addresses never change, but its node ID does when the node is replaced.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -315,6 +316,25 @@ impl Machine {
                 format!("machine {host} (now node {node}): {panic}; its log ends with: {last_line}")
             })
             .collect()
+    }
+
+    /// The state letter of each thread of the node, by thread ID. Empty if no node is running.
+    pub fn thread_states(&self) -> BTreeMap<OsString, char> {
+        let threads =
+            self.status().pid.and_then(|pid| std::fs::read_dir(format!("/proc/{pid}/task")).ok());
+        let states = threads.into_iter().flatten().flatten().filter_map(|thread| {
+            let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
+            // The state follows the thread's name, which is in parentheses.
+            Some((thread.file_name(), stat.rsplit_once(") ")?.1.chars().next()?))
+        });
+        states.collect()
+    }
+
+    /// Kills the node with SIGKILL, if it is running.
+    pub async fn kill(&self) {
+        if let Some(process) = self.detach_process() {
+            process.kill().await;
+        }
     }
 
     /// Sends SIGTERM, then kills the process if it is still running after `timeout`. Returns the

@@ -16,6 +16,7 @@
 //! if it is killed (see [`cleanup`]).
 
 mod cleanup;
+mod disks;
 mod environment;
 mod etcd;
 mod health;
@@ -23,10 +24,11 @@ pub mod links;
 mod machine;
 mod monitor;
 mod nodes;
+mod packet;
 mod settings;
 mod switch;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -44,7 +46,7 @@ use crate::history::Recorder;
 use cleanup::TestRun;
 use environment::{Environment, Loopback};
 use etcd::Etcd;
-pub use health::{Group, Replica};
+pub use health::{Group, Replica, ReplicaKey};
 use links::Host;
 use machine::{Addresses, Machine};
 pub use machine::{MachineStatus, NodeState, Skew};
@@ -91,6 +93,8 @@ struct ClusterInner {
     settings: ClusterSettings,
     recorder: Recorder,
     leaders: Mutex<BTreeMap<u16, Leader>>,
+    /// Replicas whose data a fault has erased or rolled back.
+    lost_replicas: Mutex<BTreeSet<ReplicaKey>>,
     next_node: AtomicU64,
     stop: CancellationToken,
     logs: PathBuf,
@@ -126,7 +130,8 @@ impl Cluster {
                 if let Some(reason) = &namespaces.no_disks_reason {
                     tracing::warn!(
                         reason,
-                        "disk images are unavailable; disk-full and power faults are disabled"
+                        "disk images are unavailable; disk-full, hung-disk and power faults are \
+                         disabled"
                     );
                 }
             }
@@ -151,6 +156,7 @@ impl Cluster {
             settings,
             recorder,
             leaders,
+            lost_replicas: Mutex::default(),
             next_node,
             stop,
             logs,
@@ -225,7 +231,8 @@ impl Cluster {
         self.inner.environment.switch().is_some()
     }
 
-    /// Whether the machines have their own disk images, which disk-full and power faults require.
+    /// Whether the machines have their own disk images, which disk-full, hung-disk and power faults
+    /// require.
     pub fn has_disks(&self) -> bool {
         self.inner.environment.has_disks()
     }
@@ -320,6 +327,7 @@ impl Cluster {
 
     pub async fn start_etcd(&self) -> Result<(), ClusterError> {
         let etcd = &self.inner.etcd;
+        let _guard = etcd.lifecycle_lock.lock().await;
         let start_result = self.with_run(|run| etcd.start(&self.inner.environment, run));
         let process = start_result
             .map_err(ClusterError::io("start etcd (install it with scripts/setup.sh)"))?;
@@ -328,7 +336,16 @@ impl Cluster {
     }
 
     pub async fn kill_etcd(&self) {
+        let _guard = self.inner.etcd.lifecycle_lock.lock().await;
         self.inner.etcd.kill().await;
+    }
+
+    /// Kills etcd and deletes its data.
+    pub async fn wipe_etcd(&self) -> Result<(), ClusterError> {
+        let etcd = &self.inner.etcd;
+        let _guard = etcd.lifecycle_lock.lock().await;
+        etcd.kill().await;
+        std::fs::remove_dir_all(&etcd.config.data).map_err(ClusterError::io("wipe etcd"))
     }
 
     fn machine(&self, host: Host) -> Result<&Machine, ClusterError> {

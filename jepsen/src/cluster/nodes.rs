@@ -1,14 +1,14 @@
 //! Operations on individual machines: starting and stopping the node, and changing the disk and
 //! clock.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use boomerang_testkit::Process;
-use futures::future::try_join_all;
+use futures::future::join_all;
 
 use super::environment::Environment;
 use super::links::Host;
@@ -118,19 +118,24 @@ impl Cluster {
     pub async fn kill_node(&self, host: Host) -> Result<(), ClusterError> {
         let machine = self.machine(host)?;
         let _guard = machine.lifecycle_lock.lock().await;
-        if let Some(process) = machine.detach_process() {
-            process.kill().await;
-        }
+        machine.kill().await;
         Ok(())
     }
 
     /// Simulates a simultaneous power cut on `hosts`: kills their nodes and discards unsynced
     /// writes. The nodes are down afterwards, even on error. Requires disk images.
     pub async fn cut_power(&self, hosts: &[Host]) -> Result<(), ClusterError> {
-        try_join_all(hosts.iter().map(|host| self.kill_node(*host))).await?;
-        for host in hosts {
-            let machine = self.machine(*host)?;
-            let _guard = machine.lifecycle_lock.lock().await;
+        // Hold the locks throughout. A node that restarted after the kill would read its unsynced
+        // writes, and keep the disk busy. Sorting gives all callers the same lock order.
+        let (mut machines, mut guards) = (Vec::new(), Vec::new());
+        for host in hosts.iter().copied().collect::<BTreeSet<Host>>() {
+            let machine = self.machine(host)?;
+            guards.push(machine.lifecycle_lock.lock().await);
+            machines.push(machine);
+        }
+        join_all(machines.iter().copied().map(Machine::kill)).await;
+        for machine in machines {
+            let host = machine.host;
             let discard_result =
                 self.run_disk_operation(machine, Environment::discard_unsynced_writes).await;
             discard_result.map_err(ClusterError::io(format!("cut power to machine {host}")))?;
@@ -167,23 +172,6 @@ impl Cluster {
 
     pub fn resume_node(&self, host: Host) -> Result<(), ClusterError> {
         self.machine(host).map(|machine| machine.set_paused(false))
-    }
-
-    /// Kills the node on `host`, deletes its data directory and assigns the machine a new node ID.
-    /// Returns the old and new IDs. Even if the deletion fails, the node is down and the ID has
-    /// changed.
-    pub async fn wipe_node(&self, host: Host) -> Result<(u64, u64), ClusterError> {
-        self.kill_node(host).await?;
-        let machine = self.machine(host)?;
-        let _guard = machine.lifecycle_lock.lock().await;
-        let (old_id, new_id) =
-            (machine.node(), self.inner.next_node.fetch_add(1, Ordering::Relaxed));
-        let data_dir = machine.data_dir();
-        // Change the ID first, so that the old node can never restart on partially deleted data.
-        machine.set_node_id(new_id);
-        std::fs::remove_dir_all(data_dir)
-            .map_err(ClusterError::io(format!("wipe the disk of machine {host}")))?;
-        Ok((old_id, new_id))
     }
 
     /// Sets the skew of a machine's clocks. A running node slews (adjusts its time gradually)

@@ -86,6 +86,9 @@ pub enum ClusterError {
     UnexpectedOutput(String),
     #[error("machine {0} does not exist")]
     NoMachine(Host),
+    /// A fault was injected and removed, but the node never noticed it.
+    #[error("no effect: {0}")]
+    NoEffect(String),
 }
 
 impl ClusterError {

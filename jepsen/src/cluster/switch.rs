@@ -8,7 +8,8 @@
 //!
 //! Each machine has one TUN device. The switch thread reads packets from all devices and writes
 //! each to the device with the destination address, subject to the [`Link`](super::links::Link)
-//! between the two machines. It inspects only the IP version and the destination address.
+//! between the two machines. It inspects only the IP version and the destination address, unless
+//! the link has an [`Egress`] rule.
 //!
 //! This replaces `tc netem` and packet filters. It needs no kernel module other than TUN, supports
 //! one-way cuts, and uses seeded randomness. Its devices disappear when the test process exits,
@@ -28,7 +29,8 @@ use rand::{SeedableRng, rngs::StdRng};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tappers::Tun;
 
-use super::links::{Host, LinkFault, LinkFaultId, Links, PacketArrivals};
+use super::links::{Egress, Host, LinkFault, LinkFaultId, Links};
+use super::packet::{is_callback, rejection};
 
 /// Maximum packet size in bytes. Larger than on a physical network, because the switch's cost is
 /// per packet.
@@ -86,6 +88,11 @@ impl VirtualSwitch {
 
     pub fn remove_all(&self) {
         self.links.lock().remove_all();
+    }
+
+    /// How many packets from `host` an [`Egress`] rule has discarded so far.
+    pub fn blocked_callbacks(&self, host: Host) -> u64 {
+        self.links.lock().blocked_callbacks.get(&host).copied().unwrap_or(0)
     }
 
     pub fn etcd(&self) -> Host {
@@ -222,18 +229,21 @@ impl Forwarder {
         let to = destination(packet, address)
             .and_then(|address| self.by_address[usize::from(address.octets()[3])]);
         let Some(to) = to.filter(|to| *to != from) else { return };
+        let (links, to_host) = (self.links.lock(), self.ports[to].host);
+        let (link, index) = (links.between(host, to_host), links.index(host, to_host));
+        drop(links);
+        if link.egress != Egress::Allow && is_callback(packet) {
+            *self.links.lock().blocked_callbacks.entry(host).or_insert(0) += 1;
+            if link.egress == Egress::Reject {
+                self.write(from, &rejection(packet));
+            }
+            return;
+        }
         let now_us = self.now_us();
-        let arrivals = self.packet_arrivals(host, self.ports[to].host, now_us);
+        let arrivals = link.packet_arrivals(now_us, &mut self.last_us[index], &mut self.rng);
         for at_us in [arrivals.first, arrivals.second].into_iter().flatten() {
             if at_us <= now_us { self.write(to, packet) } else { self.delay(at_us, to, packet) }
         }
-    }
-
-    fn packet_arrivals(&mut self, from: Host, to: Host, now_us: u64) -> PacketArrivals {
-        let links = self.links.lock();
-        let (link, index) = (links.between(from, to), links.index(from, to));
-        drop(links);
-        link.packet_arrivals(now_us, &mut self.last_us[index], &mut self.rng)
     }
 
     fn write(&self, to: usize, packet: &[u8]) {

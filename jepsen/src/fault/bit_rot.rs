@@ -21,8 +21,8 @@ pub(super) async fn inject(
     cluster: &Cluster,
     rng: &mut StdRng,
 ) -> Result<ActiveFault, InjectError> {
-    let (host, fraction) = (choose_target(cluster, rng)?, rng.random_range(0.2..0.8));
     require_healthy_shards(cluster).await?;
+    let (host, fraction) = (choose_target(cluster, rng)?, rng.random_range(0.2..0.8));
     let name = describe_host(cluster, host);
     cluster.kill_node(host).await?;
     let detail = match flip_bit(&cluster.data_dir(host)?.join("db"), fraction) {
@@ -46,7 +46,7 @@ pub(super) async fn inject(
 
 /// Deletes the corrupt databases that the node has renamed and kept. They would otherwise fill its
 /// small disk. Returns how many were deleted.
-fn remove_corrupt_databases(data_dir: &Path) -> usize {
+pub(super) fn remove_corrupt_databases(data_dir: &Path) -> usize {
     let entries = fs::read_dir(data_dir).into_iter().flatten().filter_map(Result::ok);
     let corrupt_dirs =
         entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("corrupt-db-"));

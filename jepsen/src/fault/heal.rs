@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::run::record_recovery;
 use super::{clock, disk_full, targets};
 use crate::cluster::{Cluster, ClusterError, Skew, ToolOutput};
 use crate::history::EventType;
@@ -20,6 +21,8 @@ pub async fn heal(cluster: &Cluster) -> Result<(), ClusterError> {
     }
     cluster.start_etcd().await?;
     for host in cluster.node_hosts() {
+        // This fails if the disk is not frozen, which is the normal case.
+        let _ = cluster.thaw_disk(host).await;
         cluster.resume_node(host)?;
         disk_full::free_space(cluster, host)?;
         cluster.set_clock(host, Skew::default())?;
@@ -28,6 +31,7 @@ pub async fn heal(cluster: &Cluster) -> Result<(), ClusterError> {
     }
     for host in cluster.node_hosts() {
         if cluster.clock_was_skewed(host)? {
+            record_recovery(cluster, format!("restarting machine {host} to reset its clock"));
             clock::reset_and_restart(cluster, host).await?;
         } else {
             targets::start_and_wait(cluster, host).await?;

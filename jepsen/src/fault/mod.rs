@@ -12,17 +12,25 @@
 //! A shard with three replicas tolerates the loss of one. A schedule therefore never overlaps two
 //! *hard* faults, which make a machine unavailable ([`FaultKind::is_hard`]). Only `majority`,
 //! `blackout` and some partitions deliberately affect more machines than a shard tolerates.
+//!
+//! No schedule destroys the state of a quorum. A fault that erases, rolls back or corrupts a disk
+//! starts only while all shards are fully replicated, and lasts until they are again. If that wait
+//! fails, all faults that [destroy state](FaultKind::destroys_state) are skipped until the cluster
+//! has recovered.
 
 mod bit_rot;
 mod clock;
 mod disk_full;
 mod drain;
+mod egress;
 mod etcd;
 mod heal;
+mod hung_disk;
 mod kill;
 mod links;
 mod majority;
 mod moves;
+mod old_snapshot;
 mod partition;
 mod pause;
 mod power;
@@ -34,16 +42,20 @@ mod torn_log;
 mod wipe;
 
 use std::fmt;
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, try_join_all};
 use rand::rngs::StdRng;
 
-use crate::cluster::links::Host;
+use crate::cluster::links::{Egress, Host};
 use crate::cluster::{Cluster, ClusterError};
 
 pub use clock::EARLY_US_MAX;
 pub use heal::heal;
+
+/// How long the cluster may take to deliver on time again after a fault.
+pub const RECOVERY_US: u64 = 15_000_000;
 
 /// The kinds of fault that can be injected into a real cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,12 +71,25 @@ pub enum FaultKind {
     /// Skews one clock by seconds to hours.
     ClockWild,
     DiskFull,
+    /// Blocks all writes to one disk.
+    HungDisk,
+    /// Silently drops one node's packets to the receivers.
+    EgressDrop,
+    /// Rejects one node's packets to the receivers.
+    EgressReject,
     EtcdKill,
     EtcdCut,
     RollingRestart,
     Drain,
     Move,
+    /// Deletes one node's data. The node keeps its ID.
     Wipe,
+    /// Like `Wipe`, but etcd loses its data too.
+    WipeWithEtcd,
+    /// Like `Wipe`, but the node gets a new ID.
+    Replace,
+    /// Restarts one node from an earlier copy of its data.
+    OldSnapshot,
     TornLog,
     /// Flips one bit in synced data.
     BitRot,
@@ -76,7 +101,7 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    pub const ALL: [FaultKind; 19] = [
+    pub const ALL: [FaultKind; 25] = [
         FaultKind::Kill,
         FaultKind::Pause,
         FaultKind::Partition,
@@ -85,12 +110,18 @@ impl FaultKind {
         FaultKind::Clock,
         FaultKind::ClockWild,
         FaultKind::DiskFull,
+        FaultKind::HungDisk,
+        FaultKind::EgressDrop,
+        FaultKind::EgressReject,
         FaultKind::EtcdKill,
         FaultKind::EtcdCut,
         FaultKind::RollingRestart,
         FaultKind::Drain,
         FaultKind::Move,
         FaultKind::Wipe,
+        FaultKind::WipeWithEtcd,
+        FaultKind::Replace,
+        FaultKind::OldSnapshot,
         FaultKind::TornLog,
         FaultKind::BitRot,
         FaultKind::Power,
@@ -108,18 +139,28 @@ impl FaultKind {
             FaultKind::Clock => "clock",
             FaultKind::ClockWild => "clock-wild",
             FaultKind::DiskFull => "disk-full",
+            FaultKind::HungDisk => "hung-disk",
+            FaultKind::EgressDrop => "egress-drop",
+            FaultKind::EgressReject => "egress-reject",
             FaultKind::EtcdKill => "etcd-kill",
             FaultKind::EtcdCut => "etcd-cut",
             FaultKind::RollingRestart => "rolling-restart",
             FaultKind::Drain => "drain",
             FaultKind::Move => "move",
             FaultKind::Wipe => "wipe",
+            FaultKind::WipeWithEtcd => "wipe-with-etcd",
+            FaultKind::Replace => "replace",
+            FaultKind::OldSnapshot => "old-snapshot",
             FaultKind::TornLog => "torn-log",
             FaultKind::BitRot => "rot",
             FaultKind::Power => "power",
             FaultKind::Majority => "majority",
             FaultKind::Blackout => "blackout",
         }
+    }
+
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
     /// Whether the fault makes a machine unavailable. Two hard faults never overlap.
@@ -130,8 +171,12 @@ impl FaultKind {
             | FaultKind::Partition
             | FaultKind::ClockWild
             | FaultKind::DiskFull
+            | FaultKind::HungDisk
             | FaultKind::RollingRestart
             | FaultKind::Wipe
+            | FaultKind::WipeWithEtcd
+            | FaultKind::Replace
+            | FaultKind::OldSnapshot
             | FaultKind::TornLog
             | FaultKind::BitRot
             | FaultKind::Power
@@ -140,6 +185,8 @@ impl FaultKind {
             FaultKind::Slow
             | FaultKind::Lossy
             | FaultKind::Clock
+            | FaultKind::EgressDrop
+            | FaultKind::EgressReject
             | FaultKind::EtcdKill
             | FaultKind::EtcdCut
             | FaultKind::Drain
@@ -147,15 +194,44 @@ impl FaultKind {
         }
     }
 
+    /// Whether the fault discards or damages data on a node's disk.
+    pub fn destroys_state(self) -> bool {
+        matches!(
+            self,
+            FaultKind::Wipe
+                | FaultKind::WipeWithEtcd
+                | FaultKind::Replace
+                | FaultKind::OldSnapshot
+                | FaultKind::TornLog
+                | FaultKind::BitRot
+                | FaultKind::Power
+                | FaultKind::Blackout
+        )
+    }
+
+    /// How late a task may be while this is the only active fault. `None` if there is no bound.
+    pub fn lateness_max(self) -> Option<Duration> {
+        match self {
+            FaultKind::HungDisk => Some(Duration::from_secs(5)),
+            FaultKind::EgressDrop | FaultKind::EgressReject => Some(Duration::from_secs(15)),
+            _ => None,
+        }
+    }
+
     /// Returns the reason if `cluster` does not support this fault.
     pub fn unsupported_reason(self, cluster: &Cluster) -> Option<&'static str> {
         match self {
-            FaultKind::Partition | FaultKind::Slow | FaultKind::Lossy | FaultKind::EtcdCut
+            FaultKind::Partition
+            | FaultKind::Slow
+            | FaultKind::Lossy
+            | FaultKind::EgressDrop
+            | FaultKind::EgressReject
+            | FaultKind::EtcdCut
                 if !cluster.has_network() =>
             {
                 Some("the machines have no network namespaces")
             }
-            FaultKind::DiskFull | FaultKind::Power | FaultKind::Blackout
+            FaultKind::DiskFull | FaultKind::HungDisk | FaultKind::Power | FaultKind::Blackout
                 if !cluster.has_disks() =>
             {
                 Some("the machines have no disk images")
@@ -174,12 +250,18 @@ impl FaultKind {
             FaultKind::Clock => clock::inject_small_skew(cluster, rng),
             FaultKind::ClockWild => clock::inject_large_skew(cluster, rng).await,
             FaultKind::DiskFull => disk_full::inject(cluster, rng),
+            FaultKind::HungDisk => hung_disk::inject(cluster, rng).await,
+            FaultKind::EgressDrop => egress::inject(cluster, rng, Egress::Drop),
+            FaultKind::EgressReject => egress::inject(cluster, rng, Egress::Reject),
             FaultKind::EtcdKill => etcd::kill(cluster).await,
             FaultKind::EtcdCut => etcd::disconnect(cluster, rng),
             FaultKind::RollingRestart => rolling::inject(cluster, rng),
             FaultKind::Drain => drain::inject(cluster, rng).await,
             FaultKind::Move => moves::inject(cluster, rng).await,
-            FaultKind::Wipe => wipe::inject(cluster, rng).await,
+            FaultKind::Wipe => wipe::keep_id(cluster, rng, false).await,
+            FaultKind::WipeWithEtcd => wipe::keep_id(cluster, rng, true).await,
+            FaultKind::Replace => wipe::replace(cluster, rng).await,
+            FaultKind::OldSnapshot => old_snapshot::inject(cluster, rng).await,
             FaultKind::TornLog => torn_log::inject(cluster, rng).await,
             FaultKind::BitRot => bit_rot::inject(cluster, rng).await,
             FaultKind::Power => power::cut_one(cluster, rng).await,
@@ -204,7 +286,8 @@ struct ActiveFault {
 }
 
 impl ActiveFault {
-    /// `end` heals the fault and returns a description of the result.
+    /// `end` heals the fault and returns a description of the result. It returns
+    /// [`ClusterError::NoEffect`] if the fault is healed but had no effect.
     fn new(
         detail: impl Into<String>,
         end: impl Future<Output = Result<String, ClusterError>> + Send + 'static,

@@ -17,16 +17,16 @@ use super::targets::start_and_wait;
 use super::{FaultKind, InjectError};
 use crate::cluster::links::Host;
 use crate::cluster::{Cluster, ClusterError, MachineStatus, NodeState};
-use crate::history::{EventType, FaultEvent, FaultStage};
+use crate::history::{EventType, FaultEvent, FaultStage, History};
 
-/// Name under which recovery between rounds is recorded in the history. It is not a fault.
+/// Name under which restarts after a round are recorded in the history. It is not a fault.
 const RECOVERY_NOTE: &str = "recovery";
 /// Time allowed for copying replicas, in addition to `node_grace`, for which the cluster waits
 /// before it replaces a down node's replicas.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs the schedule for `seed` until `stop` is cancelled, using those of `kinds` that the cluster
-/// supports. Ends all active faults and returns the number of faults injected. Call
+/// supports. Ends all active faults and returns the number of faults that took effect. Call
 /// [`heal`](super::heal()) afterwards.
 pub async fn run(
     cluster: &Cluster,
@@ -43,20 +43,36 @@ pub async fn run(
             }
         }
     }
-    let mut injected = 0;
+    let (mut injected, mut recovered) = (0, true);
     for round in Schedule::new(seed, &supported_kinds) {
         if stop.is_cancelled() {
             break;
         }
-        let faults = round.faults.iter().map(|planned| run_fault(cluster, planned, stop));
+        let faults =
+            round.faults.iter().map(|planned| run_fault(cluster, planned, recovered, stop));
         let outcomes = join_all(faults).await;
         injected += outcomes.iter().map(|outcome| u64::from(outcome.injected)).sum::<u64>();
         if !stop.is_cancelled() {
-            recover(cluster, outcomes.iter().all(|outcome| outcome.clean)).await;
+            let clean = recovered && outcomes.iter().all(|outcome| outcome.clean);
+            recovered = recover(cluster, clean).await;
         }
         sleep_unless_stopped(round.quiet_period, stop).await;
     }
     injected
+}
+
+/// Describes each hung disk, wipe or rollback from which a node did not recover by itself. A later
+/// fault may repair the node, so the state at the end of the test run does not show this.
+pub fn failed_recoveries(history: &History) -> Vec<String> {
+    const KINDS: [FaultKind; 4] =
+        [FaultKind::HungDisk, FaultKind::Wipe, FaultKind::WipeWithEtcd, FaultKind::OldSnapshot];
+    let failures = history.events.iter().filter_map(|event| {
+        let EventType::Fault(note) = &event.kind else { return None };
+        let failed = note.detail.starts_with("failed to finish")
+            && KINDS.iter().any(|kind| kind.name() == note.fault);
+        failed.then(|| format!("{} {}", note.fault, note.detail))
+    });
+    failures.collect()
 }
 
 struct FaultOutcome {
@@ -66,9 +82,11 @@ struct FaultOutcome {
 }
 
 /// Waits for the fault's start time, injects it, and ends it after its planned duration.
+/// `recovered` is false if the cluster has not recovered from an earlier round.
 async fn run_fault(
     cluster: &Cluster,
     planned: &PlannedFault,
+    recovered: bool,
     stop: &CancellationToken,
 ) -> FaultOutcome {
     sleep_unless_stopped(planned.delay, stop).await;
@@ -76,7 +94,12 @@ async fn run_fault(
         return FaultOutcome { injected: false, clean: true };
     }
     let kind = planned.kind;
-    let active_fault = match kind.inject(cluster, &mut StdRng::seed_from_u64(planned.seed)).await {
+    let inject_result = if kind.destroys_state() && !recovered {
+        Err(InjectError::Skipped("the cluster has not recovered from an earlier fault".into()))
+    } else {
+        kind.inject(cluster, &mut StdRng::seed_from_u64(planned.seed)).await
+    };
+    let active_fault = match inject_result {
         Ok(active_fault) => active_fault,
         Err(InjectError::Skipped(reason)) => {
             record_note(cluster, kind, FaultStage::Note, format!("not done: {reason}"));
@@ -89,19 +112,24 @@ async fn run_fault(
     };
     record_note(cluster, kind, FaultStage::Begin, active_fault.detail);
     sleep_unless_stopped(planned.duration, stop).await;
-    let end_result = active_fault.end.await;
-    let clean = end_result.is_ok();
     // Record the end even on error. The recovery after this round and the final heal determine
     // whether the cluster is healthy.
-    let detail = end_result.unwrap_or_else(|error| format!("failed to finish: {error}"));
+    let (detail, injected, clean) = match active_fault.end.await {
+        Ok(detail) => (detail, true, true),
+        Err(error @ ClusterError::NoEffect(_)) => {
+            tracing::warn!(%kind, %error, "fault does not count as injected");
+            (error.to_string(), false, true)
+        }
+        Err(error) => (format!("failed to finish: {error}"), true, false),
+    };
     record_note(cluster, kind, FaultStage::End, detail);
-    FaultOutcome { injected: true, clean }
+    FaultOutcome { injected, clean }
 }
 
 /// Restarts the nodes that are down after a round, so that the next round does not hit a degraded
 /// cluster. A node can be down because it exited on its own, or because injecting or ending a fault
-/// failed (`clean` is false).
-async fn recover(cluster: &Cluster, clean: bool) {
+/// failed (`clean` is false). Returns whether the cluster has recovered.
+async fn recover(cluster: &Cluster, clean: bool) -> bool {
     // If injecting or ending a fault failed, also count nodes that are still starting, because the
     // failure may have been a timeout while waiting for them.
     let is_down =
@@ -113,9 +141,10 @@ async fn recover(cluster: &Cluster, clean: bool) {
         .map(|status| status.host)
         .collect();
     if clean && down_hosts.is_empty() {
-        return;
+        return true;
     }
-    let detail = match restart_nodes(cluster, &down_hosts).await {
+    let result = restart_nodes(cluster, &down_hosts).await;
+    let detail = match &result {
         Ok(()) => format!(
             "machines {down_hosts:?} were down after the round and have restarted; all shards are \
              fully replicated"
@@ -126,6 +155,11 @@ async fn recover(cluster: &Cluster, clean: bool) {
             )
         }
     };
+    record_recovery(cluster, detail);
+    result.is_ok()
+}
+
+pub(super) fn record_recovery(cluster: &Cluster, detail: String) {
     tracing::info!("{detail}");
     cluster.recorder().record(EventType::Fault(FaultEvent {
         fault: RECOVERY_NOTE.to_owned(),

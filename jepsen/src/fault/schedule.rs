@@ -5,6 +5,11 @@
 //! soft. Hard and soft kinds are drawn from two shuffled decks, so every kind in a deck occurs once
 //! before any repeats. Kinds that cause a loss of quorum are rare: most shuffles leave them out.
 //!
+//! A fault with a lateness bound ([`FaultKind::lateness_max`]) outlasts that bound, so that a
+//! cluster that merely waits for the fault to end exceeds it. If such a fault is alone in its
+//! round, it starts only after the recovery time of the previous round, because the bound does not
+//! apply before then.
+//!
 //! A round lasts until all its faults have ended. That depends on how long nodes take to restart,
 //! so times are relative to the start of the round.
 
@@ -14,7 +19,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::FaultKind;
+use super::{FaultKind, RECOVERY_US};
 
 /// One fault of a round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +45,7 @@ pub struct Schedule {
     rng: StdRng,
     hard: Deck,
     soft: Deck,
+    is_first_round: bool,
 }
 
 #[derive(Debug)]
@@ -52,6 +58,8 @@ struct Deck {
 const RARE_DECK_RATIO: u32 = 3;
 const QUIET_PERIOD_MS: std::ops::RangeInclusive<u64> = 1_000..=6_000;
 const DURATION_MS: std::ops::RangeInclusive<u64> = 1_500..=15_000;
+/// How much longer than its lateness bound a fault lasts.
+const BEYOND_BOUND_MS: std::ops::RangeInclusive<u64> = 4_000..=10_000;
 /// Start delay of each fault in a round with several faults. Soft faults can therefore start before
 /// or during the hard one.
 const DELAY_MS: std::ops::RangeInclusive<u64> = 0..=6_000;
@@ -63,7 +71,12 @@ impl Schedule {
         kinds.sort_unstable();
         kinds.dedup();
         let (hard, soft) = kinds.into_iter().partition(|kind| kind.is_hard());
-        Self { rng: StdRng::seed_from_u64(seed), hard: Deck::new(hard), soft: Deck::new(soft) }
+        Self {
+            rng: StdRng::seed_from_u64(seed),
+            hard: Deck::new(hard),
+            soft: Deck::new(soft),
+            is_first_round: true,
+        }
     }
 
     fn round(&mut self) -> Option<Round> {
@@ -91,13 +104,19 @@ impl Schedule {
 
     fn plan_fault(&mut self, kind: FaultKind, is_only_fault: bool) -> PlannedFault {
         let delay = self.random_duration(DELAY_MS);
-        let delay = if is_only_fault { Duration::ZERO } else { delay };
-        PlannedFault {
-            kind,
-            delay,
-            duration: self.random_duration(DURATION_MS),
-            seed: self.rng.random(),
-        }
+        let bound = kind.lateness_max();
+        let delay = if !is_only_fault {
+            delay
+        } else if bound.is_some() && !self.is_first_round {
+            Duration::from_micros(RECOVERY_US)
+        } else {
+            Duration::ZERO
+        };
+        let duration = match bound {
+            Some(bound) => bound + self.random_duration(BEYOND_BOUND_MS),
+            None => self.random_duration(DURATION_MS),
+        };
+        PlannedFault { kind, delay, duration, seed: self.rng.random() }
     }
 
     fn random_duration(&mut self, range: std::ops::RangeInclusive<u64>) -> Duration {
@@ -115,6 +134,7 @@ impl Iterator for Schedule {
         }
         loop {
             if let Some(round) = self.round() {
+                self.is_first_round = false;
                 return Some(round);
             }
         }
@@ -194,6 +214,23 @@ mod tests {
             counts[&FaultKind::Wipe].abs_diff(kill_count) <= 1,
             "common kinds must be equally frequent: {counts:?}"
         );
+    }
+
+    #[test]
+    fn faults_that_destroy_state_never_overlap() {
+        assert!(FaultKind::ALL.iter().all(|kind| kind.is_hard() || !kind.destroys_state()));
+    }
+
+    #[test]
+    fn bounded_fault_outlasts_its_bound_and_waits_for_recovery() {
+        for kind in [FaultKind::HungDisk, FaultKind::EgressDrop, FaultKind::EgressReject] {
+            let faults: Vec<PlannedFault> =
+                Schedule::new(3, &[kind]).take(20).flat_map(|round| round.faults).collect();
+            assert!(faults.iter().all(|fault| fault.duration > kind.lateness_max().unwrap()));
+            assert_eq!(faults[0].delay, Duration::ZERO);
+            let recovery_time = Duration::from_micros(RECOVERY_US);
+            assert!(faults[1..].iter().all(|fault| fault.delay == recovery_time), "{faults:?}");
+        }
     }
 
     #[test]

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use boomerang_task::GroupId;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -17,6 +16,10 @@ pub const READY_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long [`start_and_wait`] waits for readiness before it tries again. Several tries may be
 /// needed, because another fault that is still active can block the node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a fault that has had no effect yet is prolonged before it is ended anyway.
+pub const EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a fault waits for the shards to be healthy before it is skipped.
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The machines whose nodes are up.
 pub fn running_hosts(cluster: &Cluster) -> Vec<Host> {
@@ -48,20 +51,26 @@ pub fn choose_target(cluster: &Cluster, rng: &mut StdRng) -> Result<Host, Inject
     }
 }
 
-/// Fails unless every shard is healthy. Only then can the cluster safely lose one disk.
+/// Picks a machine whose node is up and leads a shard with tasks, that is, any shard other than the
+/// system shard.
+pub fn choose_leader(cluster: &Cluster, rng: &mut StdRng) -> Result<Host, InjectError> {
+    let hosts: Vec<Host> = cluster
+        .leaders()
+        .range(1..)
+        .filter_map(|(_, leader)| cluster.node_status(leader.node))
+        .filter(|status| status.state == NodeState::Up)
+        .map(|status| status.host)
+        .collect();
+    pick(&hosts, rng.random::<u64>())
+        .copied()
+        .ok_or_else(|| InjectError::Skipped("no running node leads a shard".into()))
+}
+
+/// Fails unless every shard is fully replicated. Only then can the cluster safely lose one disk.
 pub async fn require_healthy_shards(cluster: &Cluster) -> Result<(), InjectError> {
-    let groups = cluster.groups().await?;
-    match groups.iter().find(|group| group.state != "ok") {
-        None => Ok(()),
-        Some(group) => {
-            let reason = format!(
-                "shard {} is {}: losing a disk now could cost it its quorum",
-                GroupId(group.group),
-                group.state
-            );
-            Err(InjectError::Skipped(reason))
-        }
-    }
+    cluster.wait_until_replicated(HEALTHY_TIMEOUT).await.map_err(|error| {
+        InjectError::Skipped(format!("losing a disk now could cost a shard its quorum: {error}"))
+    })
 }
 
 fn pick<T>(items: &[T], number: u64) -> Option<&T> {
