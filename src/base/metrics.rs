@@ -40,6 +40,7 @@ pub struct Metrics {
     attempts_acknowledged: Counter,
     attempts_failed: Counter,
     attempts_ended: Family<[(&'static str, &'static str); 2], Counter>,
+    pub attempts_relayed: Counter,
     pub leader_leases_lost: Counter,
     pub jobs_submitted: Counter,
     pub jobs_claimed: Counter,
@@ -62,6 +63,7 @@ pub struct Metrics {
     pub dead_letters_retention_usage_ratio: Gauge<f64, AtomicU64>,
     pub history_limit_usage_ratio: Gauge<f64, AtomicU64>,
     pub destinations_down: Gauge,
+    pub destinations_relayed: Gauge,
     pub shards_led: Gauge,
     pub shards_suspended: Gauge,
     pub sessions: Gauge,
@@ -136,6 +138,11 @@ impl Metrics {
                 "Attempts acknowledged by receivers",
             ),
             attempts_failed: counter(r, "attempts_failed", "Attempts that failed"),
+            attempts_relayed: counter(
+                r,
+                "attempts_relayed",
+                "Attempts sent through another node, because this node cannot connect",
+            ),
             leader_leases_lost: counter(
                 r,
                 "leader_leases_lost",
@@ -198,6 +205,11 @@ impl Metrics {
                 r,
                 "destinations_down",
                 "Destinations with an open circuit breaker, which receive only probes",
+            ),
+            destinations_relayed: gauge(
+                r,
+                "destinations_relayed",
+                "Destinations that this node reaches only through another node",
             ),
             shards_led: gauge(
                 r,

@@ -32,14 +32,15 @@ use std::time::Duration;
 
 use boomerang_task::locks::{Mutex, MutexGuard};
 use boomerang_task::{
-    Callback, ClientNumber, Endpoint, Failure, FailureClass, NamespaceId, Protocol,
+    Callback, ClientNumber, Endpoint, Failure, FailureClass, GroupId, NamespaceId, Protocol,
 };
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::client_limiter::ClientLimiter;
 use crate::limiter::{Admission, CoolDowns, DestinationLimiter, HealthSignal};
-use crate::{AdmissionListener, CallbackSettings, WaitingAttempt};
+use crate::relay::router::Route;
+use crate::{AdmissionListener, CallbackSettings, WaitingAttempt, failures};
 
 /// Transport variants that differ in their concurrency limit or in what a success proves about the
 /// receiver. Each variant counts as a separate destination.
@@ -134,11 +135,12 @@ struct SharedState {
     runtime: Handle,
 }
 
-struct Destination {
-    namespace: NamespaceId,
+pub(crate) struct Destination {
+    pub namespace: NamespaceId,
     kind: TransportKind,
     name: Box<str>,
     state: Mutex<State>,
+    pub route: Route,
     shared: Arc<SharedState>,
 }
 
@@ -293,7 +295,8 @@ impl Destination {
             timer: None,
             last_used: Instant::now(),
         };
-        Self { namespace, kind, name: name.into(), state: Mutex::new(state), shared }
+        let (state, route) = (Mutex::new(state), Route::default());
+        Self { namespace, kind, name: name.into(), state, route, shared }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -304,7 +307,8 @@ impl Destination {
         state.limiter.set_limit(
             self.kind
                 .limit(&self.shared.settings, state.pipelined)
-                .min(self.shared.available() / 4),
+                .min(self.shared.available() / 4)
+                .min(self.route.in_flight_max()),
         );
     }
 
@@ -326,6 +330,10 @@ impl Destination {
         if !woken_attempts.is_empty() {
             self.shared.listener().on_client_capacity(woken_attempts);
         }
+        let error = match &signal {
+            HealthSignal::Failed(failure) => Some(failures::reason(failure).to_owned()),
+            HealthSignal::NotSent | HealthSignal::Responded => None,
+        };
         let mut state = self.state();
         state.pipelined |= pipelined;
         state.last_used = now;
@@ -336,7 +344,7 @@ impl Destination {
         let namespace_number = self.namespace.0;
         match (was_open, is_open) {
             (false, true) => {
-                tracing::warn!(namespace_number, destination = %self, "destination unreachable, circuit breaker opened")
+                tracing::warn!(namespace_number, destination = %self, error = error.as_deref(), "destination unreachable, circuit breaker opened")
             }
             (true, false) => {
                 tracing::info!(namespace_number, destination = %self, "destination recovered, circuit breaker closed")
@@ -401,7 +409,7 @@ impl Destination {
         attempt: WaitingAttempt,
         admission: Admission,
     ) -> Option<Permit> {
-        let WaitingAttempt { client, .. } = attempt;
+        let WaitingAttempt { client, group, term, .. } = attempt;
         if !self.shared.client_limiter.acquire(attempt, self.shared.available()) {
             self.state().limiter.finish(admission, HealthSignal::NotSent, Instant::now());
             return None;
@@ -411,6 +419,8 @@ impl Destination {
             destination: self.clone(),
             admission,
             client,
+            group,
+            term,
             signal: HealthSignal::NotSent,
             pipelined: false,
         })
@@ -460,6 +470,9 @@ pub struct Permit {
     destination: Arc<Destination>,
     admission: Admission,
     client: ClientNumber,
+    /// The attempt's shard, and the Raft term in which this node leads it.
+    pub(crate) group: GroupId,
+    pub(crate) term: u64,
     /// Reported to the circuit breaker when the permit is dropped.
     signal: HealthSignal,
     pipelined: bool,
@@ -468,6 +481,14 @@ pub struct Permit {
 impl Permit {
     pub(crate) fn namespace(&self) -> NamespaceId {
         self.destination.namespace
+    }
+
+    /// The permit's destination, or `None` if `callback` targets another one. That happens when a
+    /// task is edited while it waits.
+    pub(crate) fn destination_of(&self, callback: &Callback) -> Option<&Arc<Destination>> {
+        let Destination { kind, name, .. } = &*self.destination;
+        (*kind == TransportKind::from_callback(callback) && **name == *host_and_port(callback))
+            .then_some(&self.destination)
     }
 
     /// Whether an attempt to `callback` may use this permit. Permits for job queues and for network
@@ -485,17 +506,17 @@ impl Permit {
     }
 
     /// Records the attempt's result and whether the receiver supports pipelining. Does nothing if
-    /// `callback` targets another destination, which happens when a task is edited while it waits.
+    /// `callback` targets another destination.
     pub(crate) fn record_result(
         &mut self,
         callback: &Callback,
         result: &Result<(), Failure>,
         pipelined: bool,
     ) {
-        let Destination { kind, name, shared, .. } = &*self.destination;
-        if *kind != TransportKind::from_callback(callback) || **name != *host_and_port(callback) {
+        if self.destination_of(callback).is_none() {
             return;
         }
+        let shared = &self.destination.shared;
         self.pipelined = pipelined;
         // If this callback's timeout is shorter than the default, timing out does not count against
         // the circuit breaker: the receiver may still be fast enough for other callbacks.

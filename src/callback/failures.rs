@@ -14,6 +14,56 @@ use crate::dns::ResolveError;
 use crate::guard::BlockedAddress;
 use crate::socket::SocketsExhausted;
 
+/// A failed attempt, and whether another node may send it instead.
+#[derive(Debug)]
+pub enum SendError {
+    /// This node could not connect, so the receiver cannot have seen the attempt.
+    NotConnected(Failure),
+    /// The receiver may have seen the attempt, or the cause is not this node's network.
+    Other(Failure),
+}
+
+impl SendError {
+    /// Classifies the failure of a transport that has neither TLS nor redirects, and whose timeouts
+    /// do not prove that nothing was sent.
+    pub fn from_class(failure: Failure) -> Self {
+        match failure.class {
+            FailureClass::Refused | FailureClass::Unreachable => Self::NotConnected(failure),
+            _ => Self::Other(failure),
+        }
+    }
+
+    pub fn into_failure(self) -> Failure {
+        let (Self::NotConnected(failure) | Self::Other(failure)) = self;
+        failure
+    }
+}
+
+impl From<Failure> for SendError {
+    fn from(failure: Failure) -> Self {
+        Self::Other(failure)
+    }
+}
+
+/// Like [`cannot_connect`], and also tells a network failure from a rejection by the address guard,
+/// the socket limit or TLS.
+pub fn connect_error(target: &str, error: &(dyn Error + 'static)) -> SendError {
+    let failure = cannot_connect(target, error);
+    match failure.class {
+        FailureClass::Refused | FailureClass::Timeout | FailureClass::Unreachable
+            if !is_tls_error(error) =>
+        {
+            SendError::NotConnected(failure)
+        }
+        _ => SendError::Other(failure),
+    }
+}
+
+/// The failure's message without the leading target, for logs. A URL's path may be a secret.
+pub fn reason(failure: &Failure) -> &str {
+    failure.text.split_once(": ").map_or(failure.text.as_str(), |(_, reason)| reason)
+}
+
 /// Classifies an error that occurred while connecting.
 pub fn cannot_connect(target: &str, error: &(dyn Error + 'static)) -> Failure {
     if let Some(ConnectTimeout(time_limit)) = find_source(error) {
@@ -81,6 +131,14 @@ fn classify(error: &(dyn Error + 'static)) -> Option<(FailureClass, String)> {
         next = error.source();
     }
     None
+}
+
+fn is_tls_error(error: &(dyn Error + 'static)) -> bool {
+    // `io::Error::source` skips the wrapped error, so unwrap it explicitly.
+    match error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+        Some(inner) => is_tls_error(inner),
+        None => error.is::<rustls::Error>() || error.source().is_some_and(is_tls_error),
+    }
 }
 
 /// Finds the first error of type `E` in the source chain.

@@ -24,10 +24,9 @@ use tonic::transport::{Channel, ClientTlsConfig};
 use tonic::{Code, ConnectError, Request, Status, TimeoutExpired};
 
 use crate::connect::Connector;
+use crate::failures::SendError;
 use crate::trust::TrustStore;
-use crate::{
-    AttemptResult, CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, check_response, failures,
-};
+use crate::{CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, check_response, failures};
 
 /// Size limit for a response. It is small because a response contains only a status and an error
 /// message.
@@ -55,7 +54,11 @@ impl GrpcTransport {
         Self { settings, connector, trust, channels: Mutex::default() }
     }
 
-    pub async fn deliver(&self, delivery: &Delivery, time_limit: Duration) -> AttemptResult {
+    pub async fn deliver(
+        &self,
+        delivery: &Delivery,
+        time_limit: Duration,
+    ) -> Result<(), SendError> {
         let endpoint = &delivery.policy.callback.endpoint;
         let (channel, _in_use) = self.channel(endpoint)?;
         let mut client =
@@ -67,13 +70,15 @@ impl GrpcTransport {
         // details it likes.
         let call = AssertUnwindSafe(client.on_task_expired(request)).catch_unwind();
         match timeout(time_limit, call).await {
-            Err(_) => Err(failures::response_timeout(endpoint.as_str(), time_limit)),
+            Err(_) => Err(failures::response_timeout(endpoint.as_str(), time_limit).into()),
             Ok(Err(_)) => {
                 let text = format!("{endpoint}: the response is not valid gRPC");
-                Err(Failure::new(FailureClass::BadAnswer, text))
+                Err(Failure::new(FailureClass::BadAnswer, text).into())
             }
-            Ok(Ok(Err(status))) => Err(self.status_to_failure(endpoint, &status, time_limit)),
-            Ok(Ok(Ok(response))) => check_response(endpoint.as_str(), response.into_inner()),
+            Ok(Ok(Err(status))) => Err(status_to_error(endpoint.as_str(), &status, time_limit)),
+            Ok(Ok(Ok(response))) => {
+                check_response(endpoint.as_str(), response.into_inner()).map_err(SendError::Other)
+            }
         }
     }
 
@@ -100,9 +105,10 @@ impl GrpcTransport {
         let text = endpoint.as_str();
         let url = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
         let secure = url.starts_with("https://");
+        // The connector enforces the connect timeout. tonic's own would not be reported as a
+        // `ConnectError`, and so would look like a lost connection.
         let mut connection = Channel::from_shared(url)?
             .user_agent(USER_AGENT_TEXT)?
-            .connect_timeout(self.settings.connect_timeout)
             .http2_max_header_list_size(HEADERS_BYTES_MAX)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
@@ -121,43 +127,32 @@ impl GrpcTransport {
         };
         self.channels.lock().retain(|_, cached| is_used(cached));
     }
+}
 
-    fn status_to_failure(
-        &self,
-        endpoint: &Endpoint,
-        status: &Status,
-        time_limit: Duration,
-    ) -> Failure {
-        let target = endpoint.as_str();
-        match status.source() {
-            Some(source) if has_source::<TimeoutExpired>(source) => {
-                failures::response_timeout(target, time_limit)
-            }
-            Some(source) if has_source::<ConnectError>(source) => {
-                let failure = failures::cannot_connect(target, source);
-                match failure.class {
-                    FailureClass::Timeout => {
-                        failures::connect_timeout(target, self.settings.connect_timeout)
-                    }
-                    _ => failure,
-                }
-            }
-            Some(source) => failures::connection_lost(target, source),
-            None if status.code() == Code::DeadlineExceeded => {
-                let text =
-                    format!("{target}: the receiver did not finish in time: {}", status.message());
-                Failure::new(FailureClass::Timeout, text)
-            }
-            None => {
-                let text = format!(
-                    "{target}: the receiver returned {:?}: {}",
-                    status.code(),
-                    status.message()
-                );
-                Failure::new(FailureClass::BadStatus, text)
-            }
+fn status_to_error(target: &str, status: &Status, time_limit: Duration) -> SendError {
+    let failure = match status.source() {
+        Some(source) if has_source::<TimeoutExpired>(source) => {
+            failures::response_timeout(target, time_limit)
         }
-    }
+        Some(source) if has_source::<ConnectError>(source) => {
+            return failures::connect_error(target, source);
+        }
+        Some(source) => failures::connection_lost(target, source),
+        None if status.code() == Code::DeadlineExceeded => {
+            let text =
+                format!("{target}: the receiver did not finish in time: {}", status.message());
+            Failure::new(FailureClass::Timeout, text)
+        }
+        None => {
+            let text = format!(
+                "{target}: the receiver returned {:?}: {}",
+                status.code(),
+                status.message()
+            );
+            Failure::new(FailureClass::BadStatus, text)
+        }
+    };
+    SendError::Other(failure)
 }
 
 fn has_source<E: Error + 'static>(error: &(dyn Error + 'static)) -> bool {

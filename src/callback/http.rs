@@ -43,6 +43,7 @@ use tonic::codegen::Service;
 use url::Url;
 
 use crate::connect::{ConnectTimeout, Connector, ConnectorError};
+use crate::failures::SendError;
 use crate::socket::Socket;
 use crate::trust::TrustStore;
 use crate::{AttemptResult, CallbackSettings, KEEP_ALIVE, USER_AGENT_TEXT, envelope, failures};
@@ -103,7 +104,7 @@ impl HttpTransport {
         delivery: &Delivery,
         time_limit: Duration,
         mut output: Option<&mut Bytes>,
-    ) -> AttemptResult {
+    ) -> Result<(), SendError> {
         let callback = &delivery.policy.callback;
         let target = redacted_url(callback.endpoint.as_str());
         let mut url = Url::parse(callback.endpoint.as_str()).map_err(|error| {
@@ -126,7 +127,7 @@ impl HttpTransport {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static(envelope::CONTENT_TYPE));
         }
         let deadline = Instant::now() + time_limit;
-        for _ in 0..=REDIRECTS_MAX {
+        for redirects in 0..=REDIRECTS_MAX {
             let target = redacted_url(url.as_str());
             let client = self.client(&url, callback.options.http2);
             let exchange = async {
@@ -141,12 +142,17 @@ impl HttpTransport {
             };
             let exchange: Result<Result<_, Failure>, _> = timeout_at(deadline, exchange).await;
             let result = exchange.map_err(|_| failures::response_timeout(target, time_limit))??;
-            let response = result.map_err(|error| request_failure(target, &error))?;
+            let response = result.map_err(|error| match redirects {
+                0 if error.is_connect() => failures::connect_error(target, &error),
+                // After a redirect, a receiver has already seen the attempt.
+                _ => SendError::Other(request_failure(target, &error)),
+            })?;
             if wants_envelope && response.status().is_success() {
                 let envelope_result =
                     timeout_at(deadline, check_envelope_body(target, response)).await;
                 return envelope_result
-                    .unwrap_or_else(|_| Err(failures::response_timeout(target, time_limit)));
+                    .unwrap_or_else(|_| Err(failures::response_timeout(target, time_limit)))
+                    .map_err(SendError::Other);
             }
             if let Some(output) = output.take_if(|_| response.status().is_success()) {
                 let body = timeout_at(deadline, read_full_body(target, response)).await;
@@ -155,19 +161,19 @@ impl HttpTransport {
             }
             let next =
                 if callback.options.follow_redirects { redirect(&url, &response) } else { None };
-            let Some(next) = next else { return check_status(target, response, deadline).await };
+            let Some(next) = next else {
+                return check_status(target, response, deadline).await.map_err(SendError::Other);
+            };
             if url.scheme() == "https" && next.scheme() != "https" {
                 let text =
                     format!("{target}: redirects to http://, which is not followed from https://");
-                return Err(Failure::new(FailureClass::BadStatus, text));
+                return Err(Failure::new(FailureClass::BadStatus, text).into());
             }
             read_body_prefix(response, deadline).await;
             url = next;
         }
-        Err(Failure::new(
-            FailureClass::BadStatus,
-            format!("{target}: more than {REDIRECTS_MAX} redirects"),
-        ))
+        let text = format!("{target}: more than {REDIRECTS_MAX} redirects");
+        Err(Failure::new(FailureClass::BadStatus, text).into())
     }
 
     fn client(&self, url: &Url, http2: bool) -> &Client {

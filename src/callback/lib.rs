@@ -13,6 +13,7 @@
 //!
 //! Every connection goes through [`connect`], which checks resolved addresses against [`guard`].
 //! The service crate implements [`JobRunner`] for tasks whose target is a queue or a workflow.
+//! The cluster crate implements [`Relay`] for destinations that only other nodes can connect to.
 
 mod client_limiter;
 mod connect;
@@ -25,6 +26,7 @@ mod grpc;
 pub mod guard;
 mod http;
 mod limiter;
+pub mod relay;
 mod socket;
 mod tcp;
 #[cfg(any(test, feature = "test-util"))]
@@ -35,11 +37,12 @@ pub mod trust;
 mod udp;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boomerang_base::critical;
+use boomerang_faults::Fault;
 use boomerang_schema::rows::workflows::Delegation;
 use boomerang_schema::sealing::Keyring;
 use boomerang_task::locks::Mutex;
@@ -50,15 +53,19 @@ use boomerang_task::{
 };
 use boomerang_wire::proto::{CallbackResponse, Status};
 use bytes::Bytes;
-use connect::Connector;
+use connect::{ConnectTimeout, Connector};
 use destinations::Destinations;
 pub use destinations::{CallbackCounts, Name as DestinationName, Permit};
 use dns::Resolver;
+use failures::SendError;
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use grpc::GrpcTransport;
 use guard::AddressGuard;
 use http::HttpTransport;
+use relay::budget::RelayBudget;
+use relay::router::Router;
+use relay::{ProbeTarget, Relay};
 use socket::SocketLimiter;
 use tokio::sync::SetOnce;
 use trust::TrustStore;
@@ -162,6 +169,25 @@ pub trait AdmissionListener: Send + Sync + 'static {
 
 type AttemptResult = Result<(), Failure>;
 
+/// Everything that a node needs to send an attempt.
+#[derive(Debug, Clone)]
+pub struct Attempt {
+    pub namespace: NamespaceId,
+    pub delivery: Delivery,
+    /// Maximum time from request to response.
+    pub time_limit: Duration,
+    /// Whether the outcome includes the response body.
+    pub wants_output: bool,
+}
+
+struct SendReport {
+    outcome: Outcome,
+    /// The attempt failed with [`SendError::NotConnected`].
+    not_connected: bool,
+    /// The receiver supports pipelining.
+    pipelined: bool,
+}
+
 /// Handle to all receiver connections. Cheap to clone.
 #[derive(Clone)]
 pub struct Callbacks {
@@ -171,7 +197,11 @@ pub struct Callbacks {
 struct CallbacksInner {
     settings: CallbackSettings,
     destinations: Destinations,
-    transports: Transports,
+    transports: Arc<Transports>,
+    /// Unset on a single node.
+    router: OnceLock<Arc<Router>>,
+    /// Limits the work that this node does as a relay for other nodes.
+    peer_budget: RelayBudget,
     /// Capacity for attempts that run as jobs or workflow runs. It is separate from `destinations`
     /// because these attempts can hold a permit for hours.
     job_pools: [Destinations; POOL_COUNT],
@@ -242,7 +272,7 @@ enum Transports {
 }
 
 /// Replaces real sockets in simulations and tests. Limits, wait queues and circuit breakers still
-/// apply.
+/// apply. A failure of class `Refused` or `Unreachable` must mean that nothing was sent.
 pub trait CallbackTransport: Send + Sync + 'static {
     fn send(
         &self,
@@ -257,6 +287,12 @@ pub trait CallbackTransport: Send + Sync + 'static {
         time_limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, Failure>> {
         Box::pin(self.send(delivery, time_limit).map_ok(|()| Bytes::new()))
+    }
+
+    /// Checks whether a connection to the target can be opened. Called only if a [`Relay`] is in
+    /// use.
+    fn probe(&self, _target: &ProbeTarget) -> BoxFuture<'static, Result<(), Failure>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 }
 
@@ -348,7 +384,9 @@ impl Callbacks {
         let inner = Arc::new(CallbacksInner {
             settings,
             destinations,
-            transports,
+            transports: Arc::new(transports),
+            router: OnceLock::new(),
+            peer_budget: RelayBudget::new(&settings),
             job_pools,
             job_runner: SetOnce::new(),
         });
@@ -385,6 +423,13 @@ impl Callbacks {
             self.inner.job_runner.set(job_runner).is_ok(),
             "the job runner must be set only once"
         );
+    }
+
+    /// Lets attempts go through other nodes if this node cannot connect. Must be called at most
+    /// once.
+    pub fn set_relay(&self, relay: Arc<dyn Relay>) {
+        let router = Router::new(self.inner.settings, self.inner.transports.clone(), relay);
+        assert!(self.inner.router.set(Arc::new(router)).is_ok(), "the relay must be set only once");
     }
 
     /// Acquires a permit under both the destination's and the client's limit. Returns `None` if the
@@ -436,38 +481,72 @@ impl Callbacks {
         self.attempt(permit, delivery, false).await
     }
 
-    /// Makes one attempt. Workflow steps set `wants_output` to receive the response body.
+    /// Makes one attempt, through a [`Relay`] if this node cannot connect. Workflow steps set
+    /// `wants_output` to receive the response body.
     pub async fn attempt(
         &self,
         mut permit: Permit,
         delivery: Delivery,
         wants_output: bool,
     ) -> Outcome {
-        let mut output = wants_output.then(Bytes::new);
         let inner = &self.inner;
-        let policy = delivery.policy.clone();
-        let callback = &policy.callback;
-        let time_limit = callback
-            .options
-            .timeout_ms
-            .map_or(inner.settings.response_timeout, Duration::from_millis);
-        let (result, pipelined) = match &inner.transports {
-            Transports::Sockets(sockets) => {
-                sockets.deliver(permit.namespace(), &delivery, time_limit, output.as_mut()).await
+        let timeout_ms = delivery.policy.callback.options.timeout_ms;
+        let time_limit = timeout_ms.map_or(inner.settings.response_timeout, Duration::from_millis);
+        let attempt = Attempt { namespace: permit.namespace(), delivery, time_limit, wants_output };
+        let callback = &attempt.delivery.policy.callback;
+        let routed = inner
+            .router
+            .get()
+            .filter(|_| !Fault::SkipRelay.is_on())
+            .and_then(|router| Some((router, permit.destination_of(callback)?)));
+        let SendReport { outcome, pipelined, .. } = match routed {
+            Some((router, destination)) => {
+                router.send(destination, permit.group, permit.term, &attempt).await
             }
-            Transports::Custom(transport) if wants_output => (
-                transport
-                    .send_with_output(delivery, time_limit)
-                    .await
-                    .map(|body| output = Some(body)),
-                true,
-            ),
-            Transports::Custom(transport) => (transport.send(delivery, time_limit).await, true),
+            None => inner.transports.send(&attempt).await,
+        };
+        let result = match &outcome {
+            Outcome::Acknowledged | Outcome::AcknowledgedWithOutput(_) => Ok(()),
+            Outcome::Failed(failure) => Err(failure.clone()),
         };
         permit.record_result(callback, &result, pipelined);
-        match result {
+        outcome
+    }
+}
+
+impl Transports {
+    /// Sends the attempt from this node.
+    async fn send(&self, attempt: &Attempt) -> SendReport {
+        let (delivery, time_limit) = (&attempt.delivery, attempt.time_limit);
+        let mut output = attempt.wants_output.then(Bytes::new);
+        let (result, pipelined) = match self {
+            Transports::Sockets(sockets) => {
+                sockets.deliver(attempt.namespace, delivery, time_limit, output.as_mut()).await
+            }
+            Transports::Custom(transport) if attempt.wants_output => {
+                let result = transport.send_with_output(delivery.clone(), time_limit).await;
+                (result.map(|body| output = Some(body)).map_err(SendError::from_class), true)
+            }
+            Transports::Custom(transport) => {
+                let result = transport.send(delivery.clone(), time_limit).await;
+                (result.map_err(SendError::from_class), true)
+            }
+        };
+        let not_connected = matches!(result, Err(SendError::NotConnected(_)));
+        let outcome = match result {
             Ok(()) => output.map_or(Outcome::Acknowledged, Outcome::AcknowledgedWithOutput),
-            Err(failure) => Outcome::Failed(failure),
+            Err(error) => Outcome::Failed(error.into_failure()),
+        };
+        SendReport { outcome, not_connected, pipelined }
+    }
+
+    /// Checks whether this node can connect to `target`, without sending an attempt.
+    async fn probe(&self, target: &ProbeTarget) -> Result<(), SendError> {
+        match self {
+            Transports::Sockets(sockets) => sockets.probe(target).await,
+            Transports::Custom(transport) => {
+                transport.probe(target).await.map_err(SendError::from_class)
+            }
         }
     }
 }
@@ -477,7 +556,7 @@ impl CallbacksInner {
     fn close_idle(&self, idle_for: Duration) {
         self.destinations.evict_idle(self.settings.idle_timeout);
         self.job_pools.iter().for_each(|pool| pool.evict_idle(self.settings.idle_timeout));
-        if let Transports::Sockets(sockets) = &self.transports {
+        if let Transports::Sockets(sockets) = &*self.transports {
             sockets.close_idle(idle_for);
         }
     }
@@ -491,7 +570,7 @@ impl SocketTransport {
         delivery: &Delivery,
         time_limit: Duration,
         output: Option<&mut Bytes>,
-    ) -> (AttemptResult, bool) {
+    ) -> (Result<(), SendError>, bool) {
         let callback = &delivery.policy.callback;
         let result = match callback.protocol {
             Protocol::Tcp => {
@@ -503,12 +582,25 @@ impl SocketTransport {
             // attempt.
             Protocol::Grpc => Box::pin(self.grpc.deliver(delivery, time_limit)).await,
             Protocol::Http => Box::pin(self.http.deliver(delivery, time_limit, output)).await,
-            Protocol::Udp => Box::pin(self.udp.deliver(delivery, time_limit)).await,
+            Protocol::Udp => Box::pin(self.udp.deliver(delivery, time_limit))
+                .await
+                .map_err(SendError::from_class),
             Protocol::Queue | Protocol::Workflow => {
                 unreachable!("attempts that target a queue or workflow run as jobs")
             }
         };
         (result, false)
+    }
+
+    async fn probe(&self, target: &ProbeTarget) -> Result<(), SendError> {
+        let (address, time_limit) = (target.address.as_str(), self.settings.connect_timeout);
+        let result = match target.is_udp {
+            true => tokio::time::timeout(time_limit, self.udp.check_route(address))
+                .await
+                .unwrap_or_else(|_| Err(ConnectTimeout(time_limit).into())),
+            false => self.connector.connect_to(address).await.map(drop),
+        };
+        result.map_err(|error| failures::connect_error(address, &*error))
     }
 
     fn tcp_destination(

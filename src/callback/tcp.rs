@@ -41,6 +41,7 @@ use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
 use crate::connect::Connector;
 use crate::envelope::decode_response;
+use crate::failures::SendError;
 use crate::socket::SocketPermit;
 use crate::{AttemptResult, CallbackSettings, check_response, failures};
 
@@ -131,7 +132,7 @@ impl Destination {
         self: &Arc<Self>,
         delivery: &Delivery,
         time_limit: Duration,
-    ) -> AttemptResult {
+    ) -> Result<(), SendError> {
         let request = self.encode_request(delivery);
         if self.pipelined().is_some() {
             // Pick the connection only after acquiring capacity, so that a connection that breaks
@@ -139,7 +140,7 @@ impl Destination {
             let _pipeline_permit =
                 self.pipeline_permits.acquire().await.expect("the semaphore is never closed");
             if let Some(pipelined) = self.pipelined() {
-                return self.deliver_pipelined(&pipelined, request, time_limit).await;
+                return Ok(self.deliver_pipelined(&pipelined, request, time_limit).await?);
             }
         }
         // Boxed so that this large future does not inflate the future of every pipelined request.
@@ -150,7 +151,7 @@ impl Destination {
         self: &Arc<Self>,
         request: Request,
         time_limit: Duration,
-    ) -> AttemptResult {
+    ) -> Result<(), SendError> {
         let permit = timeout(time_limit, self.connection_permits.acquire()).await;
         let permit = permit.map_err(|_| failures::connect_timeout(self.target(), time_limit))?;
         let permit = permit.expect("the semaphore is never closed");
@@ -159,7 +160,7 @@ impl Destination {
             drop(permit);
             let _pipeline_permit =
                 self.pipeline_permits.acquire().await.expect("the semaphore is never closed");
-            return self.deliver_pipelined(&pipelined, request, time_limit).await;
+            return Ok(self.deliver_pipelined(&pipelined, request, time_limit).await?);
         }
         let request_id = request.request_id;
         // Count this request before checking the pool. A concurrent `return_to_pool` then either
@@ -181,7 +182,7 @@ impl Destination {
             self.response_count.send_modify(|count| *count += 1);
             self.return_to_pool(connection);
         }
-        check_maybe_response(self.target(), response)
+        Ok(check_maybe_response(self.target(), response)?)
     }
 
     /// Whether a pipelined connection is open.
@@ -294,14 +295,14 @@ impl Destination {
         }
     }
 
-    async fn get_connection(&self) -> Result<SequentialConnection, Failure> {
+    async fn get_connection(&self) -> Result<SequentialConnection, SendError> {
         while let Some((connection, _)) = self.pop_idle() {
             if connection.is_alive() {
                 return Ok(connection);
             }
         }
         let stream = self.connector.connect_to(self.target()).await;
-        let stream = stream.map_err(|error| failures::cannot_connect(self.target(), &*error))?;
+        let stream = stream.map_err(|error| failures::connect_error(self.target(), &*error))?;
         let (reader, writer, permit) = stream.into_split();
         Ok(SequentialConnection {
             reader: FramedRead::new(reader, frame_codec(FRAME_BYTES_MAX)),
@@ -426,7 +427,9 @@ impl PipelinedConnection {
     }
 
     fn is_idle(&self, idle_for: Duration) -> bool {
-        self.pending.lock().is_empty() && self.last_used.lock().elapsed() >= idle_for
+        // The request of a cancelled relayed attempt stays in `pending` until a response arrives.
+        self.pending.lock().values().all(oneshot::Sender::is_closed)
+            && self.last_used.lock().elapsed() >= idle_for
     }
 
     fn has_received_since(&self, instant: Instant) -> bool {

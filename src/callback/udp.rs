@@ -19,7 +19,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
-use crate::connect::Connector;
+use crate::connect::{Connector, ConnectorError};
 use crate::{AttemptResult, check_response, envelope, failures};
 
 /// Maximum UDP payload over IPv4: 64 KiB minus the IP and UDP headers.
@@ -77,6 +77,14 @@ impl UdpTransport {
             timeout_at(deadline, self.send(target, addresses[0], &datagram)).await
         };
         result.unwrap_or_else(|_| Err(failures::response_timeout(target, time_limit)))
+    }
+
+    /// Checks that `target` resolves to an allowed address to which this node has a route. Sends
+    /// nothing.
+    pub async fn check_route(&self, target: &str) -> Result<(), ConnectorError> {
+        let address = self.connector.resolve_endpoint(target).await?[0];
+        let _socket_permit = self.connector.acquire_socket_permit().await?;
+        Ok(bind_ephemeral(address).await?.connect(address).await?)
     }
 
     async fn send(&self, target: &str, address: SocketAddr, datagram: &[u8]) -> AttemptResult {

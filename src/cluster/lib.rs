@@ -4,7 +4,7 @@
 //! [`fixed`] peer list or stored in [`etcd`]. With etcd, one elected node, the controller, computes
 //! the table ([`plan`]) and writes it. Each node hosts the replicas assigned to it ([`agent`]), and
 //! each leader moves its group's membership toward the table ([`converge`]). [`rebalance`] migrates
-//! slots between shards.
+//! slots between shards. [`relay`] sends attempts for a leader that cannot reach their receiver.
 //!
 //! etcd is not on the request path. While it is unavailable, replicas stay where they are and the
 //! cluster keeps serving.
@@ -23,6 +23,7 @@ pub mod nodes;
 pub mod outcomes;
 pub mod plan;
 pub mod rebalance;
+pub mod relay;
 pub mod state;
 pub mod verify;
 

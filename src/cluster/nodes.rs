@@ -10,6 +10,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use boomerang_base::clock::Clock;
@@ -154,6 +155,7 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         dir_id: bootstrap_info.dir_id,
         initial_nodes: bootstrap_info.initial_dir_ids.into_iter().map(initial_node).collect(),
         sealing_keys: cluster.sealing_keys(),
+        destinations_relayed: cluster.destinations_relayed().load(Ordering::Relaxed),
         supported_format: cluster.groups().formats().supported().0.into(),
         written_format: cluster.groups().formats().write_format().0.into(),
         disk_low: cluster.groups().is_disk_low(node_id),

@@ -5,7 +5,7 @@
 //! rejects the request.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -67,6 +67,7 @@ struct ClusterInner {
     bootstrap_info: RwLock<BootstrapInfo>,
     /// Names of the operator's encryption keys that this node can use to decrypt webhook secrets.
     sealing_keys: OnceLock<Vec<String>>,
+    destinations_relayed: AtomicU32,
     stopping: AtomicBool,
     /// Whether startup has finished and the node serves clients.
     started: AtomicBool,
@@ -85,6 +86,7 @@ impl Cluster {
             poll_trigger: Notify::new(),
             bootstrap_info: RwLock::default(),
             sealing_keys: OnceLock::new(),
+            destinations_relayed: AtomicU32::new(0),
             stopping: AtomicBool::new(false),
             started: AtomicBool::new(false),
         };
@@ -237,6 +239,11 @@ impl Cluster {
     /// effect.
     pub fn set_sealing_keys(&self, names: Vec<String>) {
         let _ = self.inner.sealing_keys.set(names);
+    }
+
+    /// Counts the callback destinations that this node reaches only through another node.
+    pub(crate) fn destinations_relayed(&self) -> &AtomicU32 {
+        &self.inner.destinations_relayed
     }
 
     pub fn set_started(&self) {

@@ -67,6 +67,8 @@ faults! {
     SkipPeerAuth = "skip-peer-auth",
     /// Callback addresses are not restricted (`tests/it/callback_guard.rs`).
     SkipAddressGuard = "skip-address-guard",
+    /// A leader that cannot connect to a receiver does not relay attempts through another node.
+    SkipRelay = "skip-relay",
     /// Permissions are not checked (`src/service`).
     IgnoreRoles = "ignore-roles",
     /// A shard that receives slots ignores the previous owner's time, dispatch watermark and

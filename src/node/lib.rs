@@ -29,6 +29,7 @@ use boomerang_cluster::assembly::{Components, NodeCore};
 use boomerang_cluster::nodes::format_supported_by_all;
 use boomerang_cluster::rebalance::leaders::{ClusterMigrator, MigrationService};
 use boomerang_cluster::rebalance::local::LocalMigrator;
+use boomerang_cluster::relay::{PeerRelay, RelayService};
 use boomerang_cluster::verify::DigestRegistry;
 use boomerang_cluster::{Cluster, NodeInfo, NodesService, Placement, PlacementError, rebalance};
 use boomerang_dispatch::disk::DiskGuard;
@@ -353,6 +354,8 @@ impl Node {
         let logs = Logs::open(data_dir.path(), settings.service.logs, disk.clone())?;
         let (stop, stop_peers) = (CancellationToken::new(), CancellationToken::new());
         let (forwarding, migrations) = (PeerRequestServer::new(), MigrationService::new());
+        let relays =
+            RelayService::new(cluster.clone(), clock.clone(), delivery_threads.handle().clone());
         // Serve peers before starting placement, because nodes must communicate to bootstrap a
         // group.
         let peers = peers.map(|(listener, credentials)| {
@@ -364,6 +367,7 @@ impl Node {
             );
             let other_routes =
                 nodes.routes().add_service(forwarding.server()).add_service(migrations.server());
+            let other_routes = other_routes.add_service(relays.server());
             let service = PeerService::new(node_core.groups.clone());
             let server =
                 serve_peers(listener, service, other_routes, credentials, stop_peers.clone());
@@ -389,6 +393,11 @@ impl Node {
             AddressGuard::new(settings.callback_allowed.clone(), internal_addresses),
             keyring.clone(),
         );
+        if peers.is_some() {
+            relays.set_callbacks(callbacks.clone());
+            let relay = PeerRelay::new(cluster.clone(), clock.clone(), metrics.clone());
+            callbacks.set_relay(Arc::new(relay));
+        }
         let Components { groups, cluster, leader_state, proposer, dispatch, mut background_tasks } =
             node_core.build(disk.clone(), callbacks.clone(), delivery_threads.handle().clone());
         digest_registry.set_proposer(proposer.clone());

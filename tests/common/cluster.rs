@@ -36,6 +36,12 @@ impl Cluster {
         Self { nodes: NodeProcess::start_all_in(data_dirs, &peers_flags(count, flags)) }
     }
 
+    /// Like [`Self::with_peers`], with one node per hosts file. Requires root.
+    pub fn with_hosts(hosts: &[PathBuf], flags: &[&str]) -> Self {
+        let count = u64::try_from(hosts.len()).unwrap();
+        Self { nodes: NodeProcess::start_all_with_hosts(hosts, &peers_flags(count, flags)) }
+    }
+
     /// Starts nodes 1 to `count`, with placement stored in etcd.
     pub fn with_etcd(count: u64, etcd: &str, flags: &[&str]) -> Self {
         let flags: Vec<&str> = ["--etcd", etcd].iter().chain(flags).copied().collect();

@@ -87,6 +87,16 @@ impl NodeProcess {
         Self::start_specs(flags.iter().map(spec).collect())
     }
 
+    /// Like [`Self::start_all`], with a replacement for `/etc/hosts` per node. Requires root.
+    pub fn start_all_with_hosts(hosts: &[PathBuf], flags: &[Vec<String>]) -> Vec<Self> {
+        let password_flags = ["--admin-password", ADMIN_PASSWORD].map(str::to_owned);
+        let specs = hosts.iter().zip(flags).map(|(hosts, flags)| NodeSpec {
+            bind_mount: Some((hosts.clone(), "/etc/hosts")),
+            ..NodeSpec::new([&password_flags[..], flags].concat())
+        });
+        Self::start_specs(specs.collect())
+    }
+
     /// Like [`Self::start_all`], running `release`.
     pub fn start_all_with_release(release: &Release, flags: &[Vec<String>]) -> Vec<Self> {
         let password_flags = ["--admin-password", ADMIN_PASSWORD].map(str::to_owned);
@@ -107,7 +117,7 @@ impl NodeProcess {
     pub fn start_with_resolv_conf(resolv_conf: &Path, flags: &[&str]) -> Self {
         let flags = owned(&[&["--admin-password", ADMIN_PASSWORD], flags].concat());
         Self::start_one(NodeSpec {
-            resolv_conf: Some(resolv_conf.to_owned()),
+            bind_mount: Some((resolv_conf.to_owned(), "/etc/resolv.conf")),
             ..NodeSpec::new(flags)
         })
     }
@@ -315,8 +325,8 @@ struct NodeSpec {
     command: &'static str,
     /// File descriptor limit. `None` inherits the test's limit.
     file_limit: Option<u32>,
-    /// Overrides `/etc/resolv.conf`.
-    resolv_conf: Option<PathBuf>,
+    /// A file, and the system file that it replaces for this node.
+    bind_mount: Option<(PathBuf, &'static str)>,
     release: Release,
 }
 
@@ -333,7 +343,7 @@ impl NodeSpec {
             panicking_component: None,
             command: "serve",
             file_limit: None,
-            resolv_conf: None,
+            bind_mount: None,
             release,
         }
     }
@@ -473,12 +483,12 @@ pub fn command_with_file_limit(file_limit: u32, args: &[&str]) -> Command {
     with_args(shell, args)
 }
 
-/// A `boomerang` command that sees `resolv_conf` as `/etc/resolv.conf`.
-fn command_with_resolv_conf(resolv_conf: &Path, args: &[&str]) -> Command {
+/// A `boomerang` command that sees `file` at the path `target`.
+fn command_with_bind_mount(file: &Path, target: &str, args: &[&str]) -> Command {
     let mut shell = Command::new("unshare");
     // The shell execs the node, so the private mount disappears when the node exits.
-    shell.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\""]);
-    shell.arg(resolv_conf).arg(boomerang());
+    shell.args(["--mount", "sh", "-c", &format!("mount --bind \"$0\" {target} && exec \"$@\"")]);
+    shell.arg(file).arg(boomerang());
     with_args(shell, args)
 }
 
@@ -547,9 +557,9 @@ fn node_command(spec: &NodeSpec) -> Command {
     args.extend(spec.flags.iter().map(String::as_str));
     let auth_flags = default_peer_auth_flags(&spec.flags);
     args.extend(auth_flags.iter().chain(&spec.release.flags).map(String::as_str));
-    let mut command = match (spec.file_limit, &spec.resolv_conf) {
+    let mut command = match (spec.file_limit, &spec.bind_mount) {
         (Some(file_limit), _) => command_with_file_limit(file_limit, &args),
-        (None, Some(resolv_conf)) => command_with_resolv_conf(resolv_conf, &args),
+        (None, Some((file, target))) => command_with_bind_mount(file, target, &args),
         (None, None) if spec.fault.or(spec.panicking_component).is_some() => {
             with_args(Command::new(FAULTY_SERVER), &args)
         }

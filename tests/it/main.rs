@@ -33,6 +33,7 @@ mod panics;
 mod peer_network;
 mod placement;
 mod quotas;
+mod relay;
 mod rest;
 mod retries;
 mod routing;

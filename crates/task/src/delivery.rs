@@ -142,8 +142,8 @@ pub enum FailureClass {
     Unreachable,
     /// The message exceeds the protocol's size limit.
     TooLarge,
-    /// Not sent: the destination's circuit breaker was open, or the node had run out of sockets or
-    /// could not decrypt the signing secret.
+    /// Not sent: the destination's circuit breaker was open, or the node had run out of sockets,
+    /// could not decrypt the signing secret, or could not hand the attempt to its relay node.
     CircuitOpen,
     /// Not sent: callbacks to this address are not allowed.
     Forbidden,

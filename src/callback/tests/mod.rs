@@ -4,6 +4,7 @@ mod grpc;
 mod guard;
 pub mod http;
 mod queueing;
+mod relay;
 mod socket;
 mod tcp;
 mod udp;

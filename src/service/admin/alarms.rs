@@ -38,6 +38,7 @@ pub enum AlarmKind {
     NodeDown,
     DiskLow,
     ClockSkew,
+    Relaying,
     UnderReplicated,
     Overdue,
     DeadLetters,
@@ -109,6 +110,7 @@ impl AlarmCollector {
             AlarmKind::NodeDown => (Critical, "Restart it, or drain it if it is permanently lost."),
             AlarmKind::DiskLow => (Critical, "Free up space on its disk."),
             AlarmKind::ClockSkew => (Warning, "Check time synchronization on both machines."),
+            AlarmKind::Relaying => (Warning, "Check its log, then its routes, firewall and DNS."),
             AlarmKind::UnderReplicated => (Warning, "Bring the missing nodes back, or add others."),
             AlarmKind::Overdue => (Warning, "Check whether their receivers are slow or down."),
             AlarmKind::DeadLetters => (Warning, "Fix the cause, then replay or purge them."),
@@ -129,6 +131,14 @@ impl AlarmCollector {
             raise(
                 AlarmKind::DiskLow,
                 format!("Node {id} is low on disk space and rejects new tasks."),
+            );
+        }
+        if node.destinations_relayed > 0 {
+            let destinations =
+                pluralize(node.destinations_relayed.into(), "destination", "destinations");
+            raise(
+                AlarmKind::Relaying,
+                format!("Node {id} cannot connect to {destinations} and relays its callbacks."),
             );
         }
         if node.answers && skew_ms >= CLOCK_SKEW_MS {

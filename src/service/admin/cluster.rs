@@ -270,6 +270,7 @@ fn nodes(service: &AdminService) -> proto::ClusterNodes {
             stopping: status.is_some_and(|status| status.stopping),
             replicas: saturating_u32(assigned_replicas.max(hosted_replicas)),
             leaders: saturating_u32(leaders),
+            destinations_relayed: status.map_or(0, |status| status.destinations_relayed),
             clock_ahead_us: peer.map_or(0, |peer| peer.clock_ahead_us),
             format_known: status.map_or(0, |status| supported_format(status).0.into()),
             disk_low: status.is_some_and(|status| status.disk_low),

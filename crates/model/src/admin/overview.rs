@@ -165,6 +165,7 @@ pub struct Alarm {
 /// - `node_down`: a node is not responding
 /// - `disk_low`: a node is low on disk space and rejects new tasks
 /// - `clock_skew`: a node's clock differs from the responding node's by 500 ms or more
+/// - `relaying`: a node cannot connect to some receivers, and calls them through another node
 /// - `under_replicated`: a shard has too few replicas
 /// - `overdue`: tasks are more than a minute past their due time and have no attempt in flight
 /// - `dead_letters`: dead letters are waiting to be replayed or purged
@@ -177,6 +178,7 @@ pub enum AlarmKind {
     NodeDown,
     DiskLow,
     ClockSkew,
+    Relaying,
     UnderReplicated,
     Overdue,
     DeadLetters,

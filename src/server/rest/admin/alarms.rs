@@ -34,6 +34,7 @@ fn to_model(alarm: alarms::Alarm) -> Alarm {
         alarms::AlarmKind::NodeDown => AlarmKind::NodeDown,
         alarms::AlarmKind::DiskLow => AlarmKind::DiskLow,
         alarms::AlarmKind::ClockSkew => AlarmKind::ClockSkew,
+        alarms::AlarmKind::Relaying => AlarmKind::Relaying,
         alarms::AlarmKind::UnderReplicated => AlarmKind::UnderReplicated,
         alarms::AlarmKind::Overdue => AlarmKind::Overdue,
         alarms::AlarmKind::DeadLetters => AlarmKind::DeadLetters,
