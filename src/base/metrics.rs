@@ -66,6 +66,7 @@ pub struct Metrics {
     pub destinations_relayed: Gauge,
     pub shards_led: Gauge,
     pub shards_suspended: Gauge,
+    pub shards_paused: Gauge,
     pub sessions: Gauge,
     pub connections: Gauge,
     pub log_syncs: Counter,
@@ -219,7 +220,13 @@ impl Metrics {
             shards_suspended: gauge(
                 r,
                 "shards_suspended",
-                "Shards this node leads without a valid lease; their dispatch is paused",
+                "Shards this node leads without a valid lease; their dispatch is suspended",
+            ),
+            shards_paused: gauge(
+                r,
+                "shards_paused",
+                "Shards this node leads whose delivery is paused after a restore, until 'boomtool \
+                 cluster resume'",
             ),
             sessions: gauge(r, "sessions", "Open sessions"),
             connections: gauge(r, "connections", "Open client connections"),

@@ -560,9 +560,10 @@ fn health_signal(result: &Result<(), Failure>) -> HealthSignal {
         | FailureClass::Unreachable => HealthSignal::Failed(failure.clone()),
         FailureClass::BadStatus | FailureClass::BadAnswer => HealthSignal::Responded,
         // These failures do not reflect the receiver's health.
-        FailureClass::TooLarge | FailureClass::CircuitOpen | FailureClass::Forbidden => {
-            HealthSignal::NotSent
-        }
+        FailureClass::TooLarge
+        | FailureClass::CircuitOpen
+        | FailureClass::Forbidden
+        | FailureClass::Overdue => HealthSignal::NotSent,
     }
 }
 

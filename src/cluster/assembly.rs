@@ -124,7 +124,7 @@ impl NodeCore {
             log_retention,
         })
         .await?;
-        let cluster = Cluster::new(groups.clone(), network);
+        let cluster = Cluster::new(groups.clone(), network, leader_state.clone());
         let mut background_tasks = JoinSet::new();
         // Start the supervisor and the clock guard right away: the node can become a leader from
         // here on, and a leader stores timestamps and dispatches by its own clock.

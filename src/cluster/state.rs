@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_dispatch::LeaderState;
 use boomerang_raft::{Groups, PeerNetwork};
 use boomerang_task::GroupId;
 use boomerang_task::locks::RwLock;
@@ -56,6 +57,7 @@ pub struct Cluster {
 struct ClusterInner {
     groups: Groups,
     network: PeerNetwork,
+    leader_state: Arc<LeaderState>,
     nodes: RwLock<BTreeMap<u64, NodeInfo>>,
     table: watch::Sender<Arc<PlacementTable>>,
     /// Leaders reported by other nodes. Used for groups that this node does not host.
@@ -74,10 +76,11 @@ struct ClusterInner {
 }
 
 impl Cluster {
-    pub fn new(groups: Groups, network: PeerNetwork) -> Self {
+    pub fn new(groups: Groups, network: PeerNetwork, leader_state: Arc<LeaderState>) -> Self {
         let inner = ClusterInner {
             groups,
             network,
+            leader_state,
             nodes: RwLock::default(),
             table: watch::Sender::new(Arc::default()),
             leader_hints: RwLock::default(),
@@ -99,6 +102,10 @@ impl Cluster {
 
     pub fn network(&self) -> &PeerNetwork {
         &self.inner.network
+    }
+
+    pub fn leader_state(&self) -> &LeaderState {
+        &self.inner.leader_state
     }
 
     /// This node's ID.

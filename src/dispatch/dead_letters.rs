@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::clock::Clock;
+use boomerang_raft::Groups;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{AuditRow, DeadLetterRow, SlotsRow, UsageRow};
@@ -27,6 +28,7 @@ use tokio::time::Instant;
 
 use crate::DispatchDeps;
 use crate::propose::Proposal;
+use crate::propose::slots::SlotOwners;
 
 /// How long this node must lead the shard before it removes dead letters by age. A clock that is
 /// far ahead would make them look too old, and the delay leaves time to detect such a clock.
@@ -86,12 +88,25 @@ impl Default for DeadLetterRetention {
 
 /// Limits on one client's dead letters in one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct ClientLimits {
-    dead_letters: u64,
-    bytes: u64,
+pub struct ClientLimits {
+    pub dead_letters: u64,
+    pub bytes: u64,
 }
 
 impl DeadLetterRetention {
+    /// The limits that apply to `group` on this node.
+    pub fn limits_of(
+        &self,
+        group: GroupId,
+        groups: &Groups,
+        owners: &SlotOwners,
+    ) -> Result<ClientLimits, StoreError> {
+        let slots_of = |group| owners.owned(group).map(|owned| u64::from(owned.len()));
+        let shards = groups.all().into_iter().filter(|group| group.id.shard().is_some());
+        let node_slots = shards.map(|group| slots_of(group.id)).sum::<Result<u64, StoreError>>()?;
+        Ok(self.client_limits(slots_of(group)?, node_slots))
+    }
+
     /// The limits for one shard. `slots` is the number of slots that the shard owns, and
     /// `node_slots` is the total for all shards on this node. The disk allowance is divided in that
     /// proportion.
@@ -231,15 +246,8 @@ impl DeadLetterExpiry {
             // shard.
             return Ok(false);
         }
-        let slots_of =
-            |group| deps.proposer.slots().owned(group).map(|owned| u64::from(owned.len()));
-        let shards = deps.groups.all().into_iter().filter(|group| group.id.shard().is_some());
-        let node_slots = shards.map(|group| slots_of(group.id)).sum::<Result<u64, StoreError>>()?;
-        let limits = deps
-            .leader_state
-            .settings()
-            .dead_letters
-            .client_limits(slots_of(self.group)?, node_slots);
+        let retention = deps.leader_state.settings().dead_letters;
+        let limits = retention.limits_of(self.group, &deps.groups, deps.proposer.slots())?;
         let UsageScan { max_percent, nearly_full, excess } =
             blocking::in_place(|| find_excess(self.group, &deps.store, limits))?;
         deps.leader_state.set_dead_letters_limit_percent(self.group, max_percent);

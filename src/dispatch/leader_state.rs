@@ -39,6 +39,7 @@ use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::ShardMetaRow;
+use boomerang_schema::rows::restore::RestoreState;
 use boomerang_shard::{DispatchStatus, Effect, InFlightAttempt, InFlightAttempts};
 use boomerang_store::Store;
 use boomerang_task::locks::{Condvar, Mutex, MutexGuard};
@@ -181,6 +182,11 @@ struct LedShard {
     /// The watermark at the start of this term, raised to the source shard's watermark when slots
     /// migrate in. Another leader may have dispatched any task due up to this time.
     inherited_watermark_ms: InstantMs,
+    /// Like `inherited_watermark_ms`, but without the time that a restore has added while nothing
+    /// was dispatched. Occurrences due in that time follow their missed-occurrence policy.
+    redeliver_until_ms: InstantMs,
+    /// While this says that delivery is paused, timers stay in the wheel.
+    restore: Option<RestoreState>,
     /// A proposal to raise the watermark is in progress.
     raising_watermark: bool,
     /// The sequence number of the last fencing token issued in this term.
@@ -249,6 +255,10 @@ impl LedShard {
         self.needs_reload = true;
         self.signals.shrunk.notify_one();
         std::mem::take(&mut self.fair_queue).len()
+    }
+
+    fn is_paused(&self) -> bool {
+        self.restore.is_some_and(RestoreState::is_paused)
     }
 
     /// Call after removing attempts from `in_flight`.
@@ -388,6 +398,8 @@ pub struct LeaderState {
     /// The group at which the next driver iteration starts. It rotates so that no shard is always
     /// last to get capacity.
     first_group: AtomicUsize,
+    /// The minute, counted from the Unix epoch, of the last warning about paused delivery.
+    paused_warning_minute: AtomicU64,
     /// Locked only by the driver, for a whole iteration.
     throttle: Mutex<BurstThrottle>,
     sleep: DriverSleep,
@@ -415,6 +427,7 @@ impl LeaderState {
             in_flight: AtomicUsize::new(0),
             timers: AtomicUsize::new(0),
             first_group: AtomicUsize::new(0),
+            paused_warning_minute: AtomicU64::new(0),
             throttle: Mutex::new(BurstThrottle::new(settings.burst_rate)),
             sleep: DriverSleep::new(),
             stopping: CancellationToken::new(),
@@ -541,7 +554,8 @@ impl LeaderState {
         let mut shard = self.shard(group);
         // An entry may have been applied since the store was read, so the values in memory take
         // precedence.
-        let watermark_ms = shard.meta.or(stored).map_or(0, |meta| meta.watermark_ms);
+        let meta = shard.meta.or(stored).unwrap_or_default();
+        let watermark_ms = meta.watermark_ms;
         let owned = shard.owned.clone().unwrap_or(owned);
         let window_start = (if Fault::SkipOverdue.is_on() { now_ms } else { 0 }, None);
         let previous = self.drop_leading(&mut shard);
@@ -579,6 +593,8 @@ impl LeaderState {
             needs_reload: false,
             watermark_ms,
             inherited_watermark_ms: watermark_ms,
+            redeliver_until_ms: meta.own_watermark_ms(),
+            restore: meta.restore,
             raising_watermark: false,
             fence_seq: if fence_term == term { last_seq } else { 0 },
             to_dispatcher,
@@ -779,6 +795,35 @@ impl LeaderState {
         }
     }
 
+    /// The restore state of `group`. `None` if it was never restored, or if this node does not lead
+    /// it.
+    pub(crate) fn restore_state(&self, group: GroupId) -> Option<RestoreState> {
+        self.shard(group).leading.as_ref()?.restore
+    }
+
+    /// The number of shards that this node leads and whose delivery is paused after a restore.
+    pub fn paused_shards(&self) -> u32 {
+        let is_paused = |shard: &Mutex<Shard>| {
+            shard.lock_ignoring_poison().leading.as_deref().is_some_and(LedShard::is_paused)
+        };
+        self.shards()
+            .iter()
+            .filter_map(OnceLock::get)
+            .map(|shard| u32::from(is_paused(shard)))
+            .sum()
+    }
+
+    /// Warns that delivery is paused, at most once a minute for all shards together.
+    pub(crate) fn warn_paused(&self) {
+        let minute = self.clock.now_ms() / 60_000;
+        if self.paused_warning_minute.swap(minute, Ordering::Relaxed) != minute {
+            tracing::warn!(
+                "delivery is paused after a restore; no task is delivered and no job is leased \
+                 until you run 'boomtool cluster resume'"
+            );
+        }
+    }
+
     /// Requeues tasks that were passed to the dispatcher but have not started, preserving their
     /// order. When the shard resumes, they are read again and dispatched before other tasks.
     pub(crate) fn requeue_unstarted(&self, group: GroupId, term: u64, due: &[(InstantMs, TaskId)]) {
@@ -826,7 +871,7 @@ impl LeaderState {
         {
             let mut shard = self.shard(group);
             let Shard { leading: Some(leading), held, .. } = &mut *shard else { continue };
-            if leading.draining.is_some() || leading.suspended.is_some() {
+            if leading.draining.is_some() || leading.suspended.is_some() || leading.is_paused() {
                 continue;
             }
             let capacity = self.dispatch_capacity(leading, &throttle);
@@ -1033,14 +1078,14 @@ impl LeaderState {
     }
 
     /// Whether a previous leader or another shard may have dispatched a task due at `due_ms`. Also
-    /// true if the term has ended.
+    /// true if the term has ended. After a restore, ignores what was dispatched after the backup.
     pub(crate) fn maybe_dispatched_earlier(
         &self,
         group: GroupId,
         term: u64,
         due_ms: InstantMs,
     ) -> bool {
-        self.shard(group).led(term).is_none_or(|leading| due_ms <= leading.inherited_watermark_ms)
+        self.shard(group).led(term).is_none_or(|leading| due_ms <= leading.redeliver_until_ms)
     }
 
     /// Requeues a task that was passed to the dispatcher but not sent, for example because it was
@@ -1406,11 +1451,16 @@ impl Observer for LeaderState {
         }
         let Some(leading) = leading else { return };
         let mut wake_ms = InstantMs::MAX;
+        if leading.is_paused() && !meta.is_paused() {
+            wake_ms = 0;
+        }
+        leading.restore = meta.restore;
         let is_rewound = effects.contains(&Effect::ClockRewound);
         if is_rewound {
             // A clock rewind lowers the watermark. This is safe, because the rewind records in each
             // task's cursor whether the task may have been dispatched.
             leading.inherited_watermark_ms = leading.inherited_watermark_ms.min(meta.watermark_ms);
+            leading.redeliver_until_ms = leading.redeliver_until_ms.min(meta.watermark_ms);
         }
         if meta.watermark_ms > leading.watermark_ms || is_rewound {
             leading.watermark_ms = meta.watermark_ms;
@@ -1431,6 +1481,9 @@ impl Observer for LeaderState {
                     Some(watermark_ms) => {
                         leading.inherited_watermark_ms =
                             leading.inherited_watermark_ms.max(*watermark_ms);
+                        leading.redeliver_until_ms = leading
+                            .redeliver_until_ms
+                            .max(meta.own_watermark_ms().min(*watermark_ms));
                         self.remove_timers(leading.reload_window());
                     }
                     // Slots migrated away. The target shard redelivers their in-flight attempts.

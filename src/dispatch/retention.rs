@@ -51,6 +51,12 @@ pub(crate) async fn run(
     let mut history_monitor = HistoryLimitMonitor::new(group);
     let mut owned = deps.proposer.slots().owned(group)?;
     loop {
+        // Remove nothing while the operator inspects a restored cluster.
+        if deps.leader_state.restore_state(group).is_some_and(|restore| restore.is_paused()) {
+            deps.leader_state.warn_paused();
+            tokio::time::sleep(POLL_INTERVAL).await;
+            continue;
+        }
         let now_owned = deps.proposer.slots().owned(group)?;
         if !Arc::ptr_eq(&owned, &now_owned) {
             // Rows of slots that migrated to this shard may sort before the scan position, so

@@ -29,6 +29,7 @@ use boomerang_callback::{
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::schedules::StoredTimetable;
 use boomerang_schema::rows::workflows::{StepTask, WorkflowTaskKind};
 use boomerang_schema::rows::{ClientRow, CursorRow, Payload, PolicyRow, TaskKind, TaskRow};
@@ -69,6 +70,8 @@ pub(crate) struct Dispatcher {
     pub term: u64,
     context: StepContext,
     policies: PolicyCache,
+    /// The shard's restore state when the current batch of messages was accepted.
+    restore: Option<RestoreState>,
     /// Pending steps, with the next one at the front.
     pending: VecDeque<DispatchStep>,
 }
@@ -244,12 +247,15 @@ pub(crate) enum Transition {
     CatchUp { id: TaskId, occurrence: u64 },
     /// Turns the occurrence into a child task, so that the next occurrence does not wait for it.
     Detach { id: TaskId, occurrence: u64 },
+    /// Skips or dead-letters a task that was overdue when delivery resumed after a restore.
+    Overdue(TaskId),
 }
 
 impl Transition {
     pub fn to_proposal(self, plan: Option<Box<Plan>>) -> Proposal {
         match self {
             Transition::Wake(id, ..) => Proposal::Plain(Request::Wake(id)),
+            Transition::Overdue(id) => Proposal::Plain(Request::SettleOverdue(id)),
             Transition::CatchUp { id, occurrence } => {
                 Proposal::Plain(Request::CatchUp(CatchUp { id, occurrence, plan }))
             }
@@ -260,7 +266,14 @@ impl Transition {
 
 impl Dispatcher {
     pub fn new(group: GroupId, term: u64, context: StepContext) -> Self {
-        Self { group, term, context, policies: PolicyCache::default(), pending: VecDeque::new() }
+        Self {
+            group,
+            term,
+            context,
+            policies: PolicyCache::default(),
+            restore: None,
+            pending: VecDeque::new(),
+        }
     }
 
     /// Whether attempts may start. `lease_term` is the term for which this node holds a valid
@@ -279,6 +292,7 @@ impl Dispatcher {
         &mut self,
         messages: &mut Vec<DispatchMessage>,
     ) -> Vec<(Vec<WaitingAttempt>, Arc<DownDestination>)> {
+        self.restore = self.context.leader_state.restore_state(self.group);
         let (mut due, mut admitted, mut permits, mut down) =
             (DueIds::new(), DueIds::new(), Vec::new(), Vec::new());
         for message in messages.drain(..) {
@@ -381,6 +395,17 @@ impl Dispatcher {
             }
             DispatchStep::Decide(ready) => {
                 let ReadyTask { id, due_ms, ref task, ref cursor, .. } = *ready;
+                if let Some(restore) = self.restore
+                    && boomerang_shard::withheld_by(self.restore, id, task, cursor).is_some()
+                    && !boomerang_shard::may_have_restored_job(
+                        restore,
+                        task,
+                        cursor,
+                        &ready.policy.callback,
+                    )
+                {
+                    return Ok(Some(StepOutput::Advance(id, Transition::Overdue(id))));
+                }
                 if let Some(
                     task_kind @ (WorkflowTaskKind::Continue | WorkflowTaskKind::Timer { .. }),
                 ) = task.kind.workflow_kind()

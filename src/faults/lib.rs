@@ -83,6 +83,10 @@ faults! {
     TrustClock = "trust-clock",
     /// A clock repair forgets which tasks may have been dispatched (`src/shard`).
     RewindLosesInFlight = "rewind-loses-in-flight",
+    /// A restore keeps the backup's fencing terms (`src/shard`).
+    KeepRestoredFence = "keep-restored-fence",
+    /// A restore does not pause delivery (`src/shard`).
+    SkipRestorePause = "skip-restore-pause",
     /// A node starts although synced log data is missing (`src/store`).
     TrustLog = "trust-log",
     /// A replaced schedule keeps running beside its replacement (`src/shard`).

@@ -949,6 +949,7 @@ impl http::NodeMonitor for Monitor {
         metrics.destinations_down.set(to_gauge(destinations.breakers_open));
         metrics.shards_led.set(to_gauge(counts.led));
         metrics.shards_suspended.set(to_gauge(counts.suspended));
+        metrics.shards_paused.set(to_gauge(self.leader_state.paused_shards()));
         metrics.sessions.set(to_gauge(self.service.sessions().count()));
         let (syncs, appends) = self.writer.counts();
         // `fetch_max` keeps the counters monotonic when scrapes overlap.

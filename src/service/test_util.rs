@@ -24,9 +24,12 @@ use boomerang_raft::dial::{Dial, PeerConnection};
 use boomerang_raft::groups::ReplicaInit;
 use boomerang_raft::log_retention::LogRetention;
 use boomerang_raft::{Groups, Observer, PeerNetwork};
+use boomerang_schema::keys::{Key, parse_state};
+use boomerang_schema::overlay::Write;
 use boomerang_schema::rows::{AuditRow, ShardMetaRow};
 use boomerang_schema::sealing::Keyring;
 use boomerang_shard::Effect;
+use boomerang_store::Store;
 use boomerang_store::formats::Formats;
 use boomerang_store::memory::MemoryDisk;
 use boomerang_store::syncer::ManualSyncer;
@@ -81,11 +84,12 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const START_MS: InstantMs = 1_800_000_000_000;
 
 /// Follows Tokio's paused clock, which advances to the next timer only when the runtime is idle.
-struct RuntimeClock(Instant);
+/// The second field is its time at the instant in the first.
+struct RuntimeClock(Instant, InstantMs);
 
 impl Clock for RuntimeClock {
     fn now_us(&self) -> u64 {
-        START_MS * 1000
+        self.1 * 1000
             + u64::try_from(self.0.elapsed().as_micros())
                 .expect("the elapsed microseconds fit in u64")
     }
@@ -388,11 +392,46 @@ impl TestNode {
         tokens: Option<JwtVerifier>,
     ) -> Self {
         let store = MemoryDisk::default().open().with_formats(formats);
+        Self::launch_on(store, START_MS, dispatch, tokens).await
+    }
+
+    /// Takes a backup and restores it into a new node that leads all shards. The new node's clock
+    /// starts `downtime_ms` after the backup.
+    pub async fn restore_after(self, downtime_ms: u64, dispatch: DispatchSettings) -> Self {
+        let (store, now_ms) =
+            (MemoryDisk::default().open(), self.node.clock.now_ms() + downtime_ms);
+        for group in (0..=SHARDS).map(GroupId) {
+            let (from, until) = Key::group_range(group);
+            for (key, value) in self.node.store.scan_state(&from, &until, usize::MAX).unwrap() {
+                let is_once = parse_state(&key).unwrap().1.is_written_once();
+                let write = if is_once { Write::PutOnce(value) } else { Write::Put(value) };
+                let key = Key::from_stored(key);
+                if key != Key::applied(group) && key != Key::membership(group) {
+                    store.write_state([(key, write)]).unwrap();
+                }
+            }
+            let rows = boomerang_shard::restored_rows(group, SHARDS, now_ms, &[9; 32], &|key| {
+                store.get_state(key)
+            });
+            let writes = rows.unwrap().into_iter().map(|(key, value)| (key, Write::Put(value)));
+            store.write_state(writes).unwrap();
+        }
+        drop(self);
+        let restored = Box::pin(Self::launch_on(store, now_ms, dispatch, None)).await;
+        restored.with_all_shards().await
+    }
+
+    async fn launch_on(
+        store: Store,
+        start_ms: InstantMs,
+        dispatch: DispatchSettings,
+        tokens: Option<JwtVerifier>,
+    ) -> Self {
         let (dialed, connections) = mpsc::unbounded_channel();
         let (writer, syncer) = Writer::manual(store.clone());
         let (sync_enabled, sync_enabled_rx) = watch::channel(true);
         let sync_task = tokio::spawn(sync(syncer, sync_enabled_rx)).abort_handle();
-        let clock = Arc::new(RuntimeClock(Instant::now()));
+        let clock = Arc::new(RuntimeClock(Instant::now(), start_ms));
         let metrics = Arc::new(Metrics::new());
         let sessions = Arc::new(Sessions::new(HOUR_MS, 1_000));
         let (audit, removals) = mpsc::unbounded_channel();
@@ -684,7 +723,7 @@ impl TestNode {
         let watermarks = boomerang_shard::MigrationWatermarks {
             now_ms: ahead_ms,
             watermark_ms: ahead_ms,
-            fence: 0,
+            ..Default::default()
         };
         let step =
             boomerang_shard::MigrationStep::Acquire { slots: SlotSet::default(), watermarks };

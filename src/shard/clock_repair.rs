@@ -32,6 +32,13 @@ impl Shard<'_, '_> {
         if let Some(ShardClock { now_ms, watermark_ms }) = to {
             self.meta.now_ms = self.meta.now_ms.min(now_ms);
             self.meta.watermark_ms = self.meta.watermark_ms.min(watermark_ms);
+            // Otherwise tasks that are registered or triggered from now on could count as overdue.
+            if let Some(restore) = &mut self.meta.restore {
+                restore.restored_ms = restore.restored_ms.min(now_ms);
+                if let Some(resume) = &mut restore.resume {
+                    resume.at_ms = resume.at_ms.min(now_ms);
+                }
+            }
             self.effects.push(Effect::ClockRewound);
         }
         Ok(Reply::Stored)

@@ -4,6 +4,7 @@
 
 use boomerang_schema::codec::stored;
 use boomerang_schema::format::{Format, TestField};
+use boomerang_schema::rows::restore::Resume;
 use boomerang_schema::rows::{
     ApiKeyRow, Applied, AuditRow, BulkProgress, BulkSpec, RequestHash, Schedule,
 };
@@ -34,7 +35,8 @@ pub struct Batch {
     /// The leader's timestamp.
     pub now_ms: InstantMs,
     /// The dispatch watermark: once this entry is applied, tasks due up to this time may be
-    /// dispatched. Only [`Request::RewindClock`] lowers the shard's watermark.
+    /// dispatched. Only [`Request::RewindClock`] lowers the shard's watermark. Ignored while
+    /// delivery is paused.
     pub watermark_ms: InstantMs,
     /// The maximum number of occurrences recorded in the task history per client and hour. 0
     /// disables history.
@@ -107,6 +109,23 @@ pub enum Request {
     /// Restarts a timetable from the current time after a clock that ran ahead has moved the task's
     /// cursor past due times that are still in the future.
     Replan(TaskId),
+    RaiseFence(RaiseFence),
+    /// Resumes delivery after a restore. The reply is [`Reply::Exists`] if it is not paused.
+    ResumeDelivery(Resume),
+    /// Skips or dead-letters a task that was overdue when delivery resumed. The dispatcher proposes
+    /// it instead of delivering the task.
+    SettleOverdue(TaskId),
+}
+
+/// Raises the fencing terms and the dispatch watermark as a restore does, for a shard that may have
+/// lost committed log entries. It does not pause delivery, and does nothing in the system shard.
+/// See [`restore`](crate::restore).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaiseFence {
+    /// The wall clock, read after the leaders that wrote the lost entries have stopped.
+    pub now_ms: InstantMs,
+    /// The number of shards that the cluster was bootstrapped with.
+    pub initial_shards: u16,
 }
 
 /// An update to the record of a bulk change, which applies one action to every task that matches a

@@ -58,6 +58,7 @@ impl Shard<'_, '_> {
             task.first_occurrence = cursor.occurrence;
             if !cursor.is_paused() {
                 new_cursor.due_ms = task.first_due_ms;
+                self.exempt_from_overdue(id, &task, &mut new_cursor);
             }
         }
         // Rewrite all of the task's rows, even if the cursor is unchanged. A cursor row is stored

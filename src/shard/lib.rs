@@ -51,6 +51,7 @@ mod payloads;
 mod plan;
 mod recur;
 mod register;
+mod restore;
 mod retention;
 mod schedule;
 mod sender;
@@ -87,8 +88,8 @@ pub use clients::api_key_expiry;
 pub use command::{
     AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change, Dedup,
     Detach, DispatchStatus, DueIndexProbe, Edit, InFlightAttempt, InFlightAttempts, NewSchedule,
-    Pause, Prune, Purge, PutApiKey, PutClient, Register, Replay, Reply, Request, RewindClock,
-    SenderSequence, Settle, ShardClock, Trigger,
+    Pause, Prune, Purge, PutApiKey, PutClient, RaiseFence, Register, Replay, Reply, Request,
+    RewindClock, SenderSequence, Settle, ShardClock, Trigger,
 };
 use jobs::WorkEffect;
 use labels::LabelChanges;
@@ -96,6 +97,7 @@ use payloads::PayloadChanges;
 pub use payloads::with_payload;
 pub use plan::{CalendarChange, NewTimetable, Plan, Review, SkippedRange};
 pub use recur::{CHILD_TASKS_MAX, must_catch_up};
+pub use restore::{is_restored_task, may_have_restored_job, restored_rows, withheld_by};
 pub use slots::{
     MapStep, Migration, MigrationStep, MigrationWatermarks, SlotMapUpdate, owned_slots,
 };
@@ -131,7 +133,7 @@ pub enum Effect {
     /// A slot migration changed the shard's slots, and `slots` is the complete new set. The shard
     /// adds `fence_base` to the terms of its fencing tokens. If the shard acquired slots,
     /// `watermark_ms` is the source shard's dispatch watermark: the source may have dispatched the
-    /// migrated tasks that are due up to that time.
+    /// migrated tasks that are due up to that time. [`RaiseFence`] has this effect too.
     OwnedSlotsChanged { slots: Arc<SlotSet>, fence_base: u64, watermark_ms: Option<InstantMs> },
     /// The slot map or the number of shards changed. Processed on every node.
     SlotsChanged,
@@ -193,7 +195,12 @@ pub fn apply(
     // A batch's timestamp and watermark can only raise the shard's. Only a clock repair
     // (`Request::RewindClock`) moves them backwards.
     meta.now_ms = meta.now_ms.max(batch.now_ms);
-    meta.watermark_ms = meta.watermark_ms.max(batch.watermark_ms);
+    // A paused shard dispatches nothing, so its watermark stays. Tasks that become due during the
+    // pause can then still be cancelled or edited after a leader change.
+    let (was_paused, watermark_ms) = (meta.is_paused(), batch.watermark_ms);
+    if !was_paused {
+        meta.watermark_ms = meta.watermark_ms.max(watermark_ms);
+    }
     // The storage format comes from the Raft log entry, not from this node's release, so replicas
     // write identical rows even if they run different releases.
     meta.format = meta.format.max(batch.format);
@@ -233,6 +240,11 @@ pub fn apply(
         for request in requests.by_ref().take(count) {
             replies.push(shard.apply_request(request)?);
         }
+    }
+    // The proposer assumes that the watermarks of its earlier entries are in effect, and does not
+    // propose them again. This entry's watermark is at least as high as theirs.
+    if was_paused && !shard.meta.is_paused() {
+        shard.meta.watermark_ms = shard.meta.watermark_ms.max(watermark_ms);
     }
     shard.store_policy_changes()?;
     shard.store_payloads()?;
@@ -290,7 +302,7 @@ impl Shard<'_, '_> {
         let mut last_sender = None;
         for request in requests {
             match request {
-                Request::Settle(Settle { id, .. }) => {
+                Request::Settle(Settle { id, .. }) | Request::SettleOverdue(id) => {
                     keys.extend([Key::task(self.group, *id), Key::cursor(self.group, *id)]);
                 }
                 Request::Register(Register { dedup: Some(dedup), .. }) => {
@@ -345,6 +357,9 @@ impl Shard<'_, '_> {
             }
             Request::Replan(id) => self.replan(id),
             Request::RewindClock(rewind) => self.rewind_clock(rewind),
+            Request::RaiseFence(command) => Ok(self.raise_fence(command)),
+            Request::ResumeDelivery(resume) => Ok(self.resume_delivery(resume)),
+            Request::SettleOverdue(id) => self.settle_overdue(id),
             Request::Trigger(trigger) => self.trigger(trigger),
             Request::Backfill(backfill) => self.backfill(backfill),
             Request::InFlightAttempts(in_flight) => self.report_in_flight(in_flight),
@@ -492,6 +507,7 @@ impl Shard<'_, '_> {
         mut to: CursorRow,
     ) -> Result<(), StoreError> {
         to.note = from.note.clone().filter(|_| to.is_paused());
+        self.exempt_from_overdue(id, task, &mut to);
         self.unschedule(id, task, from);
         self.schedule(id, task, &to);
         self.emit_scheduled(id, task, to.due_ms);

@@ -20,7 +20,9 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{ChildTasksRow, CursorRow, NEVER, OccurrenceEnd, TaskKind, TaskRow};
 use boomerang_task::{InstantMs, Missed, Recurrence, TaskId};
 
-use crate::{CatchUp, Detach, Plan, Reply, Shard, first_attempt, occurrence_due, timing_of};
+use crate::{
+    CatchUp, Detach, Plan, Reply, Shard, first_attempt, occurrence_due, timing_of, withheld_by,
+};
 
 /// The maximum number of child tasks per task. Further overlapping occurrences are skipped.
 pub const CHILD_TASKS_MAX: usize = 100;
@@ -124,6 +126,10 @@ impl Shard<'_, '_> {
         cursor: &CursorRow,
         plan: Option<Box<Plan>>,
     ) -> Result<(), StoreError> {
+        // An overdue task is dispatched only to wait for a job that is in the backup.
+        if let Some(resume) = withheld_by(self.meta.restore, id, task, cursor) {
+            return self.skip_to_resume(id, task, cursor, resume);
+        }
         if let Some(timing) = timing_of(task, cursor) {
             return self.finish_timetable_occurrence(id, task, cursor, timing, plan);
         }
@@ -139,7 +145,7 @@ impl Shard<'_, '_> {
     /// Moves the task to occurrence `first`, or to a later one if occurrences have been missed by
     /// `now_ms`. Removes the task if no occurrence remains. With a `now_ms` of 0, no occurrence
     /// counts as missed.
-    fn advance_to_occurrence(
+    pub(crate) fn advance_to_occurrence(
         &mut self,
         id: TaskId,
         task: &TaskRow,
@@ -265,12 +271,13 @@ impl Shard<'_, '_> {
             // compare with the dispatch watermark. Now that `due_ms` is restored, keep
             // `in_flight_due_ms` only if it is 0, which a clock repair sets to mean "may be in
             // flight regardless of the watermark".
-            let to = CursorRow {
+            let mut to = CursorRow {
                 due_ms,
                 in_flight_due_ms: cursor.in_flight_due_ms.filter(|in_flight_ms| *in_flight_ms == 0),
                 note: None,
                 ..cursor.clone()
             };
+            self.exempt_from_overdue(id, task, &mut to);
             self.unschedule(id, task, cursor);
             self.schedule(id, task, &to);
             // Emit no `Effect`: the dispatcher already has the attempt, and will settle it as if

@@ -127,7 +127,7 @@ impl Shard<'_, '_> {
 
     /// Stores a dead letter. If the dead-letter destination is a URL, also creates a task that
     /// delivers a copy there.
-    fn add_dead_letter(
+    pub(crate) fn add_dead_letter(
         &mut self,
         id: TaskId,
         task: &TaskRow,

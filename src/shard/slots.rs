@@ -17,7 +17,8 @@
 //! `Acquire` carries the source shard's time and dispatch watermark. The watermark tells the target
 //! which tasks the source may have dispatched, so the target never reports one of them as cancelled
 //! before dispatch. `Acquire` also raises the target's fencing tokens above the source's, so that
-//! receivers do not reject the target's deliveries as stale.
+//! receivers do not reject the target's deliveries as stale. After a restore, it also carries
+//! whether delivery is paused and what happens to overdue tasks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use boomerang_faults::Fault;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::workflows::{RunKey, RunRowKind};
 use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::RunRow;
 use boomerang_schema::rows::{DedupRow, DueIndexRow, MigrationRow, OwnedRow, SlotsRow, TaskRow};
 use boomerang_schema::{StoreError, codec};
@@ -33,7 +35,7 @@ use boomerang_task::{DedupHash, GroupId, InstantMs, Policy, Slot, SlotMove, Slot
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{Effect, Reply, Request, Shard};
+use crate::{Effect, Reply, Request, Shard, restore};
 
 /// One step of a slot migration, applied on the source or target shard.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -77,6 +79,8 @@ pub struct MigrationWatermarks {
     /// No fencing token that the source shard issued has a higher term than this. The target shard
     /// adds at least this value to its Raft term in each token that it issues.
     pub fence: u64,
+    /// The source shard's restore state, which the target merges with its own.
+    pub restore: Option<RestoreState>,
 }
 
 /// Updates the state of a migration in the system shard.
@@ -133,7 +137,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         Request::Replay(replay) => single(replay.dead_letter_id.task.slot()),
         Request::Purge(purge) => single(purge.dead_letter_id.task.slot()),
         Request::Run(request) => [request.slot(), None, None],
-        Request::Wake(id) | Request::Replan(id) => single(id.slot()),
+        Request::Wake(id) | Request::Replan(id) | Request::SettleOverdue(id) => single(id.slot()),
         Request::Work(request) => [request.slot(), None, None],
         // These requests access no slot, or any number of slots. Where ownership matters, as in
         // `Review` and `Expire`, the handler checks it for each row.
@@ -149,6 +153,8 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         | Request::SlotMapUpdate(_)
         | Request::DueIndexProbe(_)
         | Request::RewindClock(_)
+        | Request::RaiseFence(_)
+        | Request::ResumeDelivery(_)
         | Request::InFlightAttempts(_) => [None; 3],
     }
 }
@@ -164,9 +170,11 @@ impl Shard<'_, '_> {
         Some(match request {
             // These requests come from this shard's dispatcher. They need not be retried, because
             // the slot's new owner dispatches the task again.
-            Request::Settle(_) | Request::CatchUp(_) | Request::Detach(_) | Request::Wake(_) => {
-                Reply::Stale
-            }
+            Request::Settle(_)
+            | Request::CatchUp(_)
+            | Request::Detach(_)
+            | Request::Wake(_)
+            | Request::SettleOverdue(_) => Reply::Stale,
             _ => Reply::WrongShard,
         })
     }
@@ -188,6 +196,7 @@ impl Shard<'_, '_> {
                     now_ms: self.meta.now_ms,
                     watermark_ms: self.meta.watermark_ms,
                     fence,
+                    restore: self.meta.restore,
                 }));
             }
             _ if is_finished && !matches!(step, MigrationStep::Clear { .. }) => {
@@ -219,6 +228,7 @@ impl Shard<'_, '_> {
                 };
                 self.meta.now_ms = self.meta.now_ms.max(watermarks.now_ms);
                 self.meta.watermark_ms = self.meta.watermark_ms.max(watermarks.watermark_ms);
+                self.meta.restore = restore::merged(self.meta.restore, watermarks.restore);
                 owned.fence_base = owned.fence_base.max(watermarks.fence);
                 self.set_owned_slots(owned, Some(watermarks.watermark_ms));
             }
@@ -235,7 +245,7 @@ impl Shard<'_, '_> {
         Ok(Reply::Stored)
     }
 
-    fn set_owned_slots(&mut self, owned: OwnedRow, watermark_ms: Option<InstantMs>) {
+    pub(crate) fn set_owned_slots(&mut self, owned: OwnedRow, watermark_ms: Option<InstantMs>) {
         self.rows.put(Key::owned(self.group), &owned);
         let effect = Effect::OwnedSlotsChanged {
             slots: Arc::new(owned.slots.clone()),

@@ -258,18 +258,16 @@ impl Shard<'_, '_> {
                 timing.start_ms(),
                 cursor.in_flight_due_ms.filter(|in_flight_ms| *in_flight_ms == 0),
             );
+            let mut to = CursorRow {
+                due_ms,
+                in_flight_due_ms,
+                timing: resumed,
+                note: None,
+                ..cursor.clone()
+            };
+            self.exempt_from_overdue(id, task, &mut to);
             self.unschedule(id, task, cursor);
-            self.schedule(
-                id,
-                task,
-                &CursorRow {
-                    due_ms,
-                    in_flight_due_ms,
-                    timing: resumed,
-                    note: None,
-                    ..cursor.clone()
-                },
-            );
+            self.schedule(id, task, &to);
             return Ok(due_ms);
         }
         let to = if cursor.attempt > 1 {

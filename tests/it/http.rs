@@ -24,6 +24,7 @@ const METRICS: [(&str, &str); 25] = [
     ("boomerang_attempts_in_flight", "gauge"),
     ("boomerang_shards_led", "gauge"),
     ("boomerang_shards_suspended", "gauge"),
+    ("boomerang_shards_paused", "gauge"),
     ("boomerang_sessions", "gauge"),
     ("boomerang_connections", "gauge"),
     ("boomerang_log_syncs", "counter"),

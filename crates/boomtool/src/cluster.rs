@@ -37,6 +37,7 @@ pub(super) async fn run(command: ClusterCommand, context: &Context) -> Result<()
         }
         ClusterCommand::Upgrade { dry_run, lost } => upgrade(&client, dry_run, lost, context).await,
         ClusterCommand::RepairClock { dry_run } => repair_clock(&client, dry_run, context).await,
+        ClusterCommand::Resume(args) => super::resume::run(&client, args, context).await,
         ClusterCommand::Undrain { node } => {
             client.undrain_node(node).await?;
             print_node_result(context, node, "undrained")
@@ -70,6 +71,13 @@ async fn status(client: &Client, context: &Context) -> Result<(), ToolError> {
     let rows: Vec<Vec<String>> =
         std::iter::once(header).chain(status.nodes.iter().map(node_row)).collect();
     table(&rows).into_iter().try_for_each(|line| context.output.raw(&format!("{line}\n")))?;
+    let paused: u32 = status.nodes.iter().map(|node| node.paused_shards).sum();
+    if paused > 0 {
+        context.output.raw(&format!(
+            "delivery is PAUSED in {} after a restore; see 'boomtool cluster resume --help'\n",
+            pluralize(paused.into(), "shard")
+        ))?;
+    }
     let placement = match status.placement() {
         Placement::Alone => "single node".to_owned(),
         Placement::Static => "static node list".to_owned(),
@@ -492,7 +500,7 @@ mod tests {
                     let remaining = 1_u32.saturating_sub(polls.fetch_add(1, Ordering::Relaxed));
                     let down_node =
                         ClusterNode { answers: false, away_since_ms: 1_000, ..node(2, remaining) };
-                    let nodes = vec![node(1, 5), down_node];
+                    let nodes = vec![ClusterNode { paused_shards: 2, ..node(1, 5) }, down_node];
                     let placement = Placement::Etcd.into();
                     response(Some(Answer::Nodes(ClusterNodes {
                         cluster: "c".into(),
@@ -529,6 +537,7 @@ mod tests {
                     rejection("shards: the cluster has 2, and the count cannot be reduced")
                 }
                 Ask::Settings(_) => rejection("unexpected settings request"),
+                Ask::ResumeDelivery(_) | Ask::CountOverdue(_) => rejection("unexpected request"),
                 Ask::RepairClock(args) => {
                     let repaired = !args.dry_run;
                     let may_be_out = if repaired { 3 } else { 0 };
@@ -556,6 +565,7 @@ mod tests {
             printed.contains("-1.5 ms") && printed.contains("the controller is node 1"),
             "{printed}"
         );
+        assert!(printed.contains("PAUSED in 2 shards"), "{printed}");
         let printed = run("shards").await.0;
         assert!(
             printed.contains("3      moving  1       7     1* 2- 3?(12 behind) 4+"),

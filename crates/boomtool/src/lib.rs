@@ -25,6 +25,7 @@ mod pages;
 mod profile;
 mod queue;
 mod quota;
+mod resume;
 mod schedule;
 mod shell;
 mod task;

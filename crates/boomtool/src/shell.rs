@@ -43,7 +43,7 @@ Type any boomtool command without the leading 'boomtool':
   namespace    add, list
   quota        set, show
   cluster      status, shards, slots, verify, move, drain, undrain, forget, rebalance, upgrade,
-               repair-clock
+               repair-clock, resume
   profile      add, list, use, remove
   audit        show administrative changes and rejected logins
   watch        stream task and cluster events

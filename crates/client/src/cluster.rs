@@ -8,8 +8,9 @@ use boomerang_wire::proto::cluster_request::Ask;
 use boomerang_wire::proto::cluster_response::Answer;
 use boomerang_wire::proto::{
     ClockRepair, ClusterGroups, ClusterGroupsRequest, ClusterNodes, ClusterNodesRequest,
-    ClusterRequest, ClusterVerdict, ClusterVerifyRequest, DrainNode, MoveReplica, Rebalance,
-    RepairClock, UpgradeRequest, boomerang_envelope::Payload,
+    ClusterRequest, ClusterVerdict, ClusterVerifyRequest, CountOverdue, DeliveryResumed, DrainNode,
+    MoveReplica, OverdueCounts, OverduePosition, Rebalance, RepairClock, ResumeDelivery,
+    UpgradeRequest, boomerang_envelope::Payload, resume_delivery::Overdue,
 };
 
 impl Client {
@@ -49,6 +50,33 @@ impl Client {
         match self.cluster_request(Ask::RepairClock(RepairClock { group, dry_run })).await? {
             Some(Answer::ClockRepair(repair)) => Ok(repair),
             _ => Err(unexpected("wrong response type for a clock repair request")),
+        }
+    }
+
+    /// Resumes a Raft group's delivery, which is paused after a restore. Changes nothing if it is
+    /// not paused. Call this for every group except 0, with the same `overdue`.
+    pub async fn resume_delivery(
+        &self,
+        group: u32,
+        overdue: Overdue,
+    ) -> Result<DeliveryResumed, ClientError> {
+        let request = ResumeDelivery { group, overdue: overdue.into() };
+        match self.cluster_request(Ask::ResumeDelivery(request)).await? {
+            Some(Answer::DeliveryResumed(resumed)) => Ok(resumed),
+            _ => Err(unexpected("wrong response type for a resume request")),
+        }
+    }
+
+    /// Counts one page of the tasks that [`Client::resume_delivery`] would affect. `after` is the
+    /// previous page's `next`.
+    pub async fn count_overdue(
+        &self,
+        group: u32,
+        after: Option<OverduePosition>,
+    ) -> Result<OverdueCounts, ClientError> {
+        match self.cluster_request(Ask::CountOverdue(CountOverdue { group, after })).await? {
+            Some(Answer::OverdueCounts(counts)) => Ok(counts),
+            _ => Err(unexpected("wrong response type for an overdue count request")),
         }
     }
 

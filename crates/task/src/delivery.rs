@@ -13,7 +13,8 @@ use super::{ClientId, DeadLetterId, Headers, InstantMs, Invalid, Policy, TaskId}
 /// leader has a higher term, and the sequence number increases within a term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fence {
-    /// Raft term of the leader that made the delivery.
+    /// Raft term of the leader that made the delivery, plus an offset. After a restore, the offset
+    /// is a Unix time in milliseconds, so the value does not fit in 32 bits.
     pub term: u64,
     /// Sequence number of the delivery within the term. For a job, the index of the Raft log entry
     /// that leased the job to a worker.
@@ -147,6 +148,8 @@ pub enum FailureClass {
     CircuitOpen,
     /// Not sent: callbacks to this address are not allowed.
     Forbidden,
+    /// Not sent: the occurrence was overdue when delivery resumed after a restore.
+    Overdue,
 }
 
 impl fmt::Display for FailureClass {
@@ -161,6 +164,7 @@ impl fmt::Display for FailureClass {
             FailureClass::TooLarge => "too large",
             FailureClass::CircuitOpen => "circuit open",
             FailureClass::Forbidden => "forbidden",
+            FailureClass::Overdue => "overdue",
         })
     }
 }

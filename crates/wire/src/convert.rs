@@ -192,6 +192,7 @@ pub fn failure_class_to(class: FailureClass) -> proto::FailureClass {
         FailureClass::TooLarge => proto::FailureClass::TooLarge,
         FailureClass::CircuitOpen => proto::FailureClass::CircuitOpen,
         FailureClass::Forbidden => proto::FailureClass::Forbidden,
+        FailureClass::Overdue => proto::FailureClass::Overdue,
     }
 }
 
@@ -210,6 +211,7 @@ pub fn failure_class_from(number: i32) -> Result<Option<FailureClass>, Invalid> 
         proto::FailureClass::TooLarge => FailureClass::TooLarge,
         proto::FailureClass::CircuitOpen => FailureClass::CircuitOpen,
         proto::FailureClass::Forbidden => FailureClass::Forbidden,
+        proto::FailureClass::Overdue => FailureClass::Overdue,
     }))
 }
 

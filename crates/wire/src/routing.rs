@@ -59,13 +59,19 @@ impl Target {
         if (1..=BATCH_TASKS_MAX).contains(&batch.tasks.len()) { Self::Batch } else { Self::Any }
     }
 
-    /// Requests that write to a shard go to its leader. Any node can handle the others, from local
-    /// state or through etcd.
+    /// Requests that read or write a shard go to its leader. Any node can handle the others, from
+    /// local state or through etcd.
     pub(crate) fn for_cluster(request: &proto::ClusterRequest) -> Self {
         match request.ask {
             Some(proto::cluster_request::Ask::Rebalance(_)) => Self::SYSTEM_WRITE,
             Some(proto::cluster_request::Ask::RepairClock(repair)) => u16::try_from(repair.group)
                 .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Write)),
+            Some(proto::cluster_request::Ask::ResumeDelivery(resume)) => {
+                u16::try_from(resume.group)
+                    .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Write))
+            }
+            Some(proto::cluster_request::Ask::CountOverdue(count)) => u16::try_from(count.group)
+                .map_or(Self::Any, |group| Self::Leader(GroupId(group), Access::Read)),
             _ => Self::Any,
         }
     }

@@ -267,6 +267,10 @@ impl Proposal {
                 DiskState::Low(_),
             ) => None,
             (Proposal::Plain(Request::LogOut(..)), DiskState::Low(_)) => None,
+            (
+                Proposal::Plain(Request::RaiseFence(_) | Request::ResumeDelivery(_)),
+                DiskState::Low(_),
+            ) => None,
             // A migration that stopped halfway would leave its slots without an owner.
             (Proposal::Plain(Request::Migration(migration)), DiskState::Low(_))
                 if migration.step != MigrationStep::Probe =>
@@ -289,9 +293,15 @@ impl Proposal {
             {
                 None
             }
-            (Proposal::Plain(Request::CatchUp(_) | Request::Review(_) | Request::Wake(_)), _) => {
-                None
-            }
+            (
+                Proposal::Plain(
+                    Request::CatchUp(_)
+                    | Request::Review(_)
+                    | Request::Wake(_)
+                    | Request::SettleOverdue(_),
+                ),
+                _,
+            ) => None,
             (
                 Proposal::Register { .. }
                 | Proposal::Edit { .. }

@@ -17,6 +17,7 @@ use boomerang_schema::codec;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
+use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
     CursorRow, NEVER, OwnedRow, Payload, ShardMetaRow, TaskKind, TaskRow,
 };
@@ -228,6 +229,22 @@ fn dispatch_waits_for_due_time_and_watermark() {
     fixture.raise_watermark(3_000);
     assert_eq!(fixture.advance_to(1_999), NOTHING);
     assert_eq!(fixture.advance_to(2_000), [2]);
+}
+
+#[test]
+fn paused_shard_dispatches_nothing_until_resumed() {
+    let mut fixture = Fixture::new(DispatchSettings::default(), 1_000);
+    let paused = RestoreState { restored_ms: 1_000, backup_watermark_ms: 0, resume: None };
+    fixture.meta.restore = Some(paused);
+    fixture.schedule(1, 500);
+    fixture.schedule(2, 1_500);
+    assert_eq!(fixture.advance_to(2_000), NOTHING);
+    assert_eq!((fixture.take_watermark_requests(), fixture.leader_state.paused_shards()), (0, 1));
+    let resume = Some(Resume { at_ms: 2_000, overdue: OverdueAction::Fire });
+    fixture.meta.restore = Some(RestoreState { resume, ..paused });
+    fixture.raise_watermark(3_000);
+    assert_eq!(fixture.advance_to(2_000), [1, 2]);
+    assert_eq!(fixture.leader_state.paused_shards(), 0);
 }
 
 #[test]

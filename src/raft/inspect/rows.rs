@@ -15,6 +15,7 @@ use std::io::{self, Write};
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
 use boomerang_schema::rows::logouts::LogoutsRow;
+use boomerang_schema::rows::restore::{RestoreState, Resume};
 use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkRow, ChildTasksRow, ClientRow, CursorRow,
     DeadLetterRow, DedupRow, DueIndexRow, HistoryRow, HistoryUseRow, LabelUseRow, MigrationRow,
@@ -714,11 +715,20 @@ fn shard_meta_text(row: ShardMetaRow) -> String {
         format,
         expired,
         due_index_start,
+        restore,
         test_field: _,
     } = row;
+    let restore = restore.map_or_else(String::new, |restore| {
+        let RestoreState { restored_ms, backup_watermark_ms, resume } = restore;
+        let delivery = resume.map_or_else(
+            || "paused".to_owned(),
+            |Resume { at_ms, overdue }| format!("resumed={at_ms} overdue={overdue:?}"),
+        );
+        format!(" restored={restored_ms} backup-watermark={backup_watermark_ms} {delivery}")
+    });
     format!(
         "now={now_ms} watermark={watermark_ms} pending={pending} dead-letters={dead_letters} \
-         missed={missed} expired={expired} format={} due-index-start={}",
+         missed={missed} expired={expired} format={} due-index-start={}{restore}",
         format.0, due_index_start.due_ms
     )
 }
@@ -865,6 +875,7 @@ mod tests {
             "error=\"refused\"",
             "state shard=0 applied term=1 index=3",
             "state shard=0 meta now=0",
+            " restored=4 backup-watermark=3 paused",
             "state shard=system client \"orders\" number=#2 roles=\"admin everywhere\"",
             "state shard=system access-meta last-client=#2",
             "state shard=system slots shards=3 ranges=0:0,300:1 migration=4 transferred=7-8,300 \

@@ -70,6 +70,8 @@ struct GroupSummary {
     /// Dispatch watermark, in Unix milliseconds: tasks due up to this time may have been
     /// dispatched.
     watermark_ms: Option<InstantMs>,
+    /// Delivery is paused after a restore.
+    paused: bool,
     tasks: u64,
     dead_letters: u64,
     dedup_keys: u64,
@@ -153,6 +155,7 @@ impl GroupScan {
             next_membership: None,
             time_ms: None,
             watermark_ms: None,
+            paused: false,
             tasks: 0,
             dead_letters: 0,
             dedup_keys: 0,
@@ -219,6 +222,7 @@ impl SummaryBuilder {
             Ok(StateRow::ShardMeta(meta)) => {
                 summary.time_ms = Some(meta.now_ms);
                 summary.watermark_ms = Some(meta.watermark_ms);
+                summary.paused = meta.is_paused();
             }
             Ok(_) => {}
             Err(_) => self.record_corrupt_row(ColumnFamily::State, key, value),
@@ -499,6 +503,9 @@ impl GroupSummary {
         if let (Some(time_ms), Some(watermark_ms)) = (self.time_ms, self.watermark_ms) {
             field("time", format_instant(time_ms))?;
             field("watermark", format_instant(watermark_ms))?;
+        }
+        if self.paused {
+            field("delivery", "paused after a restore".to_owned())?;
         }
         let rows: Vec<String> =
             self.rows.iter().map(|(kind, rows)| format!("{kind} {rows}")).collect();

@@ -213,7 +213,7 @@ fn referenced_tasks(request: &Request) -> Vec<TaskId> {
         Request::Cancel(cancel) => [Some(cancel.id), None],
         Request::Settle(settle) => [Some(settle.id), None],
         Request::Run(request) => [request.id(), None],
-        Request::Wake(id) | Request::Replan(id) => [Some(*id), None],
+        Request::Wake(id) | Request::Replan(id) | Request::SettleOverdue(id) => [Some(*id), None],
         Request::Edit(edit) => [Some(edit.id), None],
         Request::Pause(pause) => [Some(pause.id), None],
         Request::CatchUp(catch_up) => [Some(catch_up.id), None],
@@ -230,6 +230,8 @@ fn referenced_tasks(request: &Request) -> Vec<TaskId> {
         | Request::DigestMarker(_)
         | Request::Migration(_)
         | Request::SlotMapUpdate(_)
+        | Request::RaiseFence(_)
+        | Request::ResumeDelivery(_)
         | Request::DueIndexProbe(_) => [None, None],
     };
     ids.into_iter().flatten().collect()
@@ -265,6 +267,9 @@ fn request_name(request: &Request) -> &'static str {
         Request::SlotMapUpdate(_) => "update slot map",
         Request::DueIndexProbe(_) => "probe due-time index",
         Request::RewindClock(_) => "rewind clock",
+        Request::RaiseFence(_) => "raise fence",
+        Request::ResumeDelivery(_) => "resume delivery",
+        Request::SettleOverdue(_) => "settle overdue",
         Request::InFlightAttempts(_) => "in flight",
     }
 }

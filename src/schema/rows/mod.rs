@@ -4,6 +4,7 @@
 
 pub mod jobs;
 pub mod logouts;
+pub mod restore;
 pub mod schedules;
 pub mod workflows;
 
@@ -16,6 +17,7 @@ use boomerang_task::{
     SlotMove, SlotRange, SlotSet, Slots, Tags, TaskId,
 };
 use bytes::Bytes;
+use restore::RestoreState;
 use schedules::{StoredTimetable, TimetableCursor, TimetableHistory};
 use serde::{Deserialize, Serialize};
 use workflows::WorkflowTaskKind;
@@ -213,12 +215,14 @@ pub struct CursorRow {
     pub attempt: u32,
     /// The previous attempt's failure and its time.
     pub failure: Option<(Failure, InstantMs)>,
-    /// Replaces `due_ms` in comparisons with the dispatch watermark. It is set in two cases:
+    /// Replaces `due_ms` in comparisons with the dispatch watermark. It is set in three cases:
     ///
     /// - The task was paused while its attempt may have been in flight. The value is the due time
     ///   before the pause.
     /// - A clock repair lowered the watermark while the attempt may have been in flight. The value
     ///   is 0, which every watermark covers.
+    /// - `due_ms` was raised so that the task does not count as overdue after a restore. The value
+    ///   is the due time before that.
     pub in_flight_due_ms: Option<InstantMs>,
     /// Present for a task with a timetable, and for its child tasks.
     pub timing: Option<Box<TimetableCursor>>,
@@ -522,7 +526,23 @@ pub struct ShardMetaRow {
     /// Total number of dead letters deleted by the age or size limits.
     pub expired: u64,
     pub due_index_start: DueIndexStart,
+    /// Set if the shard, or a shard that it acquired slots from, was restored from a backup.
+    pub restore: Option<RestoreState>,
     pub test_field: TestField,
+}
+
+impl ShardMetaRow {
+    /// Whether delivery is paused after a restore: no task is dispatched and no job is leased.
+    pub fn is_paused(&self) -> bool {
+        self.restore.is_some_and(RestoreState::is_paused)
+    }
+
+    /// The dispatch watermark that the shard's own log has set. Unlike `watermark_ms`, it ignores a
+    /// restore for as long as delivery is paused.
+    pub fn own_watermark_ms(&self) -> InstantMs {
+        let paused = self.restore.filter(|restore| restore.is_paused());
+        paused.map_or(self.watermark_ms, |restore| restore.backup_watermark_ms)
+    }
 }
 
 /// Where scans of a shard's due-time index start. Deleted rows stay on disk as tombstones for a
@@ -561,8 +581,8 @@ impl DueIndexStart {
     }
 }
 
-/// The slots that a shard owns. Not stored until the shard's first slot migration; until then, the
-/// shard owns its initial slots.
+/// The slots that a shard owns. Not stored until the shard's first slot migration or restore; until
+/// then, the shard owns its initial slots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnedRow {
     pub slots: SlotSet,
@@ -572,7 +592,7 @@ pub struct OwnedRow {
     pub last_import: u64,
     /// An offset that is added to the Raft term in every fencing token. The previous shard of a
     /// migrated task may have had a higher term than this shard, and the offset keeps that task's
-    /// tokens increasing.
+    /// tokens increasing. A restore raises the offset to the current time in milliseconds.
     pub fence_base: u64,
 }
 

@@ -35,6 +35,7 @@ pub struct Alarm {
 #[derive(Debug, Clone, Copy)]
 pub enum AlarmKind {
     NoLeader,
+    Paused,
     NodeDown,
     DiskLow,
     ClockSkew,
@@ -53,9 +54,9 @@ pub enum Severity {
     Warning,
 }
 
-/// Returns the alarms that the caller may see. Every caller sees the alarm for shards without a
-/// leader. Node and replica alarms require [`Permission::Steer`] (cluster administration), and task
-/// and quota alarms require [`Permission::See`].
+/// Returns the alarms that the caller may see. Every caller sees the alarms for shards that are
+/// paused or have no leader. Node and replica alarms require [`Permission::Steer`] (cluster
+/// administration), and task and quota alarms require [`Permission::See`].
 pub(crate) async fn list(node: &Node, session: &Arc<Session>) -> Result<Vec<Alarm>, Problem> {
     let mut collector = AlarmCollector::default();
     let groups = node.router.all_shards().chain([GroupId::SYSTEM]);
@@ -68,6 +69,12 @@ pub(crate) async fn list(node: &Node, session: &Arc<Session>) -> Result<Vec<Alar
             None,
             format!("{groups} no leader and cannot store or dispatch tasks."),
         );
+    }
+    let paused_count = super::cluster::paused_shards(node);
+    if paused_count > 0 {
+        let shards = pluralize(paused_count, "shard is", "shards are");
+        let text = format!("{shards} paused after a restore. Tasks and jobs are not delivered.");
+        collector.raise(AlarmKind::Paused, None, text);
     }
     if session.caller.check(Permission::Steer).is_ok() {
         collector.check_cluster(node, session).await?;
@@ -107,6 +114,7 @@ impl AlarmCollector {
         use Severity::{Critical, Warning};
         let (severity, advice) = match kind {
             AlarmKind::NoLeader => (Critical, "If this persists, restore a quorum of nodes."),
+            AlarmKind::Paused => (Critical, "An administrator must run 'boomtool cluster resume'."),
             AlarmKind::NodeDown => (Critical, "Restart it, or drain it if it is permanently lost."),
             AlarmKind::DiskLow => (Critical, "Free up space on its disk."),
             AlarmKind::ClockSkew => (Warning, "Check time synchronization on both machines."),

@@ -25,6 +25,7 @@ use boomerang_wire::proto::{ClusterRequest, ClusterResponse};
 
 use super::administer;
 use super::repair_clock::repair;
+use super::resume::{count_overdue, resume};
 use crate::admin::AdminService;
 use crate::audit::{caller_entry, record};
 use crate::auth::sessions::Session;
@@ -84,6 +85,16 @@ async fn handle(
             Ok(Some(Answer::ClockRepair(
                 repair(&service.login.audit, session, group, &params).await?,
             )))
+        }
+        Some(Ask::ResumeDelivery(params)) => {
+            let group = parse_group(&service.node, params.group)?;
+            let resumed = resume(&service.login.audit, session, group, params.overdue()).await?;
+            Ok(Some(Answer::DeliveryResumed(resumed)))
+        }
+        Some(Ask::CountOverdue(params)) => {
+            let (node, group) = (service.node.clone(), parse_group(&service.node, params.group)?);
+            let count = move || count_overdue(&node, group, params.after);
+            Ok(Some(Answer::OverdueCounts(service.node.readers.read(count).await?)))
         }
         Some(Ask::Move(params)) => {
             let control = service.control.require_etcd()?;
@@ -217,6 +228,11 @@ fn statuses(node: &Node) -> BTreeMap<u64, NodeStatus> {
         .collect()
 }
 
+/// The number of shards whose leaders report that delivery is paused after a restore.
+pub(super) fn paused_shards(node: &Node) -> u64 {
+    statuses(node).values().map(|status| u64::from(status.paused_shards)).sum()
+}
+
 /// The group's status as reported by its leader. If several nodes claim to lead, the highest term
 /// wins.
 fn leader_status(statuses: &BTreeMap<u64, NodeStatus>, group: GroupId) -> Option<&GroupStatus> {
@@ -274,6 +290,7 @@ fn nodes(service: &AdminService) -> proto::ClusterNodes {
             clock_ahead_us: peer.map_or(0, |peer| peer.clock_ahead_us),
             format_known: status.map_or(0, |status| supported_format(status).0.into()),
             disk_low: status.is_some_and(|status| status.disk_low),
+            paused_shards: status.map_or(0, |status| status.paused_shards),
         }
     });
     proto::ClusterNodes {

@@ -16,6 +16,7 @@ mod put_quota;
 mod register_client;
 mod remove_client;
 mod repair_clock;
+mod resume;
 mod revoke_key;
 pub mod sealing_key;
 mod shard_map;

@@ -20,7 +20,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::state::{key_after, propose_and_wait, read, scan};
+use super::state::{is_shard_paused, key_after, propose_and_wait, read, scan};
 use super::{pointers, queues, read};
 use crate::jobs::JobService;
 use crate::node::Node;
@@ -168,6 +168,10 @@ pub(crate) async fn rewind_jobs(node: &Node, group: GroupId) -> Result<(), Probl
 
 /// Removes the finished jobs that exceed their queue's retention time or size limit.
 async fn trim(node: &Node, group: GroupId) -> Result<(), Problem> {
+    // Remove nothing while the operator inspects a restored cluster.
+    if is_shard_paused(&node.store, group)? {
+        return Ok(());
+    }
     let (mut pending_partitions, started) =
         (blocking::in_place(|| partitions_to_trim(node, group))?, Instant::now());
     while !pending_partitions.is_empty() && started.elapsed() < TRIM_INTERVAL {

@@ -34,7 +34,7 @@ use tokio::time::Instant;
 
 use super::queues::Queue;
 use super::ready::{PartitionStore, ReadyJobs, WorkerOffer};
-use super::state::{propose_and_wait, read, scan};
+use super::state::{is_shard_paused, propose_and_wait, read, scan};
 use super::workers::{self, resources_from_proto};
 use super::{WAIT_SLICE, millis, read};
 use crate::auth::sessions::Session;
@@ -99,6 +99,9 @@ struct Matcher {
     rate_limiter: TokenBucket<Instant>,
     /// How many peeks to wake next, and the earliest time to wake them.
     next_peeks: (usize, Instant),
+    /// Whether delivery may be paused after a restore. Each round checks until it is not. A shard
+    /// becomes paused only when its slots change, which stops its matchers.
+    is_shard_paused: bool,
 }
 
 /// Claims jobs from a partition that this node leads. A request with zero slots only peeks.
@@ -161,8 +164,14 @@ async fn serve(
     changes.mark_changed();
     let ready = blocking::in_place(|| context.load())?;
     let rate_limiter = TokenBucket { full_at: started };
-    let mut matcher =
-        Matcher { context, ready, polls: VecDeque::new(), rate_limiter, next_peeks: (1, started) };
+    let mut matcher = Matcher {
+        context,
+        ready,
+        polls: VecDeque::new(),
+        rate_limiter,
+        next_peeks: (1, started),
+        is_shard_paused: true,
+    };
     let (mut inbox, mut last_poll) = (Vec::new(), started);
     while last_poll.max(matcher.rate_limiter.full_at).elapsed() < IDLE_TIMEOUT {
         tokio::select! {
@@ -212,6 +221,7 @@ impl Matcher {
     fn may_claim(&self, now: Instant) -> bool {
         self.ready.has_ready_jobs()
             && !self.context.queue.settings.paused
+            && !self.is_shard_paused
             && self.rate_limiter.wait(self.rate(), now).is_none()
     }
 
@@ -233,6 +243,9 @@ impl Matcher {
     }
 
     async fn run_round(&mut self) -> Result<(), Problem> {
+        if self.is_shard_paused {
+            self.is_shard_paused = is_shard_paused(&self.context.node.store, self.context.group)?;
+        }
         self.ready.begin_round(
             self.context.node.clock.now_ms(),
             self.context.queue.settings.concurrency_per_key,

@@ -9,6 +9,7 @@ use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::ShardMetaRow;
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Reply;
 use boomerang_shard::jobs::{WorkRejection, WorkReply, WorkRequest};
@@ -37,6 +38,12 @@ pub(crate) fn read<T: Stored>(
     key: &WorkKey,
 ) -> Result<Option<T>, StoreError> {
     get_row(store, &Key::work(group, key))
+}
+
+/// Whether the shard's delivery is paused after a restore.
+pub(super) fn is_shard_paused(store: &Store, group: GroupId) -> Result<bool, StoreError> {
+    let meta: Option<ShardMetaRow> = get_row(store, &Key::shard_meta(group))?;
+    Ok(meta.is_some_and(|meta| meta.is_paused()))
 }
 
 /// Reads up to `limit` rows in a key range. All of them must have type `T`.

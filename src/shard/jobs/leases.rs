@@ -7,7 +7,7 @@
 //! 2. A lease's expiry moves earlier only during a clock repair. The expiry reported to a worker is
 //!    never later than the stored one.
 //! 3. The lease token is the fencing token of the log entry that claimed the job: (`fence_base` +
-//!    term, index). `fence_base` keeps tokens increasing across slot migrations.
+//!    term, index). `fence_base` keeps tokens increasing across slot migrations and restores.
 
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
@@ -59,7 +59,10 @@ impl Shard<'_, '_> {
             let running_count = KeyKind::Concurrency
                 .hash_key(&job.spec.concurrency_key)
                 .map_or(Ok(0), |key| self.count(partition, key))?;
-            if job.due_ms > now_ms || (1..=running_count).contains(&concurrency_per_key.into()) {
+            if job.due_ms > now_ms
+                || (1..=running_count).contains(&concurrency_per_key.into())
+                || self.meta.is_paused()
+            {
                 // The job cannot be claimed yet. The leader removed it from the in-memory queue
                 // when proposing this claim, so tell the leader to put it back.
                 self.emit_job_waiting(id, &job);
@@ -207,6 +210,13 @@ impl Shard<'_, '_> {
         }) {
             return Ok(WorkReply::Changed(0));
         }
+        let restored_ms = self.meta.restore.map_or(0, |restore| restore.restored_ms);
+        if job.state.has_ended() && job.ended_ms >= restored_ms && self.meta.is_paused() {
+            // The job ended during the pause, so its task has not read the outcome, and would
+            // submit the job again if it were gone. Storing it again restarts its retention.
+            self.unindex_job(id, &job)?;
+            return self.store_job(id, &mut job).map(|()| WorkReply::Changed(1));
+        }
         if job.state.has_ended() || Fault::DropExpired.is_on() {
             return self.remove_job(id, &job).map(|()| WorkReply::Changed(1));
         }
@@ -217,7 +227,15 @@ impl Shard<'_, '_> {
         let state =
             if has_timed_out(&job, now_ms) { JobRunState::TimedOut } else { JobRunState::Expired };
         let run = job.last_run.as_mut().expect("the job is running");
-        run.error = format!("the lease of worker '{}' ran out", run.worker);
+        // A lease from the backup runs out because of the outage, so its run uses no attempt.
+        let (state, next_due_ms) = if run.started_ms < restored_ms && !job.cancelling {
+            run.error =
+                format!("the cluster was restored while worker '{}' had the job", run.worker);
+            (JobRunState::Released, Some(job.due_ms))
+        } else {
+            run.error = format!("the lease of worker '{}' ran out", run.worker);
+            (state, next_due_ms)
+        };
         job.run_bytes += run.error.len() as u64;
         self.end_run(id, job, state, next_due_ms)
     }

@@ -9,6 +9,7 @@ use boomerang_schema::keys::jobs::WorkKey;
 use boomerang_schema::keys::{Parsed, parse_state};
 use boomerang_schema::overlay::{MemoryRows, Overlay};
 use boomerang_schema::rows::jobs::{KeyKind, LaneRow, PartitionRow};
+use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::{Applied, ShardMetaRow};
 use boomerang_seed::rounds;
 use boomerang_task::{ClientNumber, GroupId, Headers, Resources, Retry, Tags};
@@ -400,6 +401,50 @@ fn lease_expiry_accounts_for_leader_change_and_clock_repair() {
             );
         }
     }
+}
+
+#[test]
+fn restored_job_keeps_its_attempt_and_is_not_leased_while_paused() {
+    let (mut shard, id) = shard_with_leased_job(1);
+    shard.meta.restore =
+        Some(RestoreState { restored_ms: 50_000, backup_watermark_ms: 0, resume: None });
+    shard.request(50_000, WorkRequest::Deadline(id));
+    assert_eq!((shard.jobs()[&id].state, shard.jobs()[&id].attempt), (JobState::Waiting, 1));
+    let claim = ClaimJobs {
+        partition: partition(),
+        holder: OWNER,
+        worker: "w".parse().unwrap(),
+        concurrency_per_key: 0,
+        jobs: vec![id],
+    };
+    assert_eq!(shard.request(1, WorkRequest::Claim(claim)), WorkReply::Claimed(Vec::new()));
+}
+
+#[test]
+fn job_that_ends_while_paused_is_kept_for_its_task() {
+    const DAY_MS: u64 = 24 * 3_600_000;
+    let mut shard = TestShard::default();
+    shard.meta.restore =
+        Some(RestoreState { restored_ms: 1, backup_watermark_ms: 0, resume: None });
+    let spec = JobSpec { task: Some(TaskId::new(0, Slot(0), 1)), ..JobSpec::default() };
+    let submit = Submit {
+        owner: OWNER,
+        client: "c".parse().unwrap(),
+        queue: "q".parse().unwrap(),
+        version: 1,
+        partition: 0,
+        length_max: 0,
+        jobs: vec![NewJob { spec, ..NewJob::default() }],
+        until_ms: Vec::new(),
+    };
+    shard.request(1, WorkRequest::Submit(submit));
+    let id = shard.jobs().into_keys().next().unwrap();
+    shard.request(1, WorkRequest::Cancel(id, AccessScope::Own(OWNER)));
+    shard.request(DAY_MS, WorkRequest::Deadline(id));
+    assert_eq!(shard.jobs().len(), 1);
+    shard.meta.restore = None;
+    shard.request(DAY_MS, WorkRequest::Deadline(id));
+    assert_eq!(shard.jobs().len(), 0);
 }
 
 #[test]

@@ -7,6 +7,7 @@
 //! Tests that need many requests, random requests or hand-built rows are written in Rust.
 
 mod golden;
+mod restore;
 mod script;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -771,7 +772,8 @@ fn migrated_slots_behave_like_unmigrated_ones() {
             MigrationWatermarks {
                 now_ms: source.meta.now_ms,
                 watermark_ms: source.meta.watermark_ms,
-                fence: 5
+                fence: 5,
+                restore: None,
             }
         );
         let (rows, policies) = (source.slot_rows(), source.policies());
@@ -919,7 +921,8 @@ fn stale_migration_step_deletes_nothing() {
 fn target_shard_adopts_source_watermarks() {
     let [_, mut target] = empty_shards();
     target.apply(vec![Batch { now_ms: 500, watermark_ms: 1_500, ..Batch::default() }]);
-    let watermarks = MigrationWatermarks { now_ms: 900, watermark_ms: 1_400, fence: 12 };
+    let watermarks =
+        MigrationWatermarks { now_ms: 900, watermark_ms: 1_400, fence: 12, restore: None };
     let slots: SlotSet = [Slot(3)].into_iter().collect();
     target.step(MigrationStep::Acquire { slots: slots.clone(), watermarks });
     let owned: OwnedRow = target.get(&Key::owned(GROUP)).unwrap();

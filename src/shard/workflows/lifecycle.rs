@@ -27,7 +27,9 @@ impl Driver<'_, '_, '_> {
     /// Advances the run until it is idle or the work budget is spent. Then schedules its main task
     /// and stores the run.
     pub fn drive(mut self) -> Result<(), StoreError> {
-        if self.deadline_ms() <= self.now_ms {
+        // Clients' commands drive a run even while delivery is paused after a restore. The main
+        // task handles the timeout after the resume.
+        if self.deadline_ms() <= self.now_ms && !self.shard.meta.is_paused() {
             match self.spec.finally.filter(|_| self.run.phase == Phase::Closing) {
                 Some(finally) => self.report(
                     finally.into(),

@@ -10,6 +10,7 @@ use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::workflows::RunRowKind;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::{MemoryRows, Overlay, Rows, get_row};
+use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::{
     ConcurrencyLimit, Phase, Progress, RunRow, StepRow, Summary, ValueRow, WorkflowTaskKind,
 };
@@ -689,6 +690,23 @@ fn retry_reruns_only_unsuccessful_steps() {
     shard.control(id, retry_from(Some(1)));
     assert_eq!(shard.run_until_idle(&[]), ["e[0]", "e[1]", "e[2]", "z"]);
     shard.assert_pruned_after_retention(&[id]);
+}
+
+#[test]
+fn run_does_not_time_out_while_delivery_is_paused() {
+    let mut shard = TestShard::default();
+    let id = shard.start(&json!({"timeout": 25_000, "steps": [
+        {"id": "a", "signal": "a"},
+        {"id": "b", "signal": "b"},
+    ]}));
+    shard.now_ms += 30_000;
+    shard.meta.restore =
+        Some(RestoreState { restored_ms: shard.now_ms, backup_watermark_ms: 0, resume: None });
+    shard.control(id, RunAction::Resolve(StepRef::from(0), Wait::Signal, Ok("1".into())));
+    assert_eq!(shard.run(id).verdict, None);
+    shard.meta.restore = None;
+    shard.run_until_idle(&[]);
+    assert_eq!(shard.outcome(id), Some(Failed));
 }
 
 #[test]

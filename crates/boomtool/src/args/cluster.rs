@@ -1,6 +1,6 @@
 //! Arguments of `boomtool cluster`.
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 
 use boomerang_task::SHARDS_MAX;
 
@@ -158,6 +158,22 @@ Examples:
         #[arg(long)]
         dry_run: bool,
     },
+    /// Resume delivery after a restore from a backup
+    #[command(
+        long_about = "Resume delivery after a restore from a backup.\n\nA restored cluster sends \
+                      no callbacks and leases no jobs until you run this command. --overdue \
+                      decides what happens to the tasks from the backup that are due by then. The \
+                      old cluster may have delivered some of them. Workflow runs, jobs in queues \
+                      and tasks registered after the restore always continue.\n\nIf some shards \
+                      cannot be resumed, run the command again. It does not change shards that \
+                      are already resumed.",
+        after_help = "\
+Examples:
+  boomtool cluster resume --dry-run               # what is overdue?
+  boomtool cluster resume --overdue fire
+  boomtool cluster resume --overdue dead-letter   # decide later, with 'dlq replay'"
+    )]
+    Resume(ResumeArgs),
     /// Allow a drained node to host replicas again
     #[command(after_help = "\
 Examples:
@@ -184,6 +200,31 @@ Examples:
         #[arg(value_name = "NODE")]
         node: u64,
     },
+}
+
+/// Arguments of `cluster resume`.
+#[derive(Debug, Args)]
+pub struct ResumeArgs {
+    /// What to do with overdue tasks
+    #[arg(long, value_name = "ACTION", required_unless_present = "dry_run")]
+    pub overdue: Option<OverdueArg>,
+    /// Count the overdue tasks without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Dead-letter overdue tasks even if clients then exceed their limit and lose dead letters
+    #[arg(long)]
+    pub force: bool,
+}
+
+/// The values of `--overdue`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum OverdueArg {
+    /// Deliver them, as after any downtime
+    Fire,
+    /// Record them as skipped; recurring tasks continue with their next occurrence
+    Skip,
+    /// Like skip, but keep each task's pending occurrence as a dead letter
+    DeadLetter,
 }
 
 /// Arguments of `cluster move`.

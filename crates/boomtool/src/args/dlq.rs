@@ -147,6 +147,8 @@ pub enum ClassArg {
     CircuitOpen,
     /// Not sent: callbacks to this address are not allowed
     Forbidden,
+    /// Not sent: overdue when delivery resumed after a restore
+    Overdue,
 }
 
 impl From<ClassArg> for FailureClass {
@@ -161,6 +163,7 @@ impl From<ClassArg> for FailureClass {
             ClassArg::TooLarge => FailureClass::TooLarge,
             ClassArg::CircuitOpen => FailureClass::CircuitOpen,
             ClassArg::Forbidden => FailureClass::Forbidden,
+            ClassArg::Overdue => FailureClass::Overdue,
         }
     }
 }

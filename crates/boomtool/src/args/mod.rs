@@ -548,6 +548,7 @@ mod tests {
             ("task register x --in 1s --callback ftp://h:1", "not a callback protocol"),
             ("task get nonsense", "is not a UUID"),
             ("task cancel", "required"),
+            ("cluster resume", "--overdue"),
             ("schedule delete", "required"),
             ("schedule next nightly --cron @daily", "cannot be used with"),
             ("schedule create n --every 1h+5", "has no unit"),

@@ -53,6 +53,8 @@ pub struct Node {
     pub replicas: u32,
     /// Number of shards that the node leads
     pub leads: u32,
+    /// Number of those shards whose delivery is paused after a restore
+    pub paused_shards: u32,
     /// How far the node's clock is ahead of the responding node's, in microseconds
     pub clock_ahead_us: i64,
     pub zone: String,
@@ -80,6 +82,7 @@ impl From<ClusterNode> for Node {
             disk_low: node.disk_low,
             replicas: node.replicas,
             leads: node.leaders,
+            paused_shards: node.paused_shards,
             clock_ahead_us: node.clock_ahead_us,
             zone: node.zone,
             tcp: node.tcp,

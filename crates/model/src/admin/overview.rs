@@ -162,6 +162,7 @@ pub struct Alarm {
 /// Machine-readable alarm type. New values may be added.
 ///
 /// - `no_leader`: a shard has no leader
+/// - `paused`: delivery is paused after a restore, until `boomtool cluster resume` is run
 /// - `node_down`: a node is not responding
 /// - `disk_low`: a node is low on disk space and rejects new tasks
 /// - `clock_skew`: a node's clock differs from the responding node's by 500 ms or more
@@ -175,6 +176,7 @@ pub struct Alarm {
 #[serde(rename_all = "snake_case")]
 pub enum AlarmKind {
     NoLeader,
+    Paused,
     NodeDown,
     DiskLow,
     ClockSkew,

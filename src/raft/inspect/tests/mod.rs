@@ -11,6 +11,7 @@ use boomerang_schema::format::Format;
 use boomerang_schema::keys::{Key, TagKind, parse_state};
 use boomerang_schema::overlay::Write as StateWrite;
 use boomerang_schema::rows::logouts::LogoutsRow;
+use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
     AccessMetaRow, ApiKeyRow, Applied, AuditRow, BulkAction, BulkChange, BulkProgress, BulkRow,
     BulkSpec, BulkState, ChildTasksRow, ClientRow, CopyState, CursorRow, DeadLetterRow, DedupRow,
@@ -24,8 +25,8 @@ use boomerang_shard::{
     AdminAction, Administer, AuditBatch, Backfill, Batch, BulkStep, Cancel, CatchUp, Change, Dedup,
     Detach, DispatchStatus, DueIndexProbe, Edit, InFlightAttempt, InFlightAttempts, MapStep,
     Migration, MigrationStep, MigrationWatermarks, NewSchedule, Pause, Prune, Purge, PutApiKey,
-    PutClient, Register, Replay, Request, RewindClock, SenderSequence, Settle, ShardClock,
-    SlotMapUpdate, Trigger,
+    PutClient, RaiseFence, Register, Replay, Request, RewindClock, SenderSequence, Settle,
+    ShardClock, SlotMapUpdate, Trigger,
 };
 use boomerang_store::{LogWrite, Store};
 use boomerang_task::{
@@ -192,6 +193,16 @@ fn every_request() -> Vec<Request> {
         child_task: id(),
         payload: Some("edited".into()),
     }));
+    let resume = |overdue| Resume { at_ms: 5, overdue };
+    let overdue_actions = [OverdueAction::Fire, OverdueAction::Skip, OverdueAction::DeadLetter];
+    requests.extend(overdue_actions.map(|overdue| Request::ResumeDelivery(resume(overdue))));
+    requests.push(Request::RaiseFence(RaiseFence { now_ms: 5, initial_shards: 2 }));
+    requests.push(Request::SettleOverdue(id()));
+    let restore = RestoreState {
+        restored_ms: 4,
+        backup_watermark_ms: 3,
+        resume: Some(resume(OverdueAction::Skip)),
+    };
     let (slots, bytes) = (slot_move().slots, Bytes::from_static(b"row"));
     let steps = [
         MigrationStep::Probe,
@@ -202,7 +213,12 @@ fn every_request() -> Vec<Request> {
         },
         MigrationStep::Acquire {
             slots,
-            watermarks: MigrationWatermarks { now_ms: 5, watermark_ms: 6, fence: 7 },
+            watermarks: MigrationWatermarks {
+                now_ms: 5,
+                watermark_ms: 6,
+                fence: 7,
+                restore: Some(restore),
+            },
         },
         MigrationStep::Clear { keys: vec![bytes] },
     ];
@@ -412,7 +428,8 @@ pub fn fill(store: &Store) {
     put(store, Key::dead_letter(GROUP, dead_letter_id), &dead_letter);
     put(store, Key::client_dead_letter(GROUP, owner, dead_letter_id), &());
     put(store, Key::applied(GROUP), &Applied { term: 1, index: 3 });
-    put(store, Key::shard_meta(GROUP), &ShardMetaRow::default());
+    let restore = Some(RestoreState { restored_ms: 4, backup_watermark_ms: 3, resume: None });
+    put(store, Key::shard_meta(GROUP), &ShardMetaRow { restore, ..ShardMetaRow::default() });
     let migration = Some(MigrationRow { slot_move: slot_move(), transferred: true });
     let ranges = vec![(Slot(0), ShardId(0)), (Slot(300), ShardId(1))];
     put(store, Key::slots(), &SlotsRow { shards: 3, ranges, last_migration: 4, migration });

@@ -12,8 +12,9 @@ use crate::rest::json::ok;
 
 /// List active alarms
 ///
-/// Every client gets alarms about missing leaders. Task and quota alarms are limited to the
-/// caller's access scope. Node alarms are returned only to administrators of all namespaces.
+/// Every client gets alarms about missing leaders and paused delivery. Task and quota alarms are
+/// limited to the caller's access scope. Node alarms are returned only to administrators of all
+/// namespaces.
 #[utoipa::path(
     get, path = "/v1/alarms", tag = "overview", operation_id = "list_alarms", params(NamespaceParam),
     responses((status = 200, description = "The alarms, as seen by the responding node", body = Alarms), ErrorResponses)
@@ -31,6 +32,7 @@ fn to_model(alarm: alarms::Alarm) -> Alarm {
     let alarms::Alarm { kind, severity, text, advice, subject } = alarm;
     let kind = match kind {
         alarms::AlarmKind::NoLeader => AlarmKind::NoLeader,
+        alarms::AlarmKind::Paused => AlarmKind::Paused,
         alarms::AlarmKind::NodeDown => AlarmKind::NodeDown,
         alarms::AlarmKind::DiskLow => AlarmKind::DiskLow,
         alarms::AlarmKind::ClockSkew => AlarmKind::ClockSkew,

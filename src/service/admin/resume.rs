@@ -1,0 +1,351 @@
+//! Resumes a shard's delivery after a restore, and counts the tasks that resuming would affect.
+//! Called from [`cluster`](super::cluster) on the shard's leader.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use boomerang_dispatch::propose::Proposal;
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::jobs::PartitionRow;
+use boomerang_schema::rows::restore::{OverdueAction, Resume};
+use boomerang_schema::rows::{PolicyRow, ShardMetaRow, SlotsRow, TaskRow, UsageRow};
+use boomerang_shard::{Reply, Request, is_restored_task, may_have_restored_job, read_task};
+use boomerang_task::{GroupId, InstantMs, JobState, SlotSet, TaskId};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::resume_delivery::Overdue;
+use boomerang_wire::proto::{DeliveryResumed, OverdueCounts, OverdueOwner, OverduePosition};
+
+use crate::audit::{AuditService, caller_entry, record};
+use crate::auth::sessions::Session;
+use crate::jobs::state::scan;
+use crate::node::Node;
+use crate::problem::Problem;
+
+/// Number of due tasks per page of [`count_overdue`]. Each task is read, so a page costs about as
+/// much as a page of a task list.
+const PAGE_TASKS_MAX: usize = 1_000;
+
+fn read_meta(node: &Node, group: GroupId) -> Result<ShardMetaRow, StoreError> {
+    Ok(get_row(&node.store, &Key::shard_meta(group))?.unwrap_or_default())
+}
+
+pub(super) async fn resume(
+    service: &AuditService,
+    session: &Session,
+    group: GroupId,
+    overdue: Overdue,
+) -> Result<DeliveryResumed, Problem> {
+    let (action, name) = match overdue {
+        Overdue::Unspecified => {
+            return Err(Problem::invalid("overdue: must be FIRE, SKIP or DEAD_LETTER"));
+        }
+        Overdue::Fire => (OverdueAction::Fire, "fire"),
+        Overdue::Skip => (OverdueAction::Skip, "skip"),
+        Overdue::DeadLetter => (OverdueAction::DeadLetter, "dead-letter"),
+    };
+    let node = &service.node;
+    let request = Request::ResumeDelivery(Resume { at_ms: node.clock.now_ms(), overdue: action });
+    let reply = node.proposer.submit_and_wait(group, Proposal::Plain(request)).await?;
+    if reply == Reply::Stored {
+        tracing::info!(shard = %group, overdue = name, "delivery resumed");
+        let (subject, note) = (format!("shard {group}"), format!("overdue: {name}"));
+        record(service, caller_entry(&session.caller, "delivery.resume", subject, note)).await;
+        return Ok(DeliveryResumed { was_paused: true, overdue: overdue.into() });
+    }
+    // A shard that was added after the restore becomes paused when its first slots arrive. Read the
+    // metadata last, in case they arrive between the reads.
+    let slots: Option<SlotsRow> = get_row(&node.store, &Key::slots())?;
+    let is_target = slots
+        .and_then(|row| row.migration)
+        .is_some_and(|migration| group.shard() == Some(migration.slot_move.to));
+    let awaits_first_slots =
+        is_target && node.proposer.slots().owned(group)?.iter().next().is_none();
+    let meta = read_meta(node, group)?;
+    if meta.is_paused() || (awaits_first_slots && meta.restore.is_none()) {
+        let text = "slots that may be paused are migrating to this new shard; try again";
+        return Err(Problem::new(Code::Conflict, text));
+    }
+    let in_effect = match meta.restore.and_then(|restore| Some(restore.resume?.overdue)) {
+        None => Overdue::Unspecified,
+        Some(OverdueAction::Fire) => Overdue::Fire,
+        Some(OverdueAction::Skip) => Overdue::Skip,
+        Some(OverdueAction::DeadLetter) => Overdue::DeadLetter,
+    };
+    Ok(DeliveryResumed { was_paused: false, overdue: in_effect.into() })
+}
+
+/// Counts one page of the shard's due tasks. Blocks.
+pub(super) fn count_overdue(
+    node: &Node,
+    group: GroupId,
+    after: Option<OverduePosition>,
+) -> Result<OverdueCounts, Problem> {
+    let meta = read_meta(node, group)?;
+    let Some(restore) = meta.restore.filter(|restore| restore.is_paused()) else {
+        return Ok(OverdueCounts::default());
+    };
+    let owned = node.proposer.slots().owned(group)?;
+    let mut counts = OverdueCounts { paused: true, ..Default::default() };
+    let from = match after {
+        Some(OverduePosition { due_ms, id_high, id_low }) => {
+            let id = (u128::from(id_high) << 64) | u128::from(id_low);
+            Key::due_index(group, due_ms, TaskId::from_stored(id.to_be_bytes())).join(&[0])
+        }
+        None => {
+            counts.jobs = count_jobs(node, group, &owned)?;
+            Key::due_index_from(group, meta.due_index_start.due_ms)
+        }
+    };
+    let until = Key::due_index_from(group, node.clock.now_ms());
+    if from >= until {
+        return Ok(counts);
+    }
+    let rows = node.store.scan_state(&from, &until, PAGE_TASKS_MAX)?;
+    let mut owners = BTreeMap::new();
+    for (key, _) in &rows {
+        let Some((_, Parsed::DueIndex(due_ms, id))) = parse_state(key) else {
+            return Err(StoreError::corrupt("the due-time index", "unexpected key type").into());
+        };
+        counts.next = (rows.len() == PAGE_TASKS_MAX).then(|| position(due_ms, id));
+        if !owned.contains(id.slot()) {
+            continue;
+        }
+        let Some((task, cursor)) = read_task(&node.store, group, id)? else { continue };
+        let policy: Option<PolicyRow> = get_row(&node.store, &Key::policy(group, task.policy))?;
+        let may_have_job = policy.is_some_and(|row| {
+            may_have_restored_job(restore, &task, &cursor, &row.policy.callback)
+        });
+        if task.kind.workflow_kind().is_some() {
+            counts.workflow_steps += 1;
+            continue;
+        }
+        if may_have_job || !is_restored_task(restore, id, &task) {
+            counts.other_tasks += 1;
+            continue;
+        }
+        if counts.one_time + counts.recurring == 0 {
+            counts.oldest_due_ms = due_ms;
+        }
+        let owner = match owners.entry(task.owner) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(owner_of(node, group, &task)?),
+        };
+        owner.dead_letters += 1;
+        if task.is_recurring() {
+            counts.recurring += 1;
+        } else {
+            counts.one_time += 1;
+            // A child task's dead letter shares its payload, which is not counted again.
+            owner.bytes += task.parent_task().map_or(task.payload.size() as u64, |_| 0);
+        }
+    }
+    counts.owners = owners.into_values().collect();
+    Ok(counts)
+}
+
+fn position(due_ms: InstantMs, id: TaskId) -> OverduePosition {
+    let id = u128::from_be_bytes(*id.as_bytes());
+    OverduePosition { due_ms, id_high: (id >> 64) as u64, id_low: id as u64 }
+}
+
+/// The task's owner, with the room that its dead letter limits leave in this shard.
+fn owner_of(node: &Node, group: GroupId, task: &TaskRow) -> Result<OverdueOwner, StoreError> {
+    let retention = node.cluster.leader_state().settings().dead_letters;
+    let limits = retention.limits_of(group, node.cluster.groups(), node.proposer.slots())?;
+    let usage: UsageRow = get_row(&node.store, &Key::usage(group, task.owner))?.unwrap_or_default();
+    Ok(OverdueOwner {
+        client_id: task.client.to_string(),
+        client_number: task.owner.client.0,
+        namespace_number: task.owner.namespace.0,
+        dead_letters_free: limits.dead_letters.saturating_sub(usage.dead_letters),
+        bytes_free: limits.bytes.saturating_sub(usage.dead_letter_bytes),
+        ..Default::default()
+    })
+}
+
+/// Counts the shard's waiting and running jobs.
+fn count_jobs(node: &Node, group: GroupId, owned: &SlotSet) -> Result<u64, StoreError> {
+    let range = Key::work_range(group, WorkPrefix::Partitions(None));
+    let mut jobs = 0;
+    for (key, row) in scan::<PartitionRow>(&node.store, &range, usize::MAX)? {
+        if matches!(key, WorkKey::Partition(partition) if owned.contains(partition.slot)) {
+            jobs += row.counts[JobState::Waiting as usize] + row.counts[JobState::Running as usize];
+        }
+    }
+    Ok(jobs)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use boomerang_dispatch::DispatchSettings;
+    use boomerang_task::Fence;
+    use boomerang_task::timetable::Timetable;
+    use boomerang_wire::convert::{task_for_job, timetable_to};
+    use boomerang_wire::proto;
+    use boomerang_wire::proto::cluster_request::Ask;
+    use boomerang_wire::proto::cluster_response::Answer;
+    use boomerang_wire::proto::occurrence::Outcome;
+    use boomerang_wire::proto::{ClusterRequest, CountOverdue, ResumeDelivery, Task};
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::admin::alarms::AlarmKind;
+    use crate::test_util::{HOUR_MS, TestNode, assert_problem, local_task};
+
+    /// The group of the shard that `local_task` is stored in.
+    const GROUP: GroupId = GroupId(1);
+    const DOWNTIME_MS: u64 = 5 * HOUR_MS + HOUR_MS / 2;
+    const A_WHILE: Duration = Duration::from_secs(3);
+
+    fn resume_request(group: u32, overdue: Overdue) -> ClusterRequest {
+        let ask = Ask::ResumeDelivery(ResumeDelivery { group, overdue: overdue.into() });
+        ClusterRequest { ask: Some(ask) }
+    }
+
+    /// Resumes both shards, and returns the last response.
+    async fn resume_all(fixture: &TestNode, overdue: Overdue) -> DeliveryResumed {
+        fixture.call(&fixture.admin(), resume_request(2, overdue)).await.unwrap();
+        match fixture.call(&fixture.admin(), resume_request(1, overdue)).await.unwrap().answer {
+            Some(Answer::DeliveryResumed(resumed)) => resumed,
+            answer => panic!("expected the result of a resume, got {answer:?}"),
+        }
+    }
+
+    async fn count(fixture: &TestNode, after: Option<OverduePosition>) -> OverdueCounts {
+        let ask = Some(Ask::CountOverdue(CountOverdue { group: GROUP.0.into(), after }));
+        match fixture.call(&fixture.admin(), ClusterRequest { ask }).await.unwrap().answer {
+            Some(Answer::OverdueCounts(counts)) => counts,
+            answer => panic!("expected overdue counts, got {answer:?}"),
+        }
+    }
+
+    async fn register(fixture: &TestNode, task: Task) -> String {
+        fixture.call(&fixture.client(), task).await.unwrap().task_id
+    }
+
+    /// The outcome and length of each range of the task's occurrences, newest first.
+    async fn history(fixture: &TestNode, id: &str) -> Vec<(Outcome, u64)> {
+        let get = proto::GetTaskRequest { task_id: id.into(), history: true, ..Default::default() };
+        let history = fixture.call(&fixture.client(), get).await.unwrap().history;
+        history.iter().map(|entry| (entry.outcome(), entry.count)).collect()
+    }
+
+    async fn has_paused_alarm(fixture: &TestNode) -> bool {
+        let alarms = fixture.service.alarms(&fixture.client()).await.unwrap();
+        alarms.iter().any(|alarm| matches!(alarm.kind, AlarmKind::Paused))
+    }
+
+    async fn poll(fixture: &TestNode, queue: &str) -> Vec<proto::Lease> {
+        let (queues, worker_id) = (vec![queue.to_owned()], "w".to_owned());
+        let poll = proto::PollRequest { queues, worker_id, slots: 10, wait_ms: 3_000, free: None };
+        fixture.call(&fixture.admin(), poll).await.unwrap().leases
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overdue_tasks_wait_for_the_resume_and_follow_its_choice() {
+        use Outcome::{Acknowledged, Dead, Merged, Skipped};
+        for (overdue, once, recurring, dispatches, dead_letters) in [
+            (Overdue::Fire, Acknowledged, [(Acknowledged, 1), (Merged, 4)], 4, 0),
+            (Overdue::Skip, Skipped, [(Skipped, 4), (Skipped, 1)], 1, 0),
+            (Overdue::DeadLetter, Dead, [(Skipped, 4), (Dead, 1)], 1, 3),
+        ] {
+            let old = TestNode::start().await.with_all_shards().await;
+            let timetable = Some(timetable_to(&Timetable::cron("0 * * * *")).into());
+            let one_time = register(&old, local_task()).await;
+            let hourly = register(&old, Task { repeat_interval_ms: HOUR_MS, ..local_task() }).await;
+            let cron = register(&old, Task { timetable, delay_ms: 0, ..local_task() }).await;
+            register(&old, Task { delay_ms: 9 * HOUR_MS, ..local_task() }).await;
+
+            let fixture = old.restore_after(DOWNTIME_MS, DispatchSettings::default()).await;
+            let new = register(&fixture, Task { delay_ms: 1, ..local_task() }).await;
+            sleep(A_WHILE).await;
+            assert_eq!(fixture.node.metrics.dispatches.get(), 0, "delivery should be paused");
+            assert!(has_paused_alarm(&fixture).await);
+            let counts = count(&fixture, None).await;
+            assert_eq!((counts.one_time, counts.recurring, counts.other_tasks), (1, 2, 1));
+
+            assert!(resume_all(&fixture, overdue).await.was_paused);
+            sleep(A_WHILE).await;
+            assert_eq!(history(&fixture, &new).await, [(Acknowledged, 1)], "{overdue:?}");
+            assert_eq!(history(&fixture, &one_time).await, [(once, 1)], "{overdue:?}");
+            assert_eq!(history(&fixture, &hourly).await, recurring, "{overdue:?}");
+            assert_eq!(history(&fixture, &cron).await, recurring, "{overdue:?}");
+            assert_eq!(fixture.node.metrics.dispatches.get(), dispatches, "{overdue:?}");
+            assert_eq!(fixture.dead_letters().await.len(), dead_letters, "{overdue:?}");
+            assert!(!has_paused_alarm(&fixture).await && !count(&fixture, None).await.paused);
+
+            let repeated = resume_all(&fixture, Overdue::Fire).await;
+            assert_eq!((repeated.was_paused, repeated.overdue()), (false, overdue));
+            let audit = fixture.call(&fixture.admin(), proto::ListAuditRequest::default()).await;
+            let entries = audit.unwrap().entries;
+            assert_eq!(entries.iter().filter(|entry| entry.action == "delivery.resume").count(), 2);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn job_from_the_backup_is_leased_after_the_resume_and_ends_its_task() {
+        let old = TestNode::start().await.with_all_shards().await;
+        let queue = old.local_queue();
+        let callback = task_for_job(&queue, &proto::NewJob::default()).callback;
+        let task = |delay_ms| Task { delay_ms, callback: callback.clone(), ..local_task() };
+        let submitted = register(&old, task(1)).await;
+        let not_submitted = register(&old, task(HOUR_MS)).await;
+        sleep(A_WHILE).await;
+
+        let fixture = old.restore_after(DOWNTIME_MS, DispatchSettings::default()).await;
+        assert_eq!(poll(&fixture, &queue).await, [], "no job should be leased while paused");
+        let counts = count(&fixture, None).await;
+        assert_eq!((counts.one_time, counts.other_tasks, counts.jobs), (1, 1, 1));
+        resume_all(&fixture, Overdue::Skip).await;
+        sleep(A_WHILE).await;
+        let [lease]: [proto::Lease; 1] = poll(&fixture, &queue).await.try_into().unwrap();
+        let token: Fence = lease.token.parse().unwrap();
+        assert!(token.term > fixture.node.clock.now_ms() - HOUR_MS, "{token}");
+        let finish = proto::FinishJobRequest {
+            job_id: lease.job.unwrap().job_id,
+            token: lease.token,
+            outcome: proto::finish_job_request::Outcome::Complete.into(),
+            ..Default::default()
+        };
+        fixture.call(&fixture.admin(), finish).await.unwrap();
+        sleep(A_WHILE).await;
+        assert_eq!(history(&fixture, &submitted).await, [(Outcome::Acknowledged, 1)]);
+        assert_eq!(history(&fixture, &not_submitted).await, [(Outcome::Skipped, 1)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn count_is_paged_and_reports_the_dead_letter_limit() {
+        let old = TestNode::start().await.with_all_shards().await;
+        for _ in 0..PAGE_TASKS_MAX + 7 {
+            old.register().await;
+        }
+        let mut settings = DispatchSettings::default();
+        settings.dead_letters.per_client_max = 5;
+        let fixture = old.restore_after(DOWNTIME_MS, settings).await;
+        let first = count(&fixture, None).await;
+        let second = count(&fixture, first.next).await;
+        assert_eq!(
+            (first.one_time, second.one_time, second.next),
+            (PAGE_TASKS_MAX as u64, 7, None)
+        );
+        let [owner] = &second.owners[..] else { panic!("expected one owner: {second:?}") };
+        assert_eq!((owner.dead_letters, owner.bytes, owner.dead_letters_free), (7, 63, 5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn resume_requires_admin_and_a_choice_and_ignores_unrestored_shard() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let (skip, no_choice) =
+            (resume_request(1, Overdue::Skip), resume_request(1, Overdue::Unspecified));
+        let problem = fixture.expect_rejection(&fixture.client(), skip).await;
+        assert_problem("non-admin caller", &problem, Code::Unauthorized, "administrator");
+        let problem = fixture.expect_rejection(&fixture.admin(), no_choice).await;
+        assert_problem("no choice", &problem, Code::InvalidRequest, "overdue");
+        assert_eq!(resume_all(&fixture, Overdue::Skip).await, DeliveryResumed::default());
+    }
+}

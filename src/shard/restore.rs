@@ -1,0 +1,247 @@
+//! Restoring from a backup: fencing off the old cluster, pausing delivery, and overdue tasks.
+//!
+//! ```text
+//!   restored_rows          ResumeDelivery             SettleOverdue, once per overdue task
+//!   ------------> paused ----------------> resumed <-------------------------------------
+//! ```
+//!
+//! The old cluster may have kept running after the backup, so the restored state knows neither the
+//! fencing tokens that it issued nor the tasks that it delivered. The wall clock bounds both:
+//!
+//! - No task is delivered before it is due, so the restore raises the dispatch watermark to the
+//!   current time.
+//! - Terms grow by far less than 1,000 per second, so *no fencing term exceeds the wall clock in
+//!   milliseconds*. The restore raises `fence_base` to the current time, which preserves that
+//!   invariant for the next restore. Adding to `fence_base` would not.
+//!
+//! A task is *overdue* if a client registered it before the restore and it is due before the
+//! resume. Unless the operator chose to fire overdue tasks, the dispatcher proposes `SettleOverdue`
+//! instead of delivering one. Every cursor that is moved after the resume gets a due time at or
+//! after the resume, so a task is overdue at most once.
+//!
+//! Rows changed: shard metadata, owned slots, and the rows that settling an attempt changes.
+
+use boomerang_faults::Fault;
+use boomerang_schema::codec::Stored;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
+use boomerang_schema::rows::schedules::{StoredTimetable, TimetableCursor};
+use boomerang_schema::rows::{
+    AccessMetaRow, CursorRow, OccurrenceEnd, OwnedRow, ShardMetaRow, TaskRow,
+};
+use boomerang_schema::{StoreError, codec};
+use boomerang_task::{
+    Callback, Failure, FailureClass, GroupId, InstantMs, Missed, Recurrence, TaskId,
+};
+
+use crate::{RaiseFence, Reply, Shard, delivered_as, delivered_due, owned_slots, timing_of};
+
+/// Returns the encoded rows to write over a group's rows from a backup, before the group starts.
+/// `rows` reads the backup's rows.
+///
+/// A data shard gets higher fencing tokens than the old cluster can have issued by `now_ms`, and
+/// its delivery is paused. In the system shard, `ticket_secret` replaces the secret that signs
+/// tickets and browser logins, because the client numbers assigned after the backup will be
+/// assigned again.
+#[allow(clippy::type_complexity, reason = "an alias would hide that `rows` is a plain lookup")]
+pub fn restored_rows(
+    group: GroupId,
+    initial_shards: u16,
+    now_ms: InstantMs,
+    ticket_secret: &[u8],
+    rows: &dyn Fn(&Key) -> Result<Option<Vec<u8>>, StoreError>,
+) -> Result<Vec<(Key, Vec<u8>)>, StoreError> {
+    let mut meta: ShardMetaRow = decode(rows(&Key::shard_meta(group))?)?.unwrap_or_default();
+    if group == GroupId::SYSTEM {
+        let access: Option<AccessMetaRow> = decode(rows(&Key::access_meta())?)?;
+        // A cluster without a secret has issued no ticket, and creates one with its first client.
+        let Some(access) = access.filter(|access| !access.secret.is_empty()) else {
+            return Ok(Vec::new());
+        };
+        let access = AccessMetaRow { secret: ticket_secret.to_vec(), ..access };
+        return Ok(vec![(Key::access_meta(), codec::encode(meta.format, &access))]);
+    }
+    let backup_watermark_ms = meta.own_watermark_ms();
+    let restore = RestoreState { restored_ms: now_ms, backup_watermark_ms, resume: None };
+    meta.restore = (!Fault::SkipRestorePause.is_on()).then_some(restore);
+    // New task IDs take their timestamp from the shard's time, even if a node's clock is behind.
+    meta.now_ms = meta.now_ms.max(now_ms);
+    let mut owned = owned_slots(decode(rows(&Key::owned(group))?)?, group, initial_shards);
+    fence_off(&mut meta, &mut owned, now_ms);
+    Ok(vec![
+        (Key::shard_meta(group), codec::encode(meta.format, &meta)),
+        (Key::owned(group), codec::encode(meta.format, &owned)),
+    ])
+}
+
+fn decode<T: Stored>(value: Option<Vec<u8>>) -> Result<Option<T>, StoreError> {
+    value.map(|bytes| codec::decode(&bytes)).transpose()
+}
+
+/// Accounts for any token issued, and any task dispatched, up to `now_ms` by a leader whose log
+/// entries were lost.
+fn fence_off(meta: &mut ShardMetaRow, owned: &mut OwnedRow, now_ms: InstantMs) {
+    meta.watermark_ms = meta.watermark_ms.max(now_ms);
+    if !Fault::KeepRestoredFence.is_on() {
+        owned.fence_base = owned.fence_base.max(now_ms);
+    }
+}
+
+/// The state of a shard after it has acquired slots from `source`.
+///
+/// Resuming is a decision for the whole cluster, so the result is paused only if neither shard has
+/// been resumed. Where the two differ, the result is the one that cannot lose a task.
+pub(crate) fn merged(
+    target: Option<RestoreState>,
+    source: Option<RestoreState>,
+) -> Option<RestoreState> {
+    let (Some(target), Some(source)) = (target, source) else { return target.or(source) };
+    let resume = match (target.resume, source.resume) {
+        (Some(a), Some(b)) => Some(Resume {
+            at_ms: a.at_ms.min(b.at_ms),
+            overdue: if a.overdue == b.overdue { a.overdue } else { OverdueAction::DeadLetter },
+        }),
+        (a, b) => a.or(b),
+    };
+    Some(RestoreState {
+        restored_ms: target.restored_ms.min(source.restored_ms),
+        backup_watermark_ms: target.backup_watermark_ms.max(source.backup_watermark_ms),
+        resume,
+    })
+}
+
+/// Whether the task is a client's task from the backup. Only such a task can be overdue.
+pub fn is_restored_task(restore: RestoreState, id: TaskId, task: &TaskRow) -> bool {
+    id.created_at() < restore.restored_ms && !task.kind.is_internal()
+}
+
+/// Returns the resume if the task is overdue and the operator chose not to fire overdue tasks.
+#[inline]
+pub fn withheld_by(
+    restore: Option<RestoreState>,
+    id: TaskId,
+    task: &TaskRow,
+    cursor: &CursorRow,
+) -> Option<Resume> {
+    let restore = restore?;
+    restore.resume.filter(|resume| {
+        cursor.due_ms < resume.at_ms
+            && resume.overdue != OverdueAction::Fire
+            && is_restored_task(restore, id, task)
+    })
+}
+
+/// Whether the backup may contain a job or workflow run that the cursor's attempt started. Such an
+/// attempt is dispatched even if it is overdue. The job runs in any case, and the attempt finds it
+/// and records its outcome.
+pub fn may_have_restored_job(
+    restore: RestoreState,
+    task: &TaskRow,
+    cursor: &CursorRow,
+    callback: &Callback,
+) -> bool {
+    // A task whose occurrences may overlap starts jobs only through its child tasks.
+    let detaches = task.recurrence.is_some_and(|recurrence| recurrence.overlap)
+        || task.timetable().is_some_and(StoredTimetable::detaches);
+    callback.is_long_running()
+        && !detaches
+        && cursor.is_planned()
+        && cursor.watermark_due_ms() <= restore.backup_watermark_ms
+}
+
+impl Shard<'_, '_> {
+    pub(crate) fn raise_fence(&mut self, command: RaiseFence) -> Reply {
+        let RaiseFence { now_ms, initial_shards } = command;
+        if self.group != GroupId::SYSTEM {
+            let mut owned = owned_slots(self.owned.clone(), self.group, initial_shards);
+            fence_off(self.meta, &mut owned, now_ms);
+            self.set_owned_slots(owned, Some(now_ms));
+        }
+        Reply::Stored
+    }
+
+    pub(crate) fn resume_delivery(&mut self, resume: Resume) -> Reply {
+        // A task that is made due "now" from here on must not count as overdue.
+        let at_ms = resume.at_ms.min(self.meta.now_ms);
+        match &mut self.meta.restore {
+            Some(restore) if restore.is_paused() => {
+                restore.resume = Some(Resume { at_ms, ..resume });
+                Reply::Stored
+            }
+            _ => Reply::Exists,
+        }
+    }
+
+    /// Skips or dead-letters the current occurrence of an overdue task.
+    pub(crate) fn settle_overdue(&mut self, id: TaskId) -> Result<Reply, StoreError> {
+        let Some(task) = self.task(id)? else { return Ok(Reply::Stale) };
+        let cursor = self.cursor(id, &task)?;
+        let Some(resume) = withheld_by(self.meta.restore, id, &task, &cursor) else {
+            return Ok(Reply::Stale);
+        };
+        // An unplanned task has no current occurrence.
+        if cursor.is_planned() {
+            let reported = CursorRow { attempt: cursor.attempt - 1, ..cursor.clone() };
+            let previous_failure = cursor.failure.as_ref().map(|(failure, _)| failure.clone());
+            if resume.overdue == OverdueAction::DeadLetter {
+                let failure = overdue_failure(previous_failure);
+                self.record(id, &task, &reported, OccurrenceEnd::Dead, 0, Some(failure.clone()));
+                self.add_dead_letter(id, &task, &reported, failure)?;
+            } else {
+                self.meta.missed = self.meta.missed.saturating_add(1);
+                self.record(id, &task, &reported, OccurrenceEnd::Skipped, 0, previous_failure);
+                let (delivered_id, occurrence) = delivered_as(id, &task, cursor.occurrence);
+                self.emit_missed(delivered_id, &task, occurrence, delivered_due(&task, &cursor), 1);
+            }
+        }
+        self.skip_to_resume(id, &task, &cursor, resume)?;
+        Ok(Reply::Settled)
+    }
+
+    /// Moves an overdue task, whose current occurrence has ended, to its first occurrence after the
+    /// resume. Removes the task if it has none.
+    pub(crate) fn skip_to_resume(
+        &mut self,
+        id: TaskId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+        resume: Resume,
+    ) -> Result<(), StoreError> {
+        let last_overdue_ms = resume.at_ms.saturating_sub(1);
+        match (timing_of(task, cursor), task.recurrence) {
+            // The planner skips the due times up to `resumed_ms`, as after a pause of the task.
+            (Some(timing), _) if task.parent_task().is_none() => {
+                let timing = TimetableCursor { resumed_ms: last_overdue_ms, ..timing.clone() };
+                if cursor.is_planned() {
+                    return self.finish_timetable_occurrence(id, task, cursor, &timing, None);
+                }
+                let to = self.timetable_cursor(cursor.occurrence, timing, false);
+                self.advance(id, task, cursor, to)
+            }
+            (None, Some(recurrence)) => {
+                let recurrence = Some(Recurrence { missed: Missed::Skip, ..recurrence });
+                let (skipping, next) =
+                    (TaskRow { recurrence, ..task.clone() }, cursor.occurrence.saturating_add(1));
+                self.advance_to_occurrence(id, &skipping, cursor, next, last_overdue_ms)
+            }
+            // A one-time task, or a backfill, whose due times are all in the past.
+            _ => self.remove(id, task, cursor),
+        }
+    }
+
+    /// Raises the due time of a cursor that is being moved after the resume, if the task would
+    /// otherwise be overdue. The new due time is in the past too, so the task is not delayed.
+    pub(crate) fn exempt_from_overdue(&self, id: TaskId, task: &TaskRow, cursor: &mut CursorRow) {
+        if let Some(resume) = withheld_by(self.meta.restore, id, task, cursor) {
+            cursor.in_flight_due_ms = Some(cursor.watermark_due_ms());
+            cursor.due_ms = resume.at_ms;
+        }
+    }
+}
+
+fn overdue_failure(previous: Option<Failure>) -> Failure {
+    let previous =
+        previous.map_or_else(String::new, |failure| format!("; the previous attempt: {failure}"));
+    let text = format!("not sent: overdue when delivery resumed after a restore{previous}");
+    Failure { is_final: true, ..Failure::new(FailureClass::Overdue, text) }
+}

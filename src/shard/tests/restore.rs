@@ -1,0 +1,217 @@
+//! Tests of restoring, resuming and overdue tasks. Requests are written in script syntax, whose
+//! task IDs have the timestamp 0, so those tasks count as being from the backup.
+
+use boomerang_schema::rows::AccessMetaRow;
+use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
+
+use super::*;
+
+const RESTORED_MS: InstantMs = 10_000;
+const RESUMED_MS: InstantMs = 20_000;
+
+impl TestShard {
+    fn submit(&mut self, now_ms: InstantMs, request: Request) -> Reply {
+        let batch = script::batch(three_attempts(), now_ms, request);
+        self.apply(vec![batch]).remove(0).replies.remove(0)
+    }
+
+    fn run(&mut self, now_ms: InstantMs, request: &str) -> Reply {
+        self.submit(now_ms, script::request(request))
+    }
+
+    fn restore(&mut self, now_ms: InstantMs) {
+        let meta_key = Key::shard_meta(GROUP);
+        self.rows.0.insert(meta_key.clone(), codec::encode(self.meta.format, &self.meta));
+        let written = restored_rows(GROUP, 1, now_ms, &[], &|key| self.rows.get(key)).unwrap();
+        self.rows.0.extend(written);
+        self.meta = codec::decode(&self.rows.0.remove(&meta_key).unwrap()).unwrap();
+    }
+
+    fn resume(&mut self, overdue: OverdueAction) -> Reply {
+        self.submit(RESUMED_MS, Request::ResumeDelivery(Resume { at_ms: RESUMED_MS, overdue }))
+    }
+
+    fn settle_overdue(&mut self, name: &str) -> Reply {
+        self.submit(RESUMED_MS, Request::SettleOverdue(id_of(name)))
+    }
+
+    fn cursor(&self, name: &str) -> CursorRow {
+        read_task(&self.rows, GROUP, id_of(name)).unwrap().expect("the task should exist").1
+    }
+
+    fn fence_base(&self) -> u64 {
+        self.get::<OwnedRow>(&Key::owned(GROUP)).unwrap().fence_base
+    }
+}
+
+/// Applies the requests at 1,000 ms, and restores the result at [`RESTORED_MS`].
+fn restored(requests: &[&str]) -> TestShard {
+    let mut shard = TestShard::default();
+    for request in requests {
+        shard.run(1_000, request);
+    }
+    shard.restore(RESTORED_MS);
+    shard
+}
+
+#[test]
+fn restore_raises_fence_and_watermark_and_pauses() {
+    let mut shard = restored(&["register a due=5000", "register b due=15000"]);
+    assert_eq!((shard.fence_base(), shard.meta.is_paused()), (RESTORED_MS, true));
+    // The old cluster may have delivered "a". Nothing can have delivered "b".
+    assert_eq!(shard.run(16_000, "cancel a unknown"), Reply::TooLate { occurrence: 0, attempt: 1 });
+    assert_eq!(shard.run(16_000, "cancel b unknown"), Reply::Cancelled);
+
+    shard.restore(17_000);
+    assert_eq!(shard.fence_base(), 17_000, "a second restore must not add to the fence");
+    assert_eq!(shard.meta.own_watermark_ms(), 1_000);
+    assert_eq!(shard.resume(OverdueAction::Fire), Reply::Stored);
+    assert_eq!(shard.meta.watermark_ms, RESUMED_MS, "the entry's watermark should take effect");
+    assert_eq!(shard.resume(OverdueAction::Skip), Reply::Exists);
+
+    boomerang_faults::on_this_thread(&[Fault::KeepRestoredFence, Fault::SkipRestorePause]);
+    let faulty = restored(&[]);
+    boomerang_faults::on_this_thread(&[]);
+    assert_eq!((faulty.fence_base(), faulty.meta.is_paused()), (0, false));
+}
+
+#[test]
+fn restore_gives_an_added_shard_no_slots() {
+    let added = GroupId(2);
+    let written = restored_rows(added, 1, RESTORED_MS, &[], &|_| Ok(None)).unwrap();
+    let owned: OwnedRow =
+        get_row(&MemoryRows(written.into_iter().collect()), &Key::owned(added)).unwrap().unwrap();
+    assert_eq!(owned, OwnedRow { fence_base: RESTORED_MS, ..OwnedRow::default() });
+}
+
+#[test]
+fn restore_replaces_the_ticket_secret() {
+    let encoded = |secret: &[u8]| {
+        let (last_client, secret) = (ClientNumber(4), secret.to_vec());
+        let row = AccessMetaRow { last_client, secret, ..Default::default() };
+        (Key::access_meta(), codec::encode(Format::default(), &row))
+    };
+    let rows = MemoryRows([encoded(b"old")].into());
+    let written = restored_rows(GroupId::SYSTEM, 1, RESTORED_MS, b"new", &|key| rows.get(key));
+    assert_eq!(written.unwrap(), [encoded(b"new")]);
+}
+
+#[test]
+fn raise_fence_does_not_pause() {
+    let mut shard = TestShard::default();
+    shard.submit(1_000, Request::RaiseFence(RaiseFence { now_ms: 9_000, initial_shards: 1 }));
+    assert_eq!((shard.fence_base(), shard.meta.watermark_ms), (9_000, 9_000));
+    assert_eq!(shard.meta.restore, None);
+}
+
+#[test]
+fn overdue_tasks_are_skipped_or_dead_lettered_once() {
+    for (overdue, ended, dead_letters) in
+        [(OverdueAction::Skip, "skipped", 0), (OverdueAction::DeadLetter, "dead", 4)]
+    {
+        let mut shard = restored(&[
+            "register a due=5000",
+            "register b due=5000 every=4000 missed=all:9",
+            "register c due=5000 timetable=5000",
+            "register d due=1000",
+            "settle d 0.1 failed",
+            "register e due=20000",
+        ]);
+        assert_eq!(shard.settle_overdue("a"), Reply::Stale, "delivery is still paused");
+        shard.resume(overdue);
+        for reply in [Reply::Settled, Reply::Stale] {
+            for name in ["a", "b", "c", "d"] {
+                assert_eq!(shard.settle_overdue(name), reply, "{name}");
+            }
+        }
+        assert_eq!(shard.settle_overdue("e"), Reply::Stale, "it is not due before the resume");
+        assert_eq!(shard.history(id_of("a")), format!("0 {ended}"));
+        assert_eq!(shard.history(id_of("b")), format!("0 {ended}, 1-3 skipped"));
+        assert_eq!((shard.cursor("b").occurrence, shard.cursor("b").due_ms), (4, 21_000));
+        assert_eq!(shard.cursor("c").timing.unwrap().resumed_ms, RESUMED_MS - 1);
+        assert_eq!((shard.meta.pending, shard.meta.dead_letters), (3, dead_letters));
+        let retried: Option<DeadLetterRow> =
+            shard.get(&Key::dead_letter(GROUP, dead_letter_id("d@20000")));
+        assert_eq!(
+            retried.map(|row| (row.attempts, row.failure.class)),
+            (dead_letters > 0).then_some((1, FailureClass::Overdue))
+        );
+    }
+}
+
+#[test]
+fn task_that_a_client_adds_or_moves_is_not_overdue() {
+    let mut shard = restored(&[
+        "register a due=30000",
+        "register b due=30000",
+        "register c due=5000",
+        "register d due=15000",
+    ]);
+    let Request::Register(register) = script::request("register n due=5000") else { panic!() };
+    let new = TaskId::new(RESTORED_MS, Slot(7), 1);
+    shard.submit(RESTORED_MS, Request::Register(Register { id: new, ..register }));
+    shard.run(11_000, "pause c unknown");
+    shard.run(11_000, "pause d unknown");
+    shard.resume(OverdueAction::Skip);
+    for request in [
+        "edit a not-dispatched due=7000",
+        "trigger b z not-dispatched",
+        "resume c in-flight=0.1",
+        "resume d not-dispatched",
+    ] {
+        shard.run(RESUMED_MS, request);
+    }
+    for name in ["a", "b", "c", "d"] {
+        assert_eq!(shard.settle_overdue(name), Reply::Stale, "{name}");
+        assert_eq!(shard.cursor(name).due_ms, RESUMED_MS, "{name}");
+    }
+    assert_eq!(shard.cursor("c").watermark_due_ms(), 5_000, "it may still have been delivered");
+    assert_eq!(shard.submit(RESUMED_MS, Request::SettleOverdue(new)), Reply::Stale);
+}
+
+#[test]
+fn task_that_waited_for_its_job_continues_after_the_resume() {
+    let mut shard = restored(&["register a due=1000 every=4000"]);
+    shard.resume(OverdueAction::Skip);
+    shard.run(RESUMED_MS, "settle a 0.1 ok");
+    assert_eq!(shard.history(id_of("a")), "0 acknowledged, 1-4 skipped");
+}
+
+#[test]
+fn clock_repair_rewinds_the_restore_times() {
+    let mut shard = restored(&[]);
+    shard.resume(OverdueAction::Skip);
+    let to = Some(ShardClock { now_ms: 3_000, watermark_ms: 4_000 });
+    shard.submit(3_000, Request::RewindClock(RewindClock { maybe_in_flight: Vec::new(), to }));
+    let RestoreState { restored_ms, resume, .. } = shard.meta.restore.unwrap();
+    assert_eq!((restored_ms, resume.unwrap().at_ms), (3_000, 3_000));
+}
+
+#[test]
+fn migrated_slots_carry_the_restore_state() {
+    use OverdueAction::{DeadLetter, Fire, Skip};
+
+    let mut source = restored(&[]);
+    let paused = source.meta.restore;
+    let release = MigrationStep::Release { slots: SlotSet::default(), term: 5 };
+    let Reply::SlotsReleased(watermarks) = source.step(release) else { panic!("not released") };
+    assert_eq!((watermarks.restore, watermarks.fence), (paused, RESTORED_MS + 5));
+
+    let resumed = |at_ms, overdue| {
+        paused.map(|state| RestoreState { resume: Some(Resume { at_ms, overdue }), ..state })
+    };
+    for (in_target, in_source, expected) in [
+        (None, paused, paused),
+        (None, resumed(1, Skip), resumed(1, Skip)),
+        (paused, resumed(1, Skip), resumed(1, Skip)),
+        (resumed(1, Fire), paused, resumed(1, Fire)),
+        (resumed(2, Skip), resumed(1, Skip), resumed(1, Skip)),
+        (resumed(1, Skip), resumed(2, Fire), resumed(1, DeadLetter)),
+    ] {
+        let [_, mut target] = empty_shards();
+        target.meta.restore = in_target;
+        let watermarks = MigrationWatermarks { restore: in_source, ..watermarks };
+        target.step(MigrationStep::Acquire { slots: SlotSet::default(), watermarks });
+        assert_eq!(target.meta.restore, expected, "{in_target:?} acquires {in_source:?}");
+    }
+}
