@@ -51,6 +51,10 @@ pub struct Metrics {
     pub runs_succeeded: Counter,
     pub runs_failed: Counter,
     pub runs_cancelled: Counter,
+    pub backup_failures: Counter,
+    /// Also raises the alarm.
+    pub backup_failing: Gauge,
+    pub backup_last_success_timestamp_seconds: Gauge,
     pub dead_letters: Gauge,
     pub tasks_pending: Gauge,
     pub wheel_timers: Gauge,
@@ -158,6 +162,21 @@ impl Metrics {
             runs_succeeded: counter(r, "workflow_runs_succeeded", "Workflow runs that succeeded"),
             runs_failed: counter(r, "workflow_runs_failed", "Workflow runs that failed"),
             runs_cancelled: counter(r, "workflow_runs_cancelled", "Workflow runs cancelled"),
+            backup_failures: counter(
+                r,
+                "backup_failures",
+                "Failed attempts to list, take or delete scheduled backups",
+            ),
+            backup_failing: gauge(
+                r,
+                "backup_failing",
+                "1 if the scheduled backup has failed or is an hour overdue",
+            ),
+            backup_last_success_timestamp_seconds: gauge(
+                r,
+                "backup_last_success_timestamp_seconds",
+                "Time of the cluster's newest backup in --backup-to, in Unix seconds, or 0",
+            ),
             dead_letters: gauge(r, "dead_letters", "Dead letters stored"),
             dead_letters_expired: gauge(
                 r,

@@ -14,8 +14,8 @@
 //!   nodes are also coordinated here.
 //! - `delivery`: sends due attempts and awaits their responses. Storing the outcomes, which is most
 //!   of the work, happens on other threads.
-//! - `readers`: reads list and backup pages, and verifies passwords. This is slow and not urgent,
-//!   so it runs at a lower priority than the main runtime.
+//! - `readers`: reads list pages, verifies passwords and takes scheduled backups. This is slow and
+//!   not urgent, so it runs at a lower priority than the main runtime.
 
 use std::io;
 use std::num::NonZeroUsize;

@@ -17,6 +17,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
+use crate::restore::{self, RestoreError, RestoreOptions};
 use crate::settings::{NodeFlags, Settings, flags_in_file, setting_views};
 use crate::{Node, NodeError, file_limits};
 
@@ -102,6 +103,19 @@ List the unreadable rows of a shard:
 Print the digests, to compare with another node:
   boomerang inspect /var/lib/boomerang --json | jq '.groups[] | {shard, applied, digest}'")]
     Inspect(InspectOptions),
+    /// Create the data directory of a new node from a backup
+    #[command(after_help = "\
+The restored node holds all shards. Run it alone, or start it with --etcd and add empty nodes to
+form a new cluster. Delivery stays paused until you run 'boomtool cluster resume'. To replace one
+node of a running cluster, do not restore it; start an empty node instead.
+
+AWS_* variables configure S3. If a restore fails or is interrupted, run it again.
+
+Examples:
+  boomerang restore --from s3://backups/boomerang --data-dir /var/lib/boomerang
+  boomerang restore --from /var/backups/boomerang/20300131T080000.000Z-9f2c41d7 \\
+    --data-dir /var/lib/boomerang --cluster prod-2")]
+    Restore(RestoreOptions),
 }
 
 /// Default data directory of `boomerang dev`.
@@ -133,6 +147,7 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
         }
         Command::Serve(flags) => (flags, false),
         Command::Inspect(options) => return run_inspect(&options),
+        Command::Restore(options) => return run_restore(&options),
         Command::Certs(options) => return run_certs(&options),
     };
     let mut settings = match Settings::build(flags, dev_mode) {
@@ -199,6 +214,15 @@ fn run_inspect(options: &InspectOptions) -> ExitCode {
     let result = inspect(options, &mut BufWriter::new(std::io::stdout()));
     match result {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) => failure(&error.to_string()),
+    }
+}
+
+fn run_restore(options: &RestoreOptions) -> ExitCode {
+    file_limits::raise_limit();
+    match restore::run(options) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(RestoreError::Flag(error)) => usage_error(&error.to_string()),
         Err(error) => failure(&error.to_string()),
     }
 }

@@ -12,6 +12,8 @@ pub mod cli;
 pub mod file_limits;
 mod internal_addresses;
 mod recovery;
+mod restore;
+pub mod scheduled_backups;
 pub mod settings;
 
 use std::net::SocketAddr;
@@ -510,6 +512,17 @@ impl Node {
         background_tasks.spawn(groups.panic_guarded("slot migration", rebalance::run(migrator)));
         for task in service.background_tasks(settings.service.audit, audit_receiver) {
             background_tasks.spawn(task);
+        }
+        if let Some(backup_settings) = settings.backups.clone() {
+            let scheduler = scheduled_backups::BackupScheduler {
+                settings: backup_settings,
+                cluster: settings.cluster.clone(),
+                service: service.clone(),
+                groups: groups.clone(),
+                store: store.clone(),
+            };
+            let backups = groups.panic_guarded("backup scheduler", scheduler.run());
+            background_tasks.spawn_on(backups, reader_threads.handle());
         }
         background_tasks
             .spawn(groups.panic_guarded("housekeeping", run_housekeeping(service, system_clock)));

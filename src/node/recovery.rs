@@ -102,8 +102,8 @@ impl StoreOpener {
         }
         let advice = match self.placement {
             Placement::SingleNode => {
-                "Restore a recent backup of the data directory if you have one. Otherwise, start \
-                 once with --accept-data-loss to continue with the data that is still readable"
+                "If you have a recent backup, use 'boomerang restore'. Otherwise, start once with \
+                 --accept-data-loss to continue with the data that is still readable"
             }
             Placement::Static { .. } => {
                 "The other nodes have all the data, but a node in a fixed --peers list cannot be \
@@ -131,7 +131,7 @@ impl StoreOpener {
                 return Ok(StoreCondition::Corrupt(None, reason));
             }
             let advice = match self.placement {
-                Placement::SingleNode => "restore the data directory from a backup",
+                Placement::SingleNode => "restore a backup with 'boomerang restore'",
                 // An older backup lacks the votes and entries that this replica acknowledged after
                 // the backup was taken.
                 _ => {

@@ -28,10 +28,15 @@ use boomerang_server::compat::faktory::flags::{FaktoryFlags, FaktorySettings};
 use boomerang_server::flags::{ServerFlags, ServerSettings};
 use boomerang_server::tls::TlsSettings;
 use boomerang_service::flags::ServiceSettings;
+use boomerang_store::data_dir::Identity;
 use boomerang_store::flags::{StoreFlags, StoreSettings};
 use boomerang_task::SHARDS_MAX;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _};
+
+use crate::scheduled_backups::{BackupFlags, BackupSettings};
+
+const SHARDS_DEFAULT: u16 = 16;
 
 /// Unvalidated settings. Clap requires none of them, because they may come from the config file.
 #[derive(Debug, Clone, clap::Args)]
@@ -71,9 +76,9 @@ pub struct NodeFlags {
     #[arg(long, value_name = "NAME", env = "BOOMERANG_CLUSTER", default_value = "boomerang")]
     pub cluster: String,
     /// Initial number of shards. Must match on all nodes and never change; add shards with
-    /// 'boomtool cluster rebalance'
-    #[arg(long, value_name = "N", env = "BOOMERANG_SHARDS", default_value_t = 16, value_parser = range(1, SHARDS_MAX))]
-    pub shards: u16,
+    /// 'boomtool cluster rebalance' [default: the data directory's, or 16]
+    #[arg(long, value_name = "N", env = "BOOMERANG_SHARDS", value_parser = range(1, SHARDS_MAX))]
+    pub shards: Option<u16>,
     #[command(flatten)]
     pub placement: PlacementFlags,
     #[command(flatten)]
@@ -88,6 +93,8 @@ pub struct NodeFlags {
     pub dispatch: DispatchFlags,
     #[command(flatten)]
     pub callback: CallbackFlags,
+    #[command(flatten)]
+    pub backups: BackupFlags,
     #[command(flatten)]
     pub store: StoreFlags,
     /// Follow forward jumps of this machine's clock without limit. By default, a running node
@@ -236,6 +243,8 @@ pub struct Settings {
     /// Networks that callbacks may reach in addition to public addresses.
     pub callback_allowed: Vec<AllowedNetwork>,
     pub store: StoreSettings,
+    /// `None` disables scheduled backups.
+    pub backups: Option<BackupSettings>,
     /// See [`boomerang_base::clock::SystemClock::follow_wall`].
     pub accept_clock_jump: bool,
     pub accept_data_loss: bool,
@@ -252,14 +261,10 @@ impl Settings {
     pub fn build(flags: NodeFlags, dev_mode: bool) -> Result<Self, InvalidFlag> {
         let data_dir = flags.data_dir.ok_or_else(|| invalid_flag("--data-dir", "is required"))?;
         let cluster = flags.cluster;
-        if cluster.is_empty()
-            || !cluster.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
-        {
-            return Err(invalid_flag(
-                "--cluster",
-                "must contain only letters, digits, '-', '_' and '.'",
-            ));
-        }
+        check_cluster_name(&cluster)?;
+        // An unreadable identity file is reported when the directory is opened.
+        let stored_shards = || Some(Identity::read(&data_dir).ok()??.shards);
+        let shards = flags.shards.or_else(stored_shards).unwrap_or(SHARDS_DEFAULT);
         let node_id = flags.node_id;
         let placement = flags.placement.check(node_id)?;
         if dev_mode && placement != Placement::SingleNode {
@@ -305,7 +310,7 @@ impl Settings {
             peers,
             log_retention: flags.log_retention.retention(),
             advertise_host,
-            shards: flags.shards,
+            shards,
             dev_mode,
             server,
             service,
@@ -313,6 +318,7 @@ impl Settings {
             callback_allowed: flags.callback.allowed(dev_mode)?,
             callback: flags.callback.settings(dispatch.in_flight_max),
             store: flags.store.settings(),
+            backups: flags.backups.check()?,
             accept_clock_jump: flags.accept_clock_jump,
             accept_data_loss: flags.accept_data_loss,
             test_clock: flags.test_clock,
@@ -361,6 +367,18 @@ impl Settings {
         }
         Ok(settings)
     }
+}
+
+pub(crate) fn check_cluster_name(cluster: &str) -> Result<(), InvalidFlag> {
+    if cluster.is_empty()
+        || !cluster.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+    {
+        return Err(invalid_flag(
+            "--cluster",
+            "must contain only letters, digits, '-', '_' and '.'",
+        ));
+    }
+    Ok(())
 }
 
 fn resolve_address(flag: &str, text: &str) -> Result<SocketAddr, InvalidFlag> {
@@ -506,6 +524,8 @@ mod tests {
             ("--destination-in-flight-max 0", "--destination-in-flight-max"),
             ("--session-timeout 1ms", "--session-timeout <DURATION>': must be from 100ms to 365d"),
             ("--history-retention 32d", "--history-retention"),
+            ("--backup-to ftp://a/b", "--backup-to: must be a path"),
+            ("--backup-to b --backup-keep 0", "--backup-keep"),
             ("--cache-max 0", "--cache-max"),
             ("--peers 2=a:1", "must include this node (--node-id 1)"),
             ("--peers 1=a:1,1=b:1", "listed twice"),

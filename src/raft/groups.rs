@@ -76,7 +76,7 @@ const STATE_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// next start.
 const SHUTDOWN_APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Replica ID of the sole voter in a group bootstrapped with [`ReplicaInit::SoleVoter`].
-const FIRST_REPLICA: ReplicaId = 1;
+pub(crate) const FIRST_REPLICA: ReplicaId = 1;
 
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {

@@ -34,6 +34,7 @@ pub mod peer_secret;
 pub mod peer_service;
 mod peer_tls;
 mod restart_backoff;
+pub mod restore;
 mod runtime;
 pub mod state_machine;
 mod ticker;

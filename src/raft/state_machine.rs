@@ -135,6 +135,12 @@ pub(crate) fn from_row(row: Applied) -> LogId {
     log_id(row.term, row.index)
 }
 
+/// Encodes the row stored under [`Key::membership`].
+pub(crate) fn encode_membership(format: Format, log_id: LogId, membership: &Membership) -> Vec<u8> {
+    let row = AppliedMembershipRow { log_id: Some(to_row(log_id)), membership: membership.into() };
+    codec::encode(format, &row)
+}
+
 /// Decodes the row stored under [`Key::membership`].
 pub fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, StoreError> {
     let row: AppliedMembershipRow = codec::decode(bytes)?;
@@ -303,11 +309,7 @@ impl StateMachine {
         }
         put(Key::shard_meta(self.group), codec::encode(format, &self.meta));
         if let Some((log_id, membership, format)) = pending.membership {
-            let row = AppliedMembershipRow {
-                log_id: Some(to_row(log_id)),
-                membership: (&membership).into(),
-            };
-            put(Key::membership(self.group), codec::encode(format, &row));
+            put(Key::membership(self.group), encode_membership(format, log_id, &membership));
             self.membership = StoredMembership::new(Some(log_id), membership);
         }
         self.writer.write_state(writes).await.map_err(io::Error::other)?;

@@ -7,6 +7,8 @@
 //! - `lock`, which is locked while the process runs. The OS releases it however the process exits.
 //! - `boomerang.json`, the [`Identity`], which is written before any data.
 //! - `db/`, the database, and `job-logs/`, the output of jobs.
+//!
+//! During a restore, the identity file has another name; see [`RestoreDir`].
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
@@ -22,6 +24,7 @@ use crate::formats::Formats;
 const IDENTITY_FILE: &str = "boomerang.json";
 const LOCK_FILE: &str = "lock";
 const IDENTITY_TEMP_FILE: &str = "boomerang.json.new";
+const RESTORING_FILE: &str = "boomerang.json.restoring";
 
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
@@ -56,6 +59,10 @@ pub enum DataDirError {
         "data directory {path} is not empty and has no {IDENTITY_FILE}; choose an empty --data-dir"
     )]
     NotADataDir { path: String },
+    #[error("data directory {path} is not empty; restore into an empty or new --data-dir")]
+    NotEmpty { path: String },
+    #[error("data directory {path} holds an unfinished restore; run 'boomerang restore' again")]
+    UnfinishedRestore { path: String },
     #[error("data directory {path}: {IDENTITY_FILE} is corrupt: {reason}")]
     Corrupt { path: String, reason: String },
     #[error("data directory {path}: cannot {verb}: {source}")]
@@ -169,6 +176,9 @@ impl DataDir {
         // directory must stay untouched.
         let has_identity = Identity::read(path)?.is_some();
         if !has_identity {
+            if path.join(RESTORING_FILE).exists() {
+                return Err(DataDirError::UnfinishedRestore { path: display_path });
+            }
             let entries = std::fs::read_dir(path).map_err(io("list it"))?.filter_map(Result::ok);
             // A new file system contains `lost+found`, and an interrupted first start can leave the
             // lock file and the temporary file.
@@ -224,6 +234,117 @@ impl DataDir {
     /// The directory that holds incoming snapshots until they are complete.
     pub fn staging(&self) -> PathBuf {
         self.path.join("staging")
+    }
+}
+
+/// A locked data directory that a backup is being restored into.
+///
+/// The identity file is written first, under a name that makes [`DataDir::open`] fail and that lets
+/// the next restore delete the leftovers of this one. [`RestoreDir::commit`] renames it. Dropping
+/// the value before that deletes everything that the restore created.
+#[derive(Debug)]
+pub struct RestoreDir {
+    path: PathBuf,
+    /// Whether the directory itself was missing.
+    created: bool,
+    committed: bool,
+    _lock: File,
+}
+
+impl RestoreDir {
+    /// The directory must be missing, empty, or left by an unfinished restore.
+    pub fn create(path: &Path, identity: &Identity) -> Result<Self, DataDirError> {
+        let display_path = path.display().to_string();
+        let io = |verb| {
+            let path = display_path.clone();
+            move |source| DataDirError::Io { path, verb, source }
+        };
+        let check_empty = || match Self::has_other_files(path) {
+            Ok(false) => Ok(()),
+            Ok(true) => Err(DataDirError::NotEmpty { path: display_path.clone() }),
+            Err(source) => Err(io("list it")(source)),
+        };
+        let created = !path.exists();
+        std::fs::create_dir_all(path).map_err(io("create it"))?;
+        // Check before locking, which writes to the directory, and again once no other process can
+        // write to it.
+        check_empty()?;
+        let lock = lock(&path.join(LOCK_FILE), &display_path)?;
+        check_empty()?;
+        let dir = Self { path: path.to_owned(), created, committed: false, _lock: lock };
+        dir.delete_data().map_err(io("delete an unfinished restore"))?;
+        dir.write_identity(identity).map_err(io("write to it"))?;
+        Ok(dir)
+    }
+
+    fn has_other_files(path: &Path) -> std::io::Result<bool> {
+        let mut allowed = vec!["lost+found", LOCK_FILE, IDENTITY_TEMP_FILE];
+        if path.join(RESTORING_FILE).exists() {
+            allowed.extend([RESTORING_FILE, "db", "staging"]);
+        }
+        for entry in std::fs::read_dir(path)? {
+            let found = entry?.file_name();
+            if !allowed.iter().any(|name| found == *name) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn write_identity(&self, identity: &Identity) -> std::io::Result<()> {
+        let mut file = File::create(self.path.join(RESTORING_FILE))?;
+        file.write_all(serde_json::to_string_pretty(identity)?.as_bytes())?;
+        file.sync_all()?;
+        if self.created {
+            File::open(self.path.join(".."))?.sync_all()?;
+        }
+        File::open(&self.path)?.sync_all()
+    }
+
+    fn delete_data(&self) -> std::io::Result<()> {
+        for dir in [self.database(), self.staging()] {
+            if dir.exists() {
+                std::fs::remove_dir_all(dir)?;
+            }
+        }
+        File::open(&self.path)?.sync_all()
+    }
+
+    pub fn database(&self) -> PathBuf {
+        database_path(&self.path)
+    }
+
+    /// The directory that holds imported rows until they are ingested.
+    pub fn staging(&self) -> PathBuf {
+        self.path.join("staging")
+    }
+
+    /// Lets a node start from the directory. The database must be durable and closed.
+    pub fn commit(mut self) -> Result<(), DataDirError> {
+        let path = self.path.display().to_string();
+        let mut rename = || {
+            let dir = File::open(&self.path)?;
+            dir.sync_all()?;
+            std::fs::rename(self.path.join(RESTORING_FILE), self.path.join(IDENTITY_FILE))?;
+            self.committed = true;
+            dir.sync_all()
+        };
+        rename().map_err(|source| DataDirError::Io { path, verb: "write boomerang.json", source })
+    }
+}
+
+impl Drop for RestoreDir {
+    fn drop(&mut self) {
+        // If data remains, the directory must still be marked as an unfinished restore.
+        if self.committed || self.delete_data().is_err() {
+            return;
+        }
+        for file in [RESTORING_FILE, LOCK_FILE] {
+            let _ = std::fs::remove_file(self.path.join(file));
+        }
+        if self.created {
+            let _ = std::fs::remove_dir(&self.path);
+        }
     }
 }
 
@@ -396,6 +517,41 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("thesis.tex"), "years of work").unwrap();
         assert!(matches!(open(temp.path(), &identity()), Err(DataDirError::NotADataDir { .. })));
+        assert_eq!(std::fs::read_dir(temp.path()).unwrap().count(), 1, "no file should be added");
+    }
+
+    #[test]
+    fn killed_restore_cannot_be_opened_but_can_be_repeated() {
+        let temp = tempfile::tempdir().unwrap();
+        std::fs::create_dir(temp.path().join("lost+found")).unwrap();
+        let mut killed = RestoreDir::create(temp.path(), &identity()).unwrap();
+        std::fs::create_dir(killed.database()).unwrap();
+        let concurrent = RestoreDir::create(temp.path(), &identity());
+        assert!(matches!(concurrent, Err(DataDirError::Locked { .. })), "{concurrent:?}");
+        // A killed process releases the lock, but does not clean up.
+        killed.committed = true;
+        drop(killed);
+        let opened = open(temp.path(), &identity());
+        assert!(matches!(opened, Err(DataDirError::UnfinishedRestore { .. })), "{opened:?}");
+        let repeated = RestoreDir::create(temp.path(), &identity()).unwrap();
+        assert!(!repeated.database().exists(), "the partial database should be deleted");
+        repeated.commit().unwrap();
+        assert!(!open(temp.path(), &identity()).unwrap().is_new());
+        let again = RestoreDir::create(temp.path(), &identity());
+        assert!(matches!(again, Err(DataDirError::NotEmpty { .. })), "{again:?}");
+    }
+
+    #[test]
+    fn failed_restore_changes_nothing() {
+        let temp = tempfile::tempdir().unwrap();
+        for path in [temp.path().to_owned(), temp.path().join("new")] {
+            let dir = RestoreDir::create(&path, &identity()).unwrap();
+            std::fs::create_dir(dir.database()).unwrap();
+            drop(dir);
+            assert_eq!(std::fs::read_dir(temp.path()).unwrap().count(), 0, "{}", path.display());
+        }
+        std::fs::create_dir(temp.path().join("db")).unwrap();
+        assert!(RestoreDir::create(temp.path(), &identity()).is_err());
         assert_eq!(std::fs::read_dir(temp.path()).unwrap().count(), 1, "no file should be added");
     }
 

@@ -24,8 +24,8 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_task::GroupId;
 
 use crate::Store;
+use crate::engine::StagedRows;
 pub use crate::engine::{Chunk, Chunks, Export};
-use crate::engine::{Row, StagedRows};
 use crate::owner_index::OwnerIndex;
 use crate::row_cache::RowCache;
 
@@ -63,24 +63,25 @@ impl Staging {
         Ok(Self { owner_index, row_cache, group, rows, last: None, applied: None })
     }
 
-    pub fn add(&mut self, rows: &[Row]) -> Result<(), StoreError> {
+    pub fn add<B: AsRef<[u8]>>(&mut self, rows: &[(B, B)]) -> Result<(), StoreError> {
         let (from, until) = Key::group_range(self.group);
         let applied_key = Key::applied(self.group);
         for (key, value) in rows {
-            if key.as_slice() < from.as_ref() || key.as_slice() >= until.as_ref() {
+            let (key, value): (&[u8], &[u8]) = (key.as_ref(), value.as_ref());
+            if key < from.as_ref() || key >= until.as_ref() {
                 return Err(StoreError::corrupt(
                     "a snapshot",
                     "it contains a row of another shard",
                 ));
             }
-            if self.last.as_ref().is_some_and(|last| last >= key) {
+            if self.last.as_deref().is_some_and(|last| last >= key) {
                 return Err(StoreError::corrupt("a snapshot", "its rows are not in order"));
             }
             self.rows.put(key, value)?;
             if key == applied_key.as_ref() {
                 self.applied = Some(codec::decode(value)?);
             }
-            self.last = Some(key.clone());
+            self.last = Some(key.to_vec());
         }
         Ok(())
     }

@@ -98,8 +98,7 @@ fn mismatched_data_dir_is_rejected_and_untouched() {
             vec!["--shards", "4", "--node-id", "2"],
             "node 1, not 2; choose another --data-dir or correct --node-id",
         ),
-        (vec!["--shards", "8"], "shards"),
-        (vec![], "4, not 16; choose another --data-dir or correct --shards"),
+        (vec!["--shards", "8"], "4, not 8; choose another --data-dir or correct --shards"),
     ] {
         let output = serve_until_exit(&dir, &flags);
         assert_eq!(output.code, Some(1), "{flags:?}: {}", output.stderr);

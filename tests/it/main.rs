@@ -11,6 +11,7 @@ mod access;
 mod administration;
 mod agent;
 mod any_node;
+mod backup;
 mod backup_snapshot;
 mod bad_input;
 mod bulk;

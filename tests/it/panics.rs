@@ -51,6 +51,8 @@ const WITH_ETCD: [&str; 3] = ["etcd registration", "etcd placement sync", "etcd 
 const WITH_PEERS: [&str; 1] = ["peer address discovery"];
 /// Runs only with `--faktory-addr`.
 const WITH_FAKTORY: &str = "Faktory listener";
+/// Runs only with `--backup-to`.
+const WITH_BACKUPS: &str = "backup scheduler";
 /// Components guarded by `boomerang_base::critical`: a panic in one aborts the process. All of them
 /// run on a single node that accepts JWTs.
 const CRITICAL: [&str; 6] = [
@@ -99,6 +101,7 @@ fn node_exits_when_component_panics() {
         WITH_FAKTORY,
         &["--faktory-addr", "127.0.0.1:0", "--faktory-secret", "0123456789abcdef0123"],
     );
+    assert_panic_exits(WITH_BACKUPS, &["--backup-to", "/nonexistent"]);
     let etcd = Etcd::start();
     let url = etcd.url();
     for (number, component) in IN_CLUSTERS.iter().chain(&WITH_ETCD).enumerate() {
@@ -223,7 +226,7 @@ fn every_guarded_component_is_listed() {
         &IN_CLUSTERS,
         &WITH_ETCD,
         &WITH_PEERS,
-        &[WITH_FAKTORY],
+        &[WITH_FAKTORY, WITH_BACKUPS],
         &CRITICAL,
         &CRITICAL_WITH_PEERS,
     ];

@@ -6,11 +6,12 @@
 //!
 //! - [`args`]: commands, flags and help text
 //! - `task`, `schedule`, `tz`, `workflow`, `dlq`, `job`, `queue`, `worker`, `events`, `client`,
-//!   `quota`, `cluster`, `profile`, `listen`, `shell`: one module per command group
+//!   `quota`, `cluster`, `backup`, `profile`, `listen`, `shell`: one module per command group
 //! - `batch`, `bulk`, `pages`: registering, changing and listing many tasks
 //! - `output`: output formats; `display`, `timetable`: text formatting; `watch`: `--watch` support
 
 mod args;
+mod backup;
 mod batch;
 mod bulk;
 mod client;
@@ -303,6 +304,7 @@ async fn execute(command: Command, context: Context) -> Result<(), ToolError> {
         Command::Quota(command) => quota::run(command, &context).await,
         Command::Audit(args) => client::run_audit(args, &context).await,
         Command::Cluster(command) => cluster::run(command, &context).await,
+        Command::Backup(command) => Box::pin(backup::run(command, &context)).await,
         Command::Profile(command) => profile::run(command, &context),
         Command::Watch(args) => events::run(args, &context, interrupted()).await,
         Command::Listen(listen) => listen::run(*listen, &context).await,

@@ -14,6 +14,7 @@ use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
 use rustyline::{Behavior, Config, Editor};
 
+use super::args::backup::BackupCommand;
 use super::args::schedule::{ScheduleCommand, TaskAlias};
 use super::args::task::TaskCommand;
 use super::args::{Cli, Command, Global, ShellArgs};
@@ -44,6 +45,7 @@ Type any boomtool command without the leading 'boomtool':
   quota        set, show
   cluster      status, shards, slots, verify, move, drain, undrain, forget, rebalance, upgrade,
                repair-clock, resume
+  backup       create, list, verify
   profile      add, list, use, remove
   audit        show administrative changes and rejected logins
   watch        stream task and cluster events
@@ -243,8 +245,10 @@ async fn run_line(line: &str, shell: &Context) -> LineOutcome {
         _ => match parse(words, shell) {
             Ok((command, context)) => {
                 // These commands handle Ctrl-C themselves, for example to print a summary.
-                let handles_interrupt =
-                    matches!(&command, Command::Listen(_)) || is_watch(&command);
+                let handles_interrupt = matches!(
+                    &command,
+                    Command::Listen(_) | Command::Backup(BackupCommand::Create { .. })
+                ) || is_watch(&command);
                 let execution = Box::pin(execute(command, context));
                 tokio::select! {
                     result = execution => result,

@@ -114,6 +114,20 @@ impl Client {
         R::response_in(response).ok_or_else(|| unexpected("wrong response type for the request"))
     }
 
+    /// Like [`Self::call`], but always sends the request to a node in [`Options::addresses`], and
+    /// never resends it after a lost connection. Other methods discover the rest of the cluster, so
+    /// a client stays with one node only if it has one address and uses only this method.
+    pub async fn call_unrouted<R: Request>(&self, request: R) -> Result<R::Response, ClientError> {
+        let payload: Box<Payload> = Box::new(request.into());
+        let permit = self.permit(&payload).await?;
+        let deadline = self.router.seed().deadline();
+        let (connection, sent) = self.router.seed().send(payload, Some(permit)).await?;
+        let router = self.router.clone();
+        let response = InFlight(State::Sent { router, connection, sent, deadline }).await?;
+        session::check(&response)?;
+        R::response_in(response).ok_or_else(|| unexpected("wrong response type for the request"))
+    }
+
     /// Extends the session and returns its new expiry time, in Unix milliseconds by the node's
     /// clock. Rarely needed, because the client refreshes sessions automatically.
     pub async fn refresh(&self) -> Result<InstantMs, ClientError> {

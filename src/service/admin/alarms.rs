@@ -43,6 +43,7 @@ pub enum AlarmKind {
     UnderReplicated,
     Overdue,
     DeadLetters,
+    BackupFailing,
     Quota,
     Incomplete,
 }
@@ -78,6 +79,10 @@ pub(crate) async fn list(node: &Node, session: &Arc<Session>) -> Result<Vec<Alar
     }
     if session.caller.check(Permission::Steer).is_ok() {
         collector.check_cluster(node, session).await?;
+        if node.metrics.backup_failing.get() != 0 {
+            let text = "The scheduled backup has failed or is overdue.".to_owned();
+            collector.raise(AlarmKind::BackupFailing, None, text);
+        }
     }
     if session.caller.check(Permission::See).is_ok() {
         let result = timeout(SHARD_TIMEOUT, Box::pin(collector.check_tasks(node, session))).await;
@@ -122,6 +127,7 @@ impl AlarmCollector {
             AlarmKind::UnderReplicated => (Warning, "Bring the missing nodes back, or add others."),
             AlarmKind::Overdue => (Warning, "Check whether their receivers are slow or down."),
             AlarmKind::DeadLetters => (Warning, "Fix the cause, then replay or purge them."),
+            AlarmKind::BackupFailing => (Warning, "Check the nodes' logs and --backup-to."),
             AlarmKind::Quota => (Warning, "Raise the quota or reduce usage."),
             AlarmKind::Incomplete => (Warning, "Try again in a moment."),
         };

@@ -7,6 +7,7 @@
 //! Each command family has its own module. [`delivery`] holds the callback and retry flags that
 //! several commands share, and [`timetable`] the flags for a schedule's due times.
 
+pub mod backup;
 pub mod client;
 pub mod cluster;
 pub mod delivery;
@@ -32,6 +33,7 @@ use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand,
 use clap_complete::Shell;
 
 use super::ToolError;
+use backup::BackupCommand;
 use boomerang_client::{Credentials, Options, Tls};
 use boomerang_task::time_format::parse_duration;
 use boomerang_task::{ClientId, Invalid, NamespaceName};
@@ -238,6 +240,9 @@ pub enum Command {
     /// Inspect and manage nodes, shards and replicas (admin only)
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Create, list and verify backups
+    #[command(subcommand)]
+    Backup(BackupCommand),
     /// Manage saved connection settings
     #[command(subcommand)]
     Profile(ProfileCommand),
@@ -577,6 +582,9 @@ mod tests {
             ("client add x --new-password y --payload-max 4KB", "unknown size unit"),
             ("listen --http a:1 --fail-rate 30", "30%"),
             ("listen --http a:1 --status teapot", "invalid-request"),
+            ("backup list", "required"),
+            ("backup verify a --from b", "cannot be used with"),
+            ("backup create --to a --keep 0", "0 is not in"),
             ("completions csh", "possible values: bash"),
         ] {
             let error = parse(line).expect_err(line);

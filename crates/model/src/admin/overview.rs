@@ -170,6 +170,7 @@ pub struct Alarm {
 /// - `under_replicated`: a shard has too few replicas
 /// - `overdue`: tasks are more than a minute past their due time and have no attempt in flight
 /// - `dead_letters`: dead letters are waiting to be replayed or purged
+/// - `backup_failing`: the scheduled backup has failed or is an hour overdue
 /// - `quota`: at least 90% of a quota is in use
 /// - `incomplete`: some shards did not respond, so other alarms may be missing from the list
 #[derive(Debug, Clone, Copy, Serialize, ToSchema)]
@@ -184,6 +185,7 @@ pub enum AlarmKind {
     UnderReplicated,
     Overdue,
     DeadLetters,
+    BackupFailing,
     Quota,
     Incomplete,
 }

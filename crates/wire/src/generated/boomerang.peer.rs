@@ -324,6 +324,12 @@ pub struct NodeStatus {
     /// this format.
     #[prost(uint32, tag = "16")]
     pub written_format: u32,
+    /// Number of callback destinations that the node reaches only through another node.
+    #[prost(uint32, tag = "35")]
+    pub destinations_relayed: u32,
+    /// Number of shards that the node leads and whose delivery is paused after a restore.
+    #[prost(uint32, tag = "50")]
+    pub paused_shards: u32,
 }
 /// A node that took part in bootstrapping the cluster.
 #[allow(clippy::all)]
@@ -444,6 +450,75 @@ pub struct OutcomeRequest {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OutcomeResponse {}
+/// Asks whether a node can connect to a callback destination. The node sends no data to it.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RelayProbeRequest {
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    /// The namespace whose relay budget the probe uses.
+    #[prost(uint32, tag = "2")]
+    pub namespace: u32,
+    /// `host:port`.
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    /// UDP has no connections, so the node checks only that it has a route to the address.
+    #[prost(bool, tag = "4")]
+    pub udp: bool,
+}
+/// The result of a `RelayProbeRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RelayProbeResponse {
+    #[prost(bool, tag = "1")]
+    pub connected: bool,
+}
+/// An attempt to send on behalf of a shard's leader. The node never relays it further.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RelayRequest {
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub namespace: u32,
+    /// The encoded delivery, without its payload. See `cluster::relay`.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub delivery: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub payload: ::prost::bytes::Bytes,
+    /// How long the callback's receiver may take to respond.
+    #[prost(uint32, tag = "5")]
+    pub time_limit_ms: u32,
+    /// The outcome must include the response body.
+    #[prost(bool, tag = "6")]
+    pub wants_output: bool,
+    /// The node must not start the attempt after this time, in Unix microseconds on its own clock.
+    #[prost(uint64, tag = "7")]
+    pub start_by_us: u64,
+}
+/// The result of a `RelayRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RelayResponse {
+    #[prost(oneof = "relay_response::Result", tags = "1, 2, 3")]
+    pub result: ::core::option::Option<relay_response::Result>,
+}
+/// Nested message and enum types in `RelayResponse`.
+pub mod relay_response {
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Result {
+        /// The encoded outcome of the attempt. See `cluster::relay`.
+        #[prost(bytes, tag = "1")]
+        Outcome(::prost::bytes::Bytes),
+        /// Nothing was sent, because the attempt could not start by `start_by_us`.
+        #[prost(bool, tag = "2")]
+        Busy(bool),
+        /// Nothing was sent, because the node cannot connect either.
+        #[prost(bool, tag = "3")]
+        Unavailable(bool),
+    }
+}
 /// A client request forwarded from another node. The receiver executes it if it leads the target
 /// shard, and never forwards it again.
 #[allow(clippy::all)]
@@ -941,6 +1016,79 @@ pub struct EndedIds {
     /// that any job or workflow run may have finished.
     #[prost(bool, tag = "3")]
     pub missed: bool,
+}
+/// One step of a backup, sent by its coordinator to a node that leads some of the groups.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupStepRequest {
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    /// Identifies the receiver's snapshot. The coordinator chooses it at random.
+    #[prost(uint64, tag = "2")]
+    pub snapshot_id: u64,
+    #[prost(oneof = "backup_step_request::Step", tags = "3, 4, 5, 6, 7, 8")]
+    pub step: ::core::option::Option<backup_step_request::Step>,
+}
+/// Nested message and enum types in `BackupStepRequest`.
+pub mod backup_step_request {
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Step {
+        /// Checks that the receiver leads the groups and that they commit entries. Changes nothing.
+        #[prost(message, tag = "3")]
+        Probe(super::DrainGroups),
+        /// Takes the snapshot, once the groups have applied their logs.
+        #[prost(message, tag = "4")]
+        Pin(super::DrainGroups),
+        /// Lowers the write barrier. Fails if a group has changed since the snapshot was taken.
+        #[prost(bool, tag = "5")]
+        Confirm(bool),
+        /// Postpones the expiry of the snapshot.
+        #[prost(bool, tag = "6")]
+        Renew(bool),
+        /// Reads a page from the snapshot. `handle` is ignored.
+        #[prost(message, tag = "7")]
+        Read(super::super::ReadBackup),
+        /// Releases the snapshot and lowers the write barrier.
+        #[prost(bool, tag = "8")]
+        Release(bool),
+    }
+}
+/// Waits until the groups have applied all entries in their logs.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainGroups {
+    #[prost(uint32, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<u32>,
+    /// Time limit for the wait. The write barrier also lowers itself after this time.
+    #[prost(uint64, tag = "2")]
+    pub timeout_ms: u64,
+    /// Raises the write barrier first. Only for `pin`.
+    #[prost(bool, tag = "3")]
+    pub barrier: bool,
+}
+/// The result of a `BackupStepRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupStepResponse {
+    /// An encoded `ErrorResponse`. Empty on success.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub problem: ::prost::bytes::Bytes,
+    /// After `confirm`: the groups in the snapshot.
+    #[prost(message, repeated, tag = "2")]
+    pub shards: ::prost::alloc::vec::Vec<super::BackupShard>,
+    /// After `confirm`: the newest storage format of those groups.
+    #[prost(uint32, tag = "3")]
+    pub format: u32,
+    /// After `confirm`, from the system shard's leader: the number of shards in the slot map.
+    #[prost(uint32, tag = "4")]
+    pub shard_count: u32,
+    /// After `confirm`, from the system shard's leader: see `BackupSnapshot.secrets_key`.
+    #[prost(string, tag = "5")]
+    pub secrets_key: ::prost::alloc::string::String,
+    /// After `read`.
+    #[prost(message, optional, tag = "6")]
+    pub page: ::core::option::Option<super::BackupPage>,
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
@@ -2150,6 +2298,379 @@ pub mod nodes_server {
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
+pub mod relays_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Sends attempts for a leader that cannot connect to their receiver.
+    #[derive(Debug, Clone)]
+    pub struct RelaysClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl RelaysClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> RelaysClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RelaysClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            RelaysClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Checks whether this node can connect to a destination.
+        pub async fn probe(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RelayProbeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RelayProbeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.peer.Relays/Probe",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.peer.Relays", "Probe"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sends an attempt and returns its outcome.
+        pub async fn deliver(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RelayRequest>,
+        ) -> std::result::Result<tonic::Response<super::RelayResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.peer.Relays/Deliver",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.peer.Relays", "Deliver"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod relays_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with RelaysServer.
+    #[async_trait]
+    pub trait Relays: std::marker::Send + std::marker::Sync + 'static {
+        /// Checks whether this node can connect to a destination.
+        async fn probe(
+            &self,
+            request: tonic::Request<super::RelayProbeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RelayProbeResponse>,
+            tonic::Status,
+        >;
+        /// Sends an attempt and returns its outcome.
+        async fn deliver(
+            &self,
+            request: tonic::Request<super::RelayRequest>,
+        ) -> std::result::Result<tonic::Response<super::RelayResponse>, tonic::Status>;
+    }
+    /// Sends attempts for a leader that cannot connect to their receiver.
+    #[derive(Debug)]
+    pub struct RelaysServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> RelaysServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for RelaysServer<T>
+    where
+        T: Relays,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/boomerang.peer.Relays/Probe" => {
+                    #[allow(non_camel_case_types)]
+                    struct ProbeSvc<T: Relays>(pub Arc<T>);
+                    impl<T: Relays> tonic::server::UnaryService<super::RelayProbeRequest>
+                    for ProbeSvc<T> {
+                        type Response = super::RelayProbeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RelayProbeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Relays>::probe(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ProbeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.peer.Relays/Deliver" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeliverSvc<T: Relays>(pub Arc<T>);
+                    impl<T: Relays> tonic::server::UnaryService<super::RelayRequest>
+                    for DeliverSvc<T> {
+                        type Response = super::RelayResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RelayRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Relays>::deliver(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeliverSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for RelaysServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "boomerang.peer.Relays";
+    impl<T> tonic::server::NamedService for RelaysServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
 pub mod migrations_client {
     #![allow(
         unused_variables,
@@ -2815,6 +3336,31 @@ pub mod requests_client {
                 .insert(GrpcMethod::new("boomerang.peer.Requests", "PollEnds"));
             self.inner.unary(req, path, codec).await
         }
+        /// Executes one step of a backup.
+        pub async fn backup_step(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BackupStepRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BackupStepResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.peer.Requests/BackupStep",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.peer.Requests", "BackupStep"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2881,6 +3427,14 @@ pub mod requests_server {
             request: tonic::Request<super::PollEndsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::PollEndsResponse>,
+            tonic::Status,
+        >;
+        /// Executes one step of a backup.
+        async fn backup_step(
+            &self,
+            request: tonic::Request<super::BackupStepRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BackupStepResponse>,
             tonic::Status,
         >;
     }
@@ -3294,6 +3848,51 @@ pub mod requests_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PollEndsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.peer.Requests/BackupStep" => {
+                    #[allow(non_camel_case_types)]
+                    struct BackupStepSvc<T: Requests>(pub Arc<T>);
+                    impl<
+                        T: Requests,
+                    > tonic::server::UnaryService<super::BackupStepRequest>
+                    for BackupStepSvc<T> {
+                        type Response = super::BackupStepResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BackupStepRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Requests>::backup_step(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BackupStepSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -173,6 +173,8 @@ pub enum FailureClass {
     CircuitOpen = 8,
     /// Not sent: callbacks to this address are not allowed. See `--callback-allow`.
     Forbidden = 9,
+    /// Not sent: the occurrence was overdue when delivery resumed after a restore.
+    Overdue = 50,
 }
 impl FailureClass {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -191,6 +193,7 @@ impl FailureClass {
             Self::TooLarge => "TOO_LARGE",
             Self::CircuitOpen => "CIRCUIT_OPEN",
             Self::Forbidden => "FORBIDDEN",
+            Self::Overdue => "OVERDUE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -206,6 +209,7 @@ impl FailureClass {
             "TOO_LARGE" => Some(Self::TooLarge),
             "CIRCUIT_OPEN" => Some(Self::CircuitOpen),
             "FORBIDDEN" => Some(Self::Forbidden),
+            "OVERDUE" => Some(Self::Overdue),
             _ => None,
         }
     }
@@ -4129,7 +4133,10 @@ pub struct NodeAddress {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterRequest {
     /// The operation to perform.
-    #[prost(oneof = "cluster_request::Ask", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(
+        oneof = "cluster_request::Ask",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51"
+    )]
     pub ask: ::core::option::Option<cluster_request::Ask>,
 }
 /// Nested message and enum types in `ClusterRequest`.
@@ -4162,6 +4169,10 @@ pub mod cluster_request {
         /// Returns the settings of the responding node.
         #[prost(message, tag = "10")]
         Settings(super::ClusterSettingsRequest),
+        #[prost(message, tag = "50")]
+        ResumeDelivery(super::ResumeDelivery),
+        #[prost(message, tag = "51")]
+        CountOverdue(super::CountOverdue),
     }
 }
 /// Requests the settings of the responding node.
@@ -4219,6 +4230,161 @@ pub struct ClockRepair {
     /// Number of tasks that may have been dispatched early and will be due again.
     #[prost(uint64, tag = "4")]
     pub may_be_out: u64,
+}
+/// Resumes a shard's delivery, which is paused after a restore from a backup. Changes nothing if the
+/// shard is not paused. Send it to every shard with the same `overdue`: a shard that receives slots
+/// from a resumed shard is resumed too.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResumeDelivery {
+    /// The shard's Raft group. See `ClusterGroup.group`.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    #[prost(enumeration = "resume_delivery::Overdue", tag = "2")]
+    pub overdue: i32,
+}
+/// Nested message and enum types in `ResumeDelivery`.
+pub mod resume_delivery {
+    /// What happens to the clients' tasks from the backup that are due before the resume.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Overdue {
+        /// Rejected in a request.
+        Unspecified = 0,
+        /// They are delivered, as after any downtime.
+        Fire = 1,
+        /// They are recorded as skipped. A recurring task continues after the resume.
+        Skip = 2,
+        /// Like `SKIP`, but each task's pending occurrence becomes a dead letter.
+        DeadLetter = 3,
+    }
+    impl Overdue {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "UNSPECIFIED",
+                Self::Fire => "FIRE",
+                Self::Skip => "SKIP",
+                Self::DeadLetter => "DEAD_LETTER",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "UNSPECIFIED" => Some(Self::Unspecified),
+                "FIRE" => Some(Self::Fire),
+                "SKIP" => Some(Self::Skip),
+                "DEAD_LETTER" => Some(Self::DeadLetter),
+                _ => None,
+            }
+        }
+    }
+}
+/// The result of a `ResumeDelivery` request.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeliveryResumed {
+    /// This request resumed the shard.
+    #[prost(bool, tag = "1")]
+    pub was_paused: bool,
+    /// The choice that is in effect. `UNSPECIFIED` if the shard was never restored.
+    #[prost(enumeration = "resume_delivery::Overdue", tag = "2")]
+    pub overdue: i32,
+}
+/// Counts what a `ResumeDelivery` request would affect now, one page of due tasks at a time.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CountOverdue {
+    /// The shard's Raft group. See `ClusterGroup.group`.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// `next` from the previous page. Absent for the first page.
+    #[prost(message, optional, tag = "2")]
+    pub after: ::core::option::Option<OverduePosition>,
+}
+/// The last task that a page of `OverdueCounts` covers.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OverduePosition {
+    #[prost(uint64, tag = "1")]
+    pub due_ms: u64,
+    /// The first half of the task's ID.
+    #[prost(fixed64, tag = "2")]
+    pub id_high: u64,
+    /// The second half of the task's ID.
+    #[prost(fixed64, tag = "3")]
+    pub id_low: u64,
+}
+/// One page of the result of a `CountOverdue` request. Add up the counts of all pages.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OverdueCounts {
+    /// If false, the other fields are empty.
+    #[prost(bool, tag = "1")]
+    pub paused: bool,
+    /// Overdue tasks that are due once.
+    #[prost(uint64, tag = "2")]
+    pub one_time: u64,
+    /// Overdue recurring tasks and schedules.
+    #[prost(uint64, tag = "3")]
+    pub recurring: u64,
+    /// The earliest due time of the page's overdue tasks, or 0 if there are none.
+    #[prost(uint64, tag = "4")]
+    pub oldest_due_ms: u64,
+    /// Due steps and timers of workflow runs. They continue regardless of `overdue`.
+    #[prost(uint64, tag = "5")]
+    pub workflow_steps: u64,
+    /// Other due tasks that continue regardless: those that were registered after the restore or that
+    /// wait for a job, and internal tasks.
+    #[prost(uint64, tag = "6")]
+    pub other_tasks: u64,
+    /// Waiting and running jobs, which continue regardless. Counted on the first page.
+    #[prost(uint64, tag = "7")]
+    pub jobs: u64,
+    /// The owners of the page's overdue tasks.
+    #[prost(message, repeated, tag = "8")]
+    pub owners: ::prost::alloc::vec::Vec<OverdueOwner>,
+    /// Absent on the last page.
+    #[prost(message, optional, tag = "9")]
+    pub next: ::core::option::Option<OverduePosition>,
+}
+/// The dead letters that one client would get in one shard and namespace.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OverdueOwner {
+    /// The client's name.
+    #[prost(string, tag = "1")]
+    pub client_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub client_number: u64,
+    #[prost(uint32, tag = "3")]
+    pub namespace_number: u32,
+    /// Number of dead letters that the page's tasks would become.
+    #[prost(uint64, tag = "4")]
+    pub dead_letters: u64,
+    /// Payload bytes of those dead letters that count toward the limit.
+    #[prost(uint64, tag = "5")]
+    pub bytes: u64,
+    /// How many more dead letters the shard keeps for this owner before it removes the oldest.
+    #[prost(uint64, tag = "6")]
+    pub dead_letters_free: u64,
+    /// Like `dead_letters_free`, in payload bytes.
+    #[prost(uint64, tag = "7")]
+    pub bytes_free: u64,
 }
 /// Spreads the slots evenly over a number of shards, adding shards if needed. The response is sent
 /// once the change is accepted. Use `ShardMapRequest` to follow the migration.
@@ -4311,7 +4477,7 @@ pub struct ClusterResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
     /// Absent for `move`, `drain`, `undrain`, `forget` and `rebalance`.
-    #[prost(oneof = "cluster_response::Answer", tags = "3, 4, 5, 6, 7")]
+    #[prost(oneof = "cluster_response::Answer", tags = "3, 4, 5, 6, 7, 50, 51")]
     pub answer: ::core::option::Option<cluster_response::Answer>,
 }
 /// Nested message and enum types in `ClusterResponse`.
@@ -4330,6 +4496,10 @@ pub mod cluster_response {
         ClockRepair(super::ClockRepair),
         #[prost(message, tag = "7")]
         Settings(super::ClusterSettings),
+        #[prost(message, tag = "50")]
+        DeliveryResumed(super::DeliveryResumed),
+        #[prost(message, tag = "51")]
+        OverdueCounts(super::OverdueCounts),
     }
 }
 /// The cluster's nodes, as seen by the responding node.
@@ -4445,6 +4615,12 @@ pub struct ClusterNode {
     /// The node's disk is nearly full, so it accepts no new data.
     #[prost(bool, tag = "15")]
     pub disk_low: bool,
+    /// Number of callback destinations that the node reaches only through another node.
+    #[prost(uint32, tag = "35")]
+    pub destinations_relayed: u32,
+    /// Number of shards that the node leads and whose delivery is paused. See `ResumeDelivery`.
+    #[prost(uint32, tag = "50")]
+    pub paused_shards: u32,
 }
 /// The cluster's Raft groups, as seen by the responding node.
 #[allow(clippy::all)]

@@ -1174,6 +1174,31 @@ pub mod boomerang_client {
                 .insert(GrpcMethod::new("boomerang.v1.Boomerang", "Cluster"));
             self.inner.unary(req, path, codec).await
         }
+        /// Begins, reads or ends an online backup. Requires `admin@*`.
+        pub async fn backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::super::BackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::BackupResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.v1.Boomerang/Backup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.v1.Boomerang", "Backup"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1554,6 +1579,14 @@ pub mod boomerang_server {
             request: tonic::Request<super::super::ClusterRequest>,
         ) -> std::result::Result<
             tonic::Response<super::super::ClusterResponse>,
+            tonic::Status,
+        >;
+        /// Begins, reads or ends an online backup. Requires `admin@*`.
+        async fn backup(
+            &self,
+            request: tonic::Request<super::super::BackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::BackupResponse>,
             tonic::Status,
         >;
     }
@@ -3567,6 +3600,51 @@ pub mod boomerang_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ClusterSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.v1.Boomerang/Backup" => {
+                    #[allow(non_camel_case_types)]
+                    struct BackupSvc<T: Boomerang>(pub Arc<T>);
+                    impl<
+                        T: Boomerang,
+                    > tonic::server::UnaryService<super::super::BackupRequest>
+                    for BackupSvc<T> {
+                        type Response = super::super::BackupResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::super::BackupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Boomerang>::backup(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BackupSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

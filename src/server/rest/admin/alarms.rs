@@ -40,6 +40,7 @@ fn to_model(alarm: alarms::Alarm) -> Alarm {
         alarms::AlarmKind::UnderReplicated => AlarmKind::UnderReplicated,
         alarms::AlarmKind::Overdue => AlarmKind::Overdue,
         alarms::AlarmKind::DeadLetters => AlarmKind::DeadLetters,
+        alarms::AlarmKind::BackupFailing => AlarmKind::BackupFailing,
         alarms::AlarmKind::Quota => AlarmKind::Quota,
         alarms::AlarmKind::Incomplete => AlarmKind::Incomplete,
     };

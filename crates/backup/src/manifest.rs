@@ -1,0 +1,200 @@
+//! The manifest, and the names of a backup's directory and files.
+
+use boomerang_task::time_format::{format_instant, parse_instant};
+use boomerang_task::{GroupId, InstantMs, SHARDS_MAX};
+use data_encoding::HEXLOWER;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use sha2::{Digest, Sha256};
+
+use crate::{BackupError, printable};
+
+pub(crate) const MANIFEST_FILE: &str = "manifest.json";
+/// In a local directory, the manifest has this name until it is durable.
+pub(crate) const MANIFEST_TEMP_FILE: &str = "manifest.json.new";
+const VERSION: u64 = 1;
+/// Enough to list about 2 TiB of rows.
+pub(crate) const MANIFEST_BYTES_MAX: usize = 64 << 20;
+/// Limit on a chunk's decompressed size. A page is never split, so this is the size of the largest
+/// response that a client accepts.
+pub(crate) const CHUNK_BYTES_MAX: usize = 64 << 20;
+
+/// Describes a complete backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    pub taken_ms: InstantMs,
+    pub cluster: String,
+    /// Identifies the cluster whose schedule took the backup; see [`crate::origin_of`]. Empty for a
+    /// manual backup.
+    pub origin: String,
+    /// The release of the node that took the snapshot.
+    pub release: String,
+    /// The newest storage format of any row.
+    pub format: u32,
+    pub initial_shards: u16,
+    /// Fingerprint of the `--secrets-key-file` key that a restored cluster needs, or empty.
+    pub secrets_key: String,
+    /// In ascending order, starting with the system shard.
+    pub(crate) shards: Vec<Shard>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Shard {
+    pub(crate) group: GroupId,
+    pub(crate) tasks: u64,
+    pub(crate) dead_letters: u64,
+    pub(crate) chunks: Vec<Chunk>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Chunk {
+    pub(crate) rows: u64,
+    pub(crate) raw_bytes: usize,
+    pub(crate) stored_bytes: usize,
+    /// Checksum of the stored bytes.
+    pub(crate) sha256: String,
+}
+
+/// A manifest with totals instead of the list of chunks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Summary {
+    pub taken_ms: InstantMs,
+    pub cluster: String,
+    /// See [`Manifest::origin`].
+    pub origin: String,
+    /// See [`Manifest::secrets_key`].
+    pub secrets_key: String,
+    pub tasks: u64,
+    pub dead_letters: u64,
+    pub rows: u64,
+    /// Compressed size.
+    pub bytes: u64,
+}
+
+#[derive(Deserialize)]
+struct Versioned {
+    version: u64,
+}
+
+#[derive(Deserialize)]
+struct Envelope<'a> {
+    sha256: String,
+    #[serde(borrow)]
+    manifest: &'a RawValue,
+}
+
+impl Manifest {
+    pub fn summary(&self) -> Summary {
+        let mut summary = Summary {
+            taken_ms: self.taken_ms,
+            cluster: self.cluster.clone(),
+            origin: self.origin.clone(),
+            secrets_key: self.secrets_key.clone(),
+            tasks: 0,
+            dead_letters: 0,
+            rows: 0,
+            bytes: 0,
+        };
+        for shard in &self.shards {
+            summary.tasks = summary.tasks.saturating_add(shard.tasks);
+            summary.dead_letters = summary.dead_letters.saturating_add(shard.dead_letters);
+            for chunk in &shard.chunks {
+                summary.rows = summary.rows.saturating_add(chunk.rows);
+                summary.bytes = summary.bytes.saturating_add(chunk.stored_bytes as u64);
+            }
+        }
+        summary
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let manifest = serde_json::to_string(self).expect("a manifest serializes to JSON");
+        let checksum = sha256(manifest.as_bytes());
+        format!("{{\"version\":{VERSION},\"sha256\":\"{checksum}\",\"manifest\":{manifest}}}\n")
+            .into_bytes()
+    }
+
+    /// Parses and validates the manifest of the backup at `url`.
+    pub(crate) fn decode(bytes: &[u8], url: &str) -> Result<Self, BackupError> {
+        let corrupt = |reason: &str| BackupError::Corrupt {
+            url: url.to_owned(),
+            reason: format!("{MANIFEST_FILE}: {}", printable(reason)),
+        };
+        let malformed = |error: serde_json::Error| corrupt(&error.to_string());
+        let Versioned { version } = serde_json::from_slice(bytes).map_err(malformed)?;
+        if version > VERSION {
+            return Err(BackupError::Newer { url: url.to_owned(), version });
+        }
+        let envelope: Envelope<'_> = serde_json::from_slice(bytes).map_err(malformed)?;
+        if sha256(envelope.manifest.get().as_bytes()) != envelope.sha256 {
+            return Err(corrupt("its checksum does not match"));
+        }
+        let manifest: Self = serde_json::from_str(envelope.manifest.get()).map_err(malformed)?;
+        manifest.validate().map_err(corrupt)?;
+        Ok(manifest)
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), &'static str> {
+        // These values are printed, some as part of commands for the operator to run.
+        let is_word = |text: &str| {
+            text.len() <= 1024
+                && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.+".contains(c))
+        };
+        let words = [&self.cluster, &self.origin, &self.release, &self.secrets_key];
+        if !words.into_iter().all(|word| is_word(word)) {
+            return Err("a name is invalid");
+        }
+        if parse_instant(&format_instant(self.taken_ms)).is_err() {
+            return Err("its time is out of range");
+        }
+        if !(1..=SHARDS_MAX).contains(&self.initial_shards) {
+            return Err("its initial shard count is out of range");
+        }
+        let groups: Vec<u16> = self.shards.iter().map(|shard| shard.group.0).collect();
+        let is_ascending = groups.windows(2).all(|pair| pair[0] < pair[1]);
+        if !is_ascending
+            || groups.get(usize::from(self.initial_shards)) != Some(&self.initial_shards)
+            || groups.last() > Some(&SHARDS_MAX)
+        {
+            return Err("a shard is missing, repeated or out of range");
+        }
+        let is_too_large = |chunk: &Chunk| {
+            chunk.raw_bytes > CHUNK_BYTES_MAX
+                || chunk.stored_bytes > lz4_flex::block::get_maximum_output_size(chunk.raw_bytes)
+        };
+        if self.shards.iter().flat_map(|shard| &shard.chunks).any(is_too_large) {
+            return Err("a chunk is too large");
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn sha256(bytes: &[u8]) -> String {
+    HEXLOWER.encode(&Sha256::digest(bytes))
+}
+
+/// The name of a backup's directory.
+pub(crate) fn backup_id(taken_ms: InstantMs, suffix: u32) -> String {
+    format!("{}-{suffix:08x}", format_instant(taken_ms).replace(['-', ':'], ""))
+}
+
+/// The time in a [`backup_id`]. `None` for any other name.
+pub(crate) fn parse_backup_id(id: &str) -> Option<InstantMs> {
+    let (time, suffix) = id.split_once('-')?;
+    let (year, month, day_and_hour) = (time.get(..4)?, time.get(4..6)?, time.get(6..11)?);
+    let (minute, seconds) = (time.get(11..13)?, time.get(13..)?);
+    let taken_ms = parse_instant(&format!("{year}-{month}-{day_and_hour}:{minute}:{seconds}"));
+    let (taken_ms, suffix) = (taken_ms.ok()?, u32::from_str_radix(suffix, 16).ok()?);
+    (backup_id(taken_ms, suffix) == id).then_some(taken_ms)
+}
+
+pub(crate) fn chunk_name(group: GroupId, index: usize) -> String {
+    format!("{:04}-{index:06}.lz4", group.0)
+}
+
+pub(crate) fn is_chunk_name(name: &str) -> bool {
+    let Some((group, index)) = name.trim_end_matches(".lz4").split_once('-') else { return false };
+    match (group.parse(), index.parse()) {
+        (Ok(group), Ok(index)) => chunk_name(GroupId(group), index) == name,
+        _ => false,
+    }
+}

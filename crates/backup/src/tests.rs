@@ -1,0 +1,356 @@
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use boomerang_task::GroupId;
+use boomerang_task::locks::Mutex;
+use boomerang_wire::proto::backup_request::Step;
+use boomerang_wire::proto::{
+    BackupPage, BackupRequest, BackupResponse, BackupShard, BackupSnapshot,
+};
+use futures::FutureExt;
+use futures::future::{BoxFuture, pending};
+use tempfile::TempDir;
+
+use crate::create::{CHUNK_BYTES, encode_chunk};
+use crate::manifest::{MANIFEST_FILE, backup_id, chunk_name, parse_backup_id};
+use crate::{Backup, BackupError, Manifest, Repository, Rows, Source, SourceError, State};
+
+const NOW_MS: u64 = 1_896_076_800_000;
+const HOUR_MS: u64 = 3_600_000;
+/// The rows of each group: one chunk, several chunks, and none.
+const ROWS: [u32; 3] = [5, 500, 0];
+const PAGE_ROWS: u32 = 20;
+/// The second chunk of group 1.
+const CHUNK: &str = "0001-000001.lz4";
+
+fn frame(numbers: impl IntoIterator<Item = u32>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for number in numbers {
+        for field in [number.to_be_bytes().as_slice(), [7; 40].as_slice()] {
+            bytes.extend((field.len() as u32).to_be_bytes());
+            bytes.extend(field);
+        }
+    }
+    bytes
+}
+
+/// What a [`FakeNode`] does at its twentieth read, when several chunks are already stored.
+#[derive(Clone, Copy, PartialEq)]
+enum Trouble {
+    Never,
+    Transient,
+    Permanent,
+    Hang,
+}
+
+struct FakeNode {
+    cluster: &'static str,
+    taken_ms: u64,
+    trouble: Trouble,
+    reads: Mutex<u32>,
+    /// `stored_at` of the `End` request.
+    ended: Mutex<Option<String>>,
+}
+
+impl FakeNode {
+    fn new(cluster: &'static str, taken_ms: u64, trouble: Trouble) -> Self {
+        Self { cluster, taken_ms, trouble, reads: Mutex::new(0), ended: Mutex::new(None) }
+    }
+}
+
+impl Source for FakeNode {
+    fn step(&self, request: BackupRequest) -> BoxFuture<'_, Result<BackupResponse, SourceError>> {
+        let mut response = BackupResponse::default();
+        match request.step.unwrap() {
+            Step::Begin(_) => {
+                let shard = |group| BackupShard { group, tasks: 10, dead_letters: 1 };
+                response.snapshot = Some(BackupSnapshot {
+                    taken_ms: self.taken_ms,
+                    cluster: self.cluster.into(),
+                    initial_shards: 1,
+                    shards: (0..3).map(shard).collect(),
+                    ..Default::default()
+                });
+            }
+            Step::Read(read) => {
+                let mut reads = self.reads.lock();
+                *reads += 1;
+                if *reads == 20 && self.trouble == Trouble::Hang {
+                    return pending().boxed();
+                }
+                if *reads == 20 && self.trouble != Trouble::Never {
+                    let is_transient = self.trouble == Trouble::Transient;
+                    let failure = SourceError { error: "unreachable".into(), is_transient };
+                    return futures::future::err(failure).boxed();
+                }
+                let from = read.after.first_chunk::<4>().map_or(0, |n| u32::from_be_bytes(*n));
+                let total = ROWS[read.group as usize];
+                let until = total.min(from + PAGE_ROWS);
+                let next = if until < total { until.to_be_bytes().to_vec() } else { Vec::new() };
+                response.page =
+                    Some(BackupPage { rows: frame(from..until).into(), next: next.into() });
+            }
+            Step::End(end) => *self.ended.lock() = Some(end.stored_at),
+        }
+        futures::future::ok(response).boxed()
+    }
+}
+
+struct Fixture {
+    repository: Repository,
+    dir: PathBuf,
+    _temp: TempDir,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("my backups").join("prod");
+        Self { repository: Repository::open(dir.to_str().unwrap()).unwrap(), dir, _temp: temp }
+    }
+
+    async fn create(&self, node: &FakeNode, origin: &str) -> Result<Backup, BackupError> {
+        self.repository.create(node, origin, &|_| {}, pending().boxed()).await
+    }
+
+    async fn backup(&self, taken_ms: u64) -> Backup {
+        self.create(&FakeNode::new("prod", taken_ms, Trouble::Never), "").await.unwrap()
+    }
+
+    fn path(&self, backup: &Backup) -> PathBuf {
+        self.dir.join(backup.location.name())
+    }
+
+    async fn verify(&self) -> Result<(), BackupError> {
+        self.repository.find().await?.verify(&|_| {}).await
+    }
+
+    async fn states(&self) -> Vec<State> {
+        self.repository.list().await.unwrap().into_iter().map(|entry| entry.state).collect()
+    }
+}
+
+fn edit(path: &Path, change: fn(&mut Vec<u8>)) {
+    let mut bytes = fs::read(path).unwrap();
+    change(&mut bytes);
+    fs::write(path, bytes).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_round_trips_despite_transient_failure() {
+    let (fixture, node) = (Fixture::new(), FakeNode::new("prod", NOW_MS, Trouble::Transient));
+    let created = fixture.create(&node, "").await.unwrap();
+    assert_eq!(node.ended.lock().as_deref(), Some(created.url()));
+    let backup = Repository::open(created.url()).unwrap().find().await.unwrap();
+    assert_eq!(backup.manifest, created.manifest);
+    let (mut chunks, mut found) = (backup.chunks(), vec![Vec::new(); 3]);
+    while let Some((group, bytes)) = chunks.next_chunk().await.unwrap() {
+        assert!(bytes.len() <= CHUNK_BYTES, "{} bytes", bytes.len());
+        found[usize::from(group.0)].extend(bytes);
+    }
+    assert_eq!(found, ROWS.map(|rows| frame(0..rows)));
+    assert_eq!(Rows(&found[0]).last(), Some(([0_u8, 0, 0, 4].as_slice(), [7_u8; 40].as_slice())));
+    let summary = backup.manifest.summary();
+    assert_eq!((summary.tasks, summary.rows, summary.bytes), (30, 505, chunks.progress().bytes));
+    assert_eq!(fixture.states().await, [State::Complete(summary)]);
+}
+
+#[tokio::test]
+async fn only_the_owner_can_read_a_backup() {
+    let fixture = Fixture::new();
+    let dir = fixture.path(&fixture.backup(NOW_MS).await);
+    let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!((mode(&fixture.dir), mode(&dir)), (0o700, 0o700));
+    assert_eq!((mode(&dir.join(CHUNK)), mode(&dir.join(MANIFEST_FILE))), (0o600, 0o600));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_or_cancelled_backup_is_deleted_and_releases_the_snapshot() {
+    let fixture = Fixture::new();
+    for (trouble, cancel_after_s, expected) in [
+        (Trouble::Permanent, 100_000, "cannot read the snapshot: unreachable"),
+        (Trouble::Hang, 60, "the backup was interrupted"),
+        (Trouble::Hang, 100_000, "the backup did not finish within 12 hours"),
+    ] {
+        let node = FakeNode::new("prod", NOW_MS, trouble);
+        let cancel = tokio::time::sleep(std::time::Duration::from_secs(cancel_after_s)).boxed();
+        let result = fixture.repository.create(&node, "", &|_| {}, cancel).await;
+        assert_eq!(result.err().expect(expected).to_string(), expected);
+        assert_eq!((*node.reads.lock(), fs::read_dir(&fixture.dir).unwrap().count()), (20, 0));
+        assert_eq!(node.ended.lock().as_deref(), Some(""), "{expected}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn killed_backup_is_incomplete_and_skipped() {
+    let fixture = Fixture::new();
+    let older = fixture.backup(NOW_MS).await;
+    let node = FakeNode::new("prod", NOW_MS + 1, Trouble::Hang);
+    let killed =
+        tokio::time::timeout(std::time::Duration::from_secs(60), fixture.create(&node, ""));
+    assert!(killed.await.is_err());
+    let entries = fixture.repository.list().await.unwrap();
+    assert_eq!(entries[1].state, State::Incomplete);
+    assert!(fixture.dir.join(&entries[1].id).join(CHUNK).exists());
+    assert_eq!(fixture.repository.find().await.unwrap().url(), older.url());
+    let named = Repository::open(&entries[1].url).unwrap().find().await;
+    assert!(matches!(named, Err(BackupError::Incomplete(_))));
+}
+
+#[tokio::test]
+async fn corruption_of_the_newest_backup_is_reported() {
+    type Damage = fn(&Path);
+    let cases: [(&str, Damage, &str); 9] = [
+        (CHUNK, |path| fs::remove_file(path).unwrap(), "it is missing"),
+        (CHUNK, |path| edit(path, |bytes| bytes[9] ^= 1), "checksum does not match"),
+        (CHUNK, |path| edit(path, |bytes| bytes.truncate(9)), "it is truncated"),
+        (CHUNK, |path| edit(path, |bytes| bytes.push(0)), "it is larger than"),
+        (
+            CHUNK,
+            |path| {
+                fs::remove_file(path).unwrap();
+                std::os::unix::fs::symlink("/dev/zero", path).unwrap();
+            },
+            "not a regular file",
+        ),
+        (MANIFEST_FILE, |path| edit(path, |bytes| bytes.truncate(200)), "EOF while parsing"),
+        (
+            MANIFEST_FILE,
+            |path| {
+                let text = fs::read_to_string(path).unwrap();
+                fs::write(path, text.replace("prod", "test")).unwrap();
+            },
+            "checksum does not match",
+        ),
+        (MANIFEST_FILE, |path| fs::write(path, r#"{"version": 2}"#).unwrap(), "newer release"),
+        (
+            MANIFEST_FILE,
+            |path| fs::File::create(path).unwrap().set_len(1 << 30).unwrap(),
+            "it is larger than",
+        ),
+    ];
+    let fixture = Fixture::new();
+    fixture.backup(NOW_MS).await;
+    fixture.verify().await.unwrap();
+    for (file, damage, expected) in cases {
+        let dir = fixture.path(&fixture.backup(NOW_MS + 1).await);
+        damage(&dir.join(file));
+        let error = fixture.verify().await.expect_err(expected).to_string();
+        assert!(error.contains(expected), "{file}: {error}");
+        let is_unreadable = matches!(fixture.states().await[1], State::Unreadable(_));
+        assert_eq!(is_unreadable, file == MANIFEST_FILE, "{file}: {error}");
+        fs::remove_dir_all(dir).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn hostile_manifest_with_valid_checksum_is_rejected() {
+    type Change = fn(&mut Manifest);
+    let cases: [(Change, &str); 11] = [
+        (|m| m.cluster = "x; rm -rf /".into(), "a name is invalid"),
+        (|m| m.secrets_key = "\u{1b}[2J".into(), "a name is invalid"),
+        (|m| m.taken_ms = u64::MAX, "its time is out of range"),
+        (|m| m.initial_shards = 0, "initial shard count"),
+        (|m| m.initial_shards = 3, "a shard is missing"),
+        (|m| m.shards[2].group = GroupId(1), "a shard is missing"),
+        (|m| m.shards[2].group = GroupId(u16::MAX), "a shard is missing"),
+        (|m| m.shards[1].chunks[0].raw_bytes = usize::MAX, "a chunk is too large"),
+        (|m| m.shards[1].chunks[0].stored_bytes = usize::MAX, "a chunk is too large"),
+        (|m| m.shards[1].chunks[0].raw_bytes -= 1, "does not decompress"),
+        (|m| m.shards[1].chunks[0].rows = u64::MAX, "rows instead of"),
+    ];
+    let fixture = Fixture::new();
+    let backup = fixture.backup(NOW_MS).await;
+    for (change, expected) in cases {
+        let mut manifest = backup.manifest.clone();
+        change(&mut manifest);
+        fs::write(fixture.path(&backup).join(MANIFEST_FILE), manifest.encode()).unwrap();
+        let error = fixture.verify().await.expect_err(expected).to_string();
+        assert!(error.contains(expected), "{error}");
+        assert_eq!(fixture.states().await.len(), 1, "listing should survive: {expected}");
+    }
+}
+
+#[tokio::test]
+async fn malformed_rows_with_valid_checksum_are_rejected() {
+    let fixture = Fixture::new();
+    let backup = fixture.backup(NOW_MS).await;
+    for (raw, expected) in [
+        (frame([100, 100]), "out of order"),
+        // The previous chunk ends with a higher key.
+        (frame([1, 2]), "out of order"),
+        (frame([100, 101])[..60].to_vec(), "truncated"),
+        (vec![0xff; 8], "truncated"),
+    ] {
+        let (mut manifest, (chunk, stored)) = (backup.manifest.clone(), encode_chunk(&raw, 2));
+        manifest.shards[1].chunks[1] = chunk;
+        fs::write(fixture.path(&backup).join(chunk_name(GroupId(1), 1)), stored).unwrap();
+        fs::write(fixture.path(&backup).join(MANIFEST_FILE), manifest.encode()).unwrap();
+        let error = fixture.verify().await.expect_err(expected).to_string();
+        assert!(error.contains(CHUNK) && error.contains(expected), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn retention_deletes_only_old_backups_of_the_same_cluster() {
+    let fixture = Fixture::new();
+    let hours_ago = |hours: u64| NOW_MS - hours * HOUR_MS;
+    let mut kept = Vec::new();
+    for (cluster, origin) in [("staging", ""), ("prod", "0123")] {
+        let node = FakeNode::new(cluster, hours_ago(90), Trouble::Never);
+        kept.push(fixture.path(&fixture.create(&node, origin).await.unwrap()));
+    }
+    let mut dirs = Vec::new();
+    for hours in [80, 70, 60, 50, 2, 1] {
+        dirs.push(fixture.path(&fixture.backup(hours_ago(hours)).await));
+    }
+    let [unreadable, annotated, expired, stale, previous, running] =
+        <[PathBuf; 6]>::try_from(dirs).unwrap();
+    fs::write(unreadable.join(MANIFEST_FILE), "{").unwrap();
+    fs::write(annotated.join("notes.txt"), "mine").unwrap();
+    fs::remove_file(stale.join(MANIFEST_FILE)).unwrap();
+    fs::remove_file(running.join(MANIFEST_FILE)).unwrap();
+    let foreign = fixture.dir.join("2020-photos");
+    fs::create_dir(&foreign).unwrap();
+    fs::write(foreign.join(CHUNK), "mine").unwrap();
+    std::os::unix::fs::symlink(&foreign, fixture.dir.join(backup_id(hours_ago(99), 1))).unwrap();
+    let future = fixture.path(&fixture.backup(NOW_MS + HOUR_MS).await);
+    let newest = fixture.backup(NOW_MS).await;
+
+    assert_eq!(fixture.repository.prune(&newest, 2).await.unwrap().len(), 3);
+    assert!(!expired.exists() && !stale.exists());
+    assert_eq!(fs::read_dir(&annotated).unwrap().count(), 1, "only the notes should remain");
+    kept.extend([unreadable, previous, running, foreign, future, fixture.path(&newest)]);
+    for dir in kept {
+        assert!(dir.join(CHUNK).exists(), "{} should be kept", dir.display());
+    }
+}
+
+#[tokio::test]
+async fn renamed_backup_is_found() {
+    let fixture = Fixture::new();
+    let renamed = fixture.dir.join("before-upgrade");
+    fs::rename(fixture.path(&fixture.backup(NOW_MS).await), &renamed).unwrap();
+    assert!(matches!(fixture.verify().await, Err(BackupError::NoBackup(_))));
+    let backup = Repository::open(renamed.to_str().unwrap()).unwrap().find().await.unwrap();
+    backup.verify(&|_| {}).await.unwrap();
+}
+
+#[test]
+fn invalid_urls_are_rejected_without_being_repeated() {
+    for url in ["", "s3:bucket", "gs://b", "file://relative/x", "s3://key:hunter2@b", "s3://b?x"] {
+        let error = Repository::open(url).expect_err(url).to_string();
+        assert!(error.starts_with("must ") && !error.contains("hunter2"), "{url}: {error}");
+    }
+    assert_eq!(Repository::open("/var/my backups/").unwrap().url(), "file:///var/my%20backups");
+}
+
+#[test]
+fn only_exact_backup_ids_parse() {
+    assert_eq!(backup_id(NOW_MS + 5, 0xab), "20300131T080000.005Z-000000ab");
+    assert_eq!(parse_backup_id("20300131T080000.005Z-000000ab"), Some(NOW_MS + 5));
+    for id in ["", "..", "20300131T080000Z-000000ab", "20300131T080000.005Z-ab", "203é0131-0"] {
+        assert_eq!(parse_backup_id(id), None, "{id}");
+    }
+}

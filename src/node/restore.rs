@@ -1,0 +1,228 @@
+//! `boomerang restore`: builds the data directory of a single node from a backup.
+//!
+//! The node hosts every group. It grows into a cluster as any single node does: started with
+//! `--etcd`, it sends snapshots to the empty nodes that join it.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use boomerang_backup::{Backup, BackupError, Manifest, Repository, Rows, format_size};
+use boomerang_base::flags::{InvalidFlag, invalid_flag, range};
+use boomerang_raft::restore::adopt_groups;
+use boomerang_schema::StoreError;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_service::auth::authenticator::random_bytes;
+use boomerang_store::Store;
+use boomerang_store::data_dir::{DataDirError, Identity, RestoreDir};
+use boomerang_store::export::Staging;
+use boomerang_store::space::DiskSpace;
+use boomerang_task::InstantMs;
+use boomerang_task::time_format::{format_duration, format_instant};
+use tokio::runtime::Runtime;
+
+use crate::CLUSTER_SECRET_BYTES;
+use crate::settings::check_cluster_name;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Debug, clap::Args)]
+pub struct RestoreOptions {
+    /// A backup, or a repository to take the newest complete backup from: a path, file:///DIR or
+    /// s3://BUCKET/PREFIX
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// Data directory to create; must be empty or missing
+    #[arg(long, value_name = "DIR", env = "BOOMERANG_DATA_DIR")]
+    data_dir: PathBuf,
+    /// ID of the restored node
+    #[arg(long, value_name = "N", env = "BOOMERANG_NODE_ID")]
+    #[arg(default_value_t = 1, value_parser = range(1, u64::MAX - 1))]
+    node_id: u64,
+    /// Name of the new cluster [default: the name in the backup]
+    #[arg(long, value_name = "NAME", env = "BOOMERANG_CLUSTER")]
+    cluster: Option<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    #[error(transparent)]
+    Flag(#[from] InvalidFlag),
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(
+        "the backup has storage format {format}, which this release cannot read; restore it with \
+         release {release}, which wrote it"
+    )]
+    UnsupportedFormat { format: u32, release: String },
+    #[error(
+        "this machine's clock ({now}) is before the time of the backup ({taken}), so new fencing \
+         tokens could be too low; correct the clock"
+    )]
+    ClockBehind { now: String, taken: String },
+    #[error("--data-dir has {free} free, but the backup needs more than {needed}")]
+    NoSpace { free: String, needed: String },
+    #[error("cannot start the runtime: {0}")]
+    Runtime(std::io::Error),
+}
+
+/// Restores the backup and prints the next steps. After an error, the data directory is empty or
+/// unchanged.
+pub fn run(options: &RestoreOptions) -> Result<(), RestoreError> {
+    let repository = Repository::open(&options.from)
+        .map_err(|error| invalid_flag("--from", error.to_string()))?;
+    let runtime = Runtime::new().map_err(RestoreError::Runtime)?;
+    let backup = runtime.block_on(repository.find())?;
+    let manifest = &backup.manifest;
+    let identity = Identity {
+        format: supported_format(manifest)?,
+        cluster: options.cluster.clone().unwrap_or_else(|| manifest.cluster.clone()),
+        node_id: options.node_id,
+        shards: manifest.initial_shards,
+    };
+    check_cluster_name(&identity.cluster)?;
+    checked_now_ms(manifest)?;
+    let dir = RestoreDir::create(&options.data_dir, &identity)?;
+    let needed = manifest.summary().bytes;
+    let free = DiskSpace { path: options.data_dir.clone() }.free_bytes().unwrap_or(u64::MAX);
+    if free < needed {
+        return Err(RestoreError::NoSpace { free: format_size(free), needed: format_size(needed) });
+    }
+    tracing::info!(backup = backup.url(), size = format_size(needed), "restoring");
+    let store = Store::open(&dir.database())?;
+    let result = import_rows(&runtime, &backup, &store, &dir)
+        .and_then(|()| adopt(&store, manifest, options.node_id));
+    store.stop();
+    drop(store);
+    result?;
+    dir.commit()?;
+    let _ = write!(std::io::stdout(), "{}", next_steps(options, &backup, &identity));
+    Ok(())
+}
+
+fn supported_format(manifest: &Manifest) -> Result<Format, RestoreError> {
+    let format = u8::try_from(manifest.format).ok().map(Format);
+    format.filter(|format| (Format::OLDEST..=Format::NEWEST).contains(format)).ok_or_else(|| {
+        RestoreError::UnsupportedFormat {
+            format: manifest.format,
+            release: manifest.release.clone(),
+        }
+    })
+}
+
+/// Returns the current time, from which the restored cluster's fencing tokens are derived.
+fn checked_now_ms(manifest: &Manifest) -> Result<InstantMs, RestoreError> {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
+    if now_ms < manifest.taken_ms {
+        let (now, taken) = (format_instant(now_ms), format_instant(manifest.taken_ms));
+        return Err(RestoreError::ClockBehind { now, taken });
+    }
+    Ok(now_ms)
+}
+
+/// Writes each shard's rows to an SST file and ingests it. Meanwhile, `runtime` downloads and
+/// decompresses the next chunks.
+fn import_rows(
+    runtime: &Runtime,
+    backup: &Backup,
+    store: &Store,
+    dir: &RestoreDir,
+) -> Result<(), RestoreError> {
+    let (mut chunks, mut logged_at) = (backup.chunks(), Instant::now());
+    let mut next = runtime.block_on(chunks.next_chunk())?;
+    while let Some(group) = next.as_ref().map(|(group, _)| *group) {
+        let mut staging = Staging::start(store, group, dir.staging())?;
+        while let Some((_, bytes)) = next.take_if(|(next_group, _)| *next_group == group) {
+            let rows: Vec<(&[u8], &[u8])> = Rows(&bytes).collect();
+            staging.add(rows.as_slice())?;
+            if logged_at.elapsed() >= PROGRESS_INTERVAL {
+                logged_at = Instant::now();
+                tracing::info!(progress = %chunks.progress(), "restoring");
+            }
+            next = runtime.block_on(chunks.next_chunk())?;
+        }
+        staging.finish()?.ingest()?;
+    }
+    Ok(())
+}
+
+fn adopt(store: &Store, manifest: &Manifest, node_id: u64) -> Result<(), RestoreError> {
+    let (now_ms, shards) = (checked_now_ms(manifest)?, manifest.initial_shards);
+    let ticket_secret = random_bytes(CLUSTER_SECRET_BYTES);
+    let read_row = |key: &Key| store.get_state(key);
+    adopt_groups(store, node_id, shards, |group| {
+        boomerang_shard::restored_rows(group, shards, now_ms, &ticket_secret, &read_row)
+    })?;
+    Ok(())
+}
+
+fn next_steps(options: &RestoreOptions, backup: &Backup, identity: &Identity) -> String {
+    let (summary, Identity { cluster, node_id, shards, .. }) =
+        (backup.manifest.summary(), identity);
+    let age_ms = checked_now_ms(&backup.manifest).map_or(0, |now_ms| now_ms - summary.taken_ms);
+    let (key_flag, key_note) = match summary.secrets_key.as_str() {
+        "" => ("", String::new()),
+        key => (
+            " --secrets-key-file FILE",
+            format!("   FILE must contain the old cluster's key, which has fingerprint {key}.\n"),
+        ),
+    };
+    format!(
+        "\
+Restored {url}
+It was taken of cluster '{old_cluster}' at {taken} ({age} ago), and has {tasks} tasks.
+
+1. Make sure that no node of the old cluster is running.
+2. Start this node, with your usual other flags:
+     boomerang serve --data-dir {dir} --cluster {cluster} --node-id {node_id}{key_flag}
+{key_note}   For a cluster, add --etcd; etcd must have no keys for cluster '{cluster}'. Start this \
+         node first.
+   Then start the others on empty directories, each with its own --node-id and:
+     --cluster {cluster} --shards {shards} --etcd URL{key_flag}
+3. Delivery is paused. Count the overdue tasks, then resume it without --dry-run:
+     boomtool cluster resume --overdue fire --dry-run
+",
+        url = backup.url(),
+        old_cluster = summary.cluster,
+        taken = format_instant(summary.taken_ms),
+        age = format_duration(age_ms / 1000 * 1000),
+        tasks = summary.tasks,
+        dir = options.data_dir.display(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn manifest(taken_ms: InstantMs, format: u32) -> Manifest {
+        let manifest = serde_json::json!({
+            "taken_ms": taken_ms, "cluster": "prod", "origin": "", "release": "9.0.0",
+            "format": format, "initial_shards": 1, "secrets_key": "", "shards": [],
+        });
+        serde_json::from_value(manifest).unwrap()
+    }
+
+    #[test]
+    fn unsupported_format_names_the_release() {
+        let (oldest, newest) = (u32::from(Format::OLDEST.0), u32::from(Format::NEWEST.0));
+        assert_eq!(supported_format(&manifest(0, newest)).unwrap(), Format::NEWEST);
+        for format in [oldest - 1, newest + 1, newest + 256] {
+            let error = supported_format(&manifest(0, format)).unwrap_err().to_string();
+            assert!(error.contains("release 9.0.0"), "{error}");
+        }
+    }
+
+    #[test]
+    fn clock_before_the_backup_is_rejected() {
+        let now_ms = checked_now_ms(&manifest(0, 0)).unwrap();
+        let error = checked_now_ms(&manifest(now_ms + 3_600_000, 0)).unwrap_err().to_string();
+        assert!(error.contains("correct the clock"), "{error}");
+    }
+}

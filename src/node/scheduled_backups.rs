@@ -1,0 +1,236 @@
+//! Takes backups on a schedule.
+//!
+//! The repository is the only record of past backups, so a restart or a leader change neither skips
+//! nor repeats one. Every node lists the repository when a backup is due, and at least hourly. The
+//! system shard's leader takes the backup. The other nodes only watch, so that each of them reports
+//! the alarm and the time of the last backup.
+//!
+//! A cluster that starts empty or was restored must not harm the backups of its predecessor, which
+//! has the same name. Each scheduled backup therefore records an *origin*, derived from the ticket
+//! secret, which is different in every new or restored cluster. Retention deletes only backups of
+//! its own origin. Until a cluster has a backup of its own, it continues its predecessor's
+//! schedule, so that it does not immediately add a newer, possibly empty backup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use boomerang_backup::{
+    BackupError, Entry, Progress, Repository, Source, SourceError, State, origin_of,
+};
+use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range};
+use boomerang_raft::Groups;
+use boomerang_schema::keys::Key;
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::AccessMetaRow;
+use boomerang_service::Service;
+use boomerang_store::Store;
+use boomerang_task::{GroupId, InstantMs};
+use boomerang_wire::proto::{BackupRequest, BackupResponse, Status};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::time::{Instant, sleep};
+
+const LIST_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+/// Delay before trying again while a backup is due. It doubles up to [`RETRY_DELAY_MAX`].
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
+/// A node that is not the leader raises the alarm when a backup has been due for this long.
+const OVERDUE_AFTER: Duration = Duration::from_secs(3600);
+/// A backup dated further ahead was taken with a wrong clock, and must not postpone the next one.
+const CLOCK_SKEW_MS_MAX: u64 = 60_000;
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(next_help_heading = "Backups")]
+pub struct BackupFlags {
+    /// Take backups on a schedule and store them here: a path, file:///DIR or s3://BUCKET/PREFIX.
+    /// AWS_* variables configure S3. Set it on every node; in a cluster, a directory must be shared
+    /// storage
+    #[arg(long, value_name = "URL", env = "BOOMERANG_BACKUP_TO")]
+    pub backup_to: Option<String>,
+    /// Time between scheduled backups
+    #[arg(long, value_name = "DURATION", env = "BOOMERANG_BACKUP_INTERVAL")]
+    #[arg(default_value = "6h", value_parser = duration("1s", "365d"))]
+    pub backup_interval: DurationMs,
+    /// Number of scheduled backups to keep. Manual backups and those of other clusters are never
+    /// deleted
+    #[arg(long, value_name = "N", env = "BOOMERANG_BACKUP_KEEP")]
+    #[arg(default_value_t = 28, value_parser = range::<usize>(1, 10_000))]
+    pub backup_keep: usize,
+}
+
+#[derive(Debug, Clone)]
+pub struct BackupSettings {
+    repository: Repository,
+    interval_ms: u64,
+    keep: usize,
+}
+
+impl BackupFlags {
+    /// Returns `None` if scheduled backups are off. Does not access the repository, because a node
+    /// must be able to start while it is unavailable.
+    pub fn check(self) -> Result<Option<BackupSettings>, InvalidFlag> {
+        let Some(url) = self.backup_to.filter(|url| !url.is_empty()) else { return Ok(None) };
+        let repository = Repository::open(&url)
+            .map_err(|error| invalid_flag("--backup-to", error.to_string()))?;
+        let (interval_ms, keep) = (self.backup_interval.0, self.backup_keep);
+        Ok(Some(BackupSettings { repository, interval_ms, keep }))
+    }
+}
+
+pub struct BackupScheduler {
+    pub settings: BackupSettings,
+    pub cluster: String,
+    pub service: Arc<Service>,
+    pub groups: Groups,
+    pub store: Store,
+}
+
+impl BackupScheduler {
+    /// Runs until dropped.
+    pub async fn run(self) {
+        let metrics = self.service.metrics().clone();
+        let BackupSettings { repository, interval_ms, .. } = &self.settings;
+        if repository.is_local() && !self.service.router().is_single_node() {
+            tracing::warn!(url = repository.url(), "--backup-to must be shared by all nodes");
+        }
+        let delay_max = RETRY_DELAY_MAX.min(Duration::from_millis(*interval_ms));
+        let delay_min = RETRY_DELAY_MIN.min(delay_max);
+        let (mut retry_delay, mut due_since) = (delay_min, None);
+        // When this node's last successful backup started. It prevents a tight loop if that backup
+        // is unreadable or wrongly dated.
+        let mut started_ms = 0;
+        loop {
+            let is_failing = match self.back_up_if_due(&mut started_ms).await {
+                Ok(Some(wait)) => {
+                    metrics.backup_failing.set(0);
+                    (retry_delay, due_since) = (delay_min, None);
+                    sleep(wait.min(LIST_INTERVAL_MAX)).await;
+                    continue;
+                }
+                Ok(None) => due_since.get_or_insert_with(Instant::now).elapsed() >= OVERDUE_AFTER,
+                Err(error) => {
+                    tracing::error!(%error, ?retry_delay, "scheduled backup failed");
+                    metrics.backup_failures.inc();
+                    true
+                }
+            };
+            if is_failing {
+                metrics.backup_failing.set(1);
+            }
+            sleep(retry_delay).await;
+            retry_delay = delay_max.min(retry_delay * 2);
+        }
+    }
+
+    /// Returns the time until the next backup, or `None` if one is due but another node must take
+    /// it.
+    async fn back_up_if_due(
+        &self,
+        started_ms: &mut InstantMs,
+    ) -> Result<Option<Duration>, BackupError> {
+        let BackupSettings { repository, interval_ms, keep } = &self.settings;
+        let (origin, metrics) = (self.origin()?, self.service.metrics());
+        let record_success = |taken_ms: InstantMs| {
+            metrics.backup_last_success_timestamp_seconds.set(crate::to_gauge(taken_ms / 1000));
+        };
+        repository.ensure_exists().await?;
+        let entries = repository.list().await?;
+        let now_ms = self.service.now_ms();
+        let last_ms = last_backup_ms(&entries, &self.cluster, &origin, now_ms).max(*started_ms);
+        record_success(last_ms);
+        if now_ms < last_ms + interval_ms {
+            return Ok(Some(Duration::from_millis(last_ms + interval_ms - now_ms)));
+        }
+        let system_shard = self.groups.get(GroupId::SYSTEM);
+        if system_shard.and_then(|group| group.leads(Duration::ZERO)).is_none() {
+            return Ok(None);
+        }
+        let report = |progress: Progress| tracing::debug!(%progress, "backup in progress");
+        let backup = repository.create(self, &origin, &report, std::future::pending().boxed());
+        let backup = Box::pin(backup).await?;
+        let summary = backup.manifest.summary();
+        tracing::info!(url = backup.url(), bytes = summary.bytes, "backup stored");
+        *started_ms = now_ms;
+        record_success(summary.taken_ms);
+        match repository.prune(&backup, *keep).await {
+            Ok(deleted) => {
+                for url in deleted {
+                    tracing::info!(url, "old backup deleted");
+                }
+            }
+            Err(error) => {
+                tracing::error!(%error, "cannot delete old backups");
+                metrics.backup_failures.inc();
+            }
+        }
+        Ok(Some(Duration::ZERO))
+    }
+
+    fn origin(&self) -> Result<String, BackupError> {
+        let meta: Option<AccessMetaRow> = get_row(&self.store, &Key::access_meta())
+            .map_err(|error| BackupError::Source(error.into()))?;
+        Ok(origin_of(&meta.unwrap_or_default().secret))
+    }
+}
+
+impl Source for BackupScheduler {
+    fn step(&self, request: BackupRequest) -> BoxFuture<'_, Result<BackupResponse, SourceError>> {
+        Box::pin(async move {
+            let response = self.service.backup_step(request).await;
+            if response.status() == Status::Ok {
+                return Ok(response);
+            }
+            let is_transient = matches!(response.status(), Status::Overloaded | Status::NotLeader)
+                || response.detail.is_some_and(|detail| detail.maybe_done);
+            Err(SourceError { error: response.error_message.into(), is_transient })
+        })
+    }
+}
+
+/// The time of the newest complete backup of `origin`, or else of any cluster named `cluster`. 0 if
+/// there is none.
+fn last_backup_ms(entries: &[Entry], cluster: &str, origin: &str, now_ms: InstantMs) -> InstantMs {
+    let candidates = entries.iter().filter_map(|entry| match &entry.state {
+        State::Complete(summary) if summary.cluster == cluster => {
+            Some((summary.origin == origin, entry.taken_ms))
+        }
+        _ => None,
+    });
+    let newest = candidates.filter(|(_, taken_ms)| *taken_ms <= now_ms + CLOCK_SKEW_MS_MAX).max();
+    newest.map_or(0, |(_, taken_ms)| taken_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use boomerang_backup::Summary;
+
+    use super::*;
+
+    fn complete(cluster: &str, origin: &str, taken_ms: InstantMs) -> Entry {
+        let summary = Summary {
+            taken_ms,
+            cluster: cluster.into(),
+            origin: origin.into(),
+            secrets_key: String::new(),
+            tasks: 0,
+            dead_letters: 0,
+            rows: 0,
+            bytes: 0,
+        };
+        Entry { id: String::new(), url: String::new(), taken_ms, state: State::Complete(summary) }
+    }
+
+    #[test]
+    fn schedule_follows_own_backups_or_else_the_predecessors() {
+        let entries = [
+            complete("prod", "own", 10),
+            complete("prod", "predecessor", 20),
+            complete("staging", "own", 30),
+            Entry { state: State::Incomplete, ..complete("prod", "own", 40) },
+            complete("prod", "own", 3_600_000),
+        ];
+        assert_eq!(last_backup_ms(&entries, "prod", "own", 50), 10);
+        assert_eq!(last_backup_ms(&entries, "prod", "new", 50), 20);
+        assert_eq!(last_backup_ms(&entries, "other", "new", 50), 0);
+    }
+}
