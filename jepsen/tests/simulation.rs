@@ -5,7 +5,7 @@ use std::io::Write;
 use std::ops::Range;
 
 use boomerang_faults::Fault;
-use jepsen::sim::{BatchSettings, FLOWS_SEED, FlowPlan, Outcome, Plan, run, run_batch};
+use jepsen::sim::{BatchSettings, FLOWS_SEED, FlowPlan, Outcome, Plan, StateLoss, run, run_batch};
 
 const WORKFLOW_SEEDS: Range<u64> = FLOWS_SEED..FLOWS_SEED + 60;
 
@@ -56,6 +56,8 @@ injected_faults! {
     ignore_migration_watermarks: IgnoreMigrationWatermarks, ["answers", "duplicates", "fences"], 23, 0..60;
     upgrade_format_early: UpgradeFormatEarly, ["nodes"], 2, 0..60;
     trust_clock: TrustClock, ["early"], 5, 0..60;
+    trust_wiped_disk: TrustOldState, ["places"], 8, (8..FLOWS_SEED).step_by(32);
+    trust_old_snapshot: TrustOldState, ["places"], 24, (24..FLOWS_SEED).step_by(32);
     drop_occurrence: DropOccurrence, ["ledger"], FLOWS_SEED, WORKFLOW_SEEDS;
     duplicate_occurrence: DuplicateOccurrence, ["instants"], FLOWS_SEED, WORKFLOW_SEEDS;
     step_too_early: StepTooEarly, ["steps"], FLOWS_SEED, WORKFLOW_SEEDS;
@@ -116,6 +118,18 @@ fn assert_invariants_hold(seeds: Range<u64>) {
     }
     assert_eq!(summary.runs, schedules);
     assert!(summary.events > 100 * schedules, "too little activity: {} events", summary.events);
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn simulated_node_that_lost_state_is_rebuilt() {
+    for (seed, loss) in [(8, StateLoss::Wipe), (24, StateLoss::OldSnapshot)] {
+        let plan = Plan::from_seed(seed);
+        assert_eq!(plan.state_loss, Some(loss));
+        let outcome = run_and_assert_holds(seed, &plan);
+        let is_replaced = format!("{:?}", outcome.history.events).contains("epoch 2");
+        assert!(is_replaced, "seed {seed} should replace a replica");
+    }
 }
 
 #[test]

@@ -9,6 +9,8 @@
 //! The table has one row per group, and a row's epoch counts its versions. In epoch 1, the row's
 //! voters bootstrap the group together. In later epochs the group already exists, and new replicas
 //! wait for its leader to contact them.
+//!
+//! A replica that was assigned to another store is never created (see [`crate::lost`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,12 +19,13 @@ use std::time::Duration;
 use boomerang_base::clock::Clock;
 use boomerang_faults::Fault;
 use boomerang_raft::groups::GroupError;
-use boomerang_raft::{Group, Member, ReplicaInit};
+use boomerang_raft::{Member, ReplicaId, ReplicaInit};
 use boomerang_task::GroupId;
 use boomerang_wire::peer::{GroupMember, GroupStatus, NodeStatus};
 use tokio::time::timeout;
 
-use crate::nodes::{fetch_status, local_status};
+use crate::lost::blocks_hosting;
+use crate::nodes::{fetch_status, find_group, local_status};
 use crate::plan::UnconvergedGroups;
 use crate::{Cluster, PlacementRow, PlacementTable};
 
@@ -38,8 +41,8 @@ enum ReplicaAction {
     Remove,
 }
 
-fn replica_action(row: &PlacementRow, node_id: u64, hosted_replica: Option<u64>) -> ReplicaAction {
-    match (row.replica_on(node_id), hosted_replica) {
+fn replica_action(row: &PlacementRow, node_id: u64, stored_replica: Option<u64>) -> ReplicaAction {
+    match (row.replica_on(node_id), stored_replica) {
         (Some(assigned), Some(replica)) if assigned.replica != replica => ReplicaAction::Remove,
         (None, Some(_)) => ReplicaAction::Remove,
         (Some(_), Some(_)) if row.epoch > 1 => ReplicaAction::NoOp,
@@ -69,22 +72,13 @@ pub async fn reconcile_once(
 ) -> bool {
     let mut done = true;
     for (&id, row) in table {
-        let hosted_group = cluster.groups().get(id);
-        let finished = match replica_action(
-            row,
-            cluster.node_id(),
-            hosted_group.as_ref().map(|group| group.replica),
-        ) {
+        let stored_replica = cluster.groups().stored_replica(id);
+        let finished = match replica_action(row, cluster.node_id(), stored_replica) {
             ReplicaAction::NoOp => Ok(true),
-            ReplicaAction::Host(init) => cluster.groups().host(id, init).await.map(|_| true),
+            ReplicaAction::Host(init) => host(cluster, id, row, init).await.map(|()| true),
             ReplicaAction::Remove => {
-                try_remove(
-                    cluster,
-                    clock,
-                    row,
-                    &hosted_group.expect("only a hosted replica is removed"),
-                )
-                .await
+                let replica = stored_replica.expect("only a stored replica is removed");
+                try_remove(cluster, clock, id, row, replica).await
             }
         };
         done &= finished.unwrap_or_else(|error| {
@@ -96,6 +90,20 @@ pub async fn reconcile_once(
         });
     }
     done
+}
+
+/// Hosts the replica that `row` assigns to this node, unless it is lost.
+async fn host(
+    cluster: &Cluster,
+    id: GroupId,
+    row: &PlacementRow,
+    init: ReplicaInit,
+) -> Result<(), GroupError> {
+    let _store_id = cluster.lineage().lock_store_id().await;
+    if !blocks_hosting(cluster, id, row) {
+        cluster.groups().host(id, init).await?;
+    }
+    Ok(())
 }
 
 /// Reconciles the local replicas whenever the table changes. Runs until dropped.
@@ -121,11 +129,12 @@ pub async fn reconcile(cluster: Cluster, clock: Arc<dyn Clock>) {
 async fn try_remove(
     cluster: &Cluster,
     clock: &Arc<dyn Clock>,
+    id: GroupId,
     row: &PlacementRow,
-    group: &Group,
+    replica: ReplicaId,
 ) -> Result<bool, GroupError> {
     if Fault::SkipMembershipCheck.is_on() {
-        cluster.groups().remove_replica(group.id).await?;
+        cluster.groups().remove_replica(id).await?;
         return Ok(row.replica_on(cluster.node_id()).is_none());
     }
     // Query every node: the current leader may not be in the row.
@@ -138,20 +147,14 @@ async fn try_remove(
     // would wrongly suggest that the replica has been removed.
     for node in candidates {
         let Ok(peer) = fetch_status(cluster, &**clock, node).await else { continue };
-        if group_status(&peer.status, group.id)
-            .is_some_and(|status| confirms_removal(status, group.replica))
-        {
-            cluster.groups().remove_replica(group.id).await?;
+        if find_group(&peer.status, id).is_some_and(|status| confirms_removal(status, replica)) {
+            cluster.groups().remove_replica(id).await?;
             // The row may assign a different replica of this group to this node.
             return Ok(row.replica_on(cluster.node_id()).is_none());
         }
     }
-    tracing::debug!(shard = %group.id, replica = group.replica, "replica removal not yet confirmed by the leader");
+    tracing::debug!(shard = %id, replica, "replica removal not yet confirmed by the leader");
     Ok(false)
-}
-
-fn group_status(status: &NodeStatus, group: GroupId) -> Option<&GroupStatus> {
-    status.groups.iter().find(|candidate| candidate.group == u32::from(group.0))
 }
 
 fn confirms_removal(status: &GroupStatus, replica: u64) -> bool {
@@ -179,30 +182,47 @@ pub fn unconverged_groups(
         .map(|peer| &*peer.status);
     let statuses: Vec<&NodeStatus> = peer_statuses.chain([&own_status]).collect();
     let leaders = |id: GroupId| {
-        statuses.iter().filter_map(move |status| group_status(status, id)).filter(|s| s.is_leader)
+        statuses.iter().filter_map(move |status| find_group(status, id)).filter(|s| s.is_leader)
     };
     let if_unconverged = |(id, row): (&GroupId, &PlacementRow)| match leaders(*id)
         .max_by_key(|status| status.term)
     {
         Some(status) if has_converged(status, row) => None,
-        Some(status) => Some((*id, occupied_nodes(status, row))),
+        Some(status) => Some((*id, occupied_nodes(status, row, &statuses))),
         // Without a leader, use the followers' membership, which may be stale.
         None => {
-            let follower_statuses = statuses.iter().filter_map(|status| group_status(status, *id));
-            Some((*id, follower_statuses.flat_map(|status| occupied_nodes(status, row)).collect()))
+            let follower_statuses = statuses.iter().filter_map(|status| find_group(status, *id));
+            Some((
+                *id,
+                follower_statuses
+                    .flat_map(|status| occupied_nodes(status, row, &statuses))
+                    .collect(),
+            ))
         }
     };
     table.iter().filter_map(if_unconverged).collect()
 }
 
 /// The nodes that host an old voter: one that is still in the group's membership but no longer in
-/// `row`.
-fn occupied_nodes(status: &GroupStatus, row: &PlacementRow) -> BTreeSet<u64> {
+/// `row`. A voter that its node does not run, according to `statuses`, is not counted, because the
+/// leader removes it without waiting.
+fn occupied_nodes(
+    status: &GroupStatus,
+    row: &PlacementRow,
+    statuses: &[&NodeStatus],
+) -> BTreeSet<u64> {
+    let is_gone = |member: &GroupMember| {
+        let is_member =
+            |hosted: &GroupStatus| hosted.group == status.group && hosted.replica == member.replica;
+        statuses
+            .iter()
+            .any(|node| node.node_id == member.node_id && !node.groups.iter().any(is_member))
+    };
     let is_assigned = |member: &GroupMember| {
         row.replica_on(member.node_id).is_some_and(|assigned| assigned.replica == member.replica)
     };
     let old_voters = status.members.iter().filter(|member| member.voter && !is_assigned(member));
-    old_voters.map(|member| member.node_id).collect()
+    old_voters.filter(|member| !is_gone(member)).map(|member| member.node_id).collect()
 }
 
 /// Whether the group's committed membership matches its row exactly.
@@ -225,7 +245,8 @@ mod tests {
     use crate::ReplicaAssignment;
 
     fn row(epoch: u64) -> PlacementRow {
-        let assigned = |replica, node_id, voter| ReplicaAssignment { replica, node_id, voter };
+        let assigned =
+            |replica, node_id, voter| ReplicaAssignment { replica, node_id, voter, store_id: None };
         PlacementRow {
             epoch,
             replicas: vec![assigned(5, 1, true), assigned(6, 2, true), assigned(7, 3, false)],
@@ -262,8 +283,13 @@ mod tests {
     }
 
     fn status() -> GroupStatus {
-        let member =
-            |replica, node_id, voter| GroupMember { replica, node_id, voter, matching: None };
+        let member = |replica, node_id, voter| GroupMember {
+            replica,
+            node_id,
+            voter,
+            matching: None,
+            stuck: false,
+        };
         let members = vec![member(5, 1, true), member(6, 2, true), member(7, 3, false)];
         GroupStatus {
             group: 1,
@@ -299,17 +325,30 @@ mod tests {
             node_id: 9,
             voter: false,
             matching: None,
+            stuck: false,
         });
         assert!(!has_converged(&extra_member, &row(2)));
-        assert_eq!(occupied_nodes(&status(), &row(2)), BTreeSet::new());
+        assert_eq!(occupied_nodes(&status(), &row(2), &[]), BTreeSet::new());
         let mut with_old_members = status();
         with_old_members.members.extend([(3, 2, true), (4, 9, true), (2, 8, false)].map(
-            |(replica, node_id, voter)| GroupMember { replica, node_id, voter, matching: None },
+            |(replica, node_id, voter)| GroupMember {
+                replica,
+                node_id,
+                voter,
+                matching: None,
+                stuck: false,
+            },
         ));
         assert_eq!(
-            occupied_nodes(&with_old_members, &row(2)),
+            occupied_nodes(&with_old_members, &row(2), &[]),
             BTreeSet::from([2, 9]),
             "old learners should not count, because they are removed without waiting"
+        );
+        let wiped = NodeStatus { node_id: 2, ..Default::default() };
+        assert_eq!(
+            occupied_nodes(&with_old_members, &row(2), &[&wiped]),
+            BTreeSet::from([9]),
+            "a lost voter should not count"
         );
         let mut with_demoted_voter = status();
         with_demoted_voter.members[0].voter = false;

@@ -38,6 +38,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::task::TaskTracker;
 
+use crate::lineage::Lineage;
 use crate::outcomes::OutcomeForwarder;
 use crate::{Cluster, LeaderTransfer, clock_guard};
 
@@ -113,6 +114,9 @@ impl NodeCore {
             Arc::new(RunReporter { leader_state: leader_state.clone(), metrics: metrics.clone() });
         let builtin: [Arc<dyn Observer>; 3] = [slots.clone(), leader_state.clone(), run_reporter];
         let observers: Vec<_> = builtin.into_iter().chain(observers).collect();
+        let lineage = Lineage::load(writer.clone())?;
+        // `lost::start` opens the gate once the peers have been consulted.
+        network.gate().require_verification();
         let groups = Groups::start(groups::GroupsDeps {
             cluster,
             node_id,
@@ -124,7 +128,7 @@ impl NodeCore {
             log_retention,
         })
         .await?;
-        let cluster = Cluster::new(groups.clone(), network, leader_state.clone());
+        let cluster = Cluster::new(groups.clone(), network, leader_state.clone(), lineage);
         let mut background_tasks = JoinSet::new();
         // Start the supervisor and the clock guard right away: the node can become a leader from
         // here on, and a leader stores timestamps and dispatches by its own clock.

@@ -29,7 +29,8 @@
 //! - A new voter that has caught up replaces an old one without waiting for the other new voters,
 //!   which may never start. An old voter that blocks a new voter is replaced first.
 //! - If no new voter has caught up, the placement controller gets time to move the blocked voter to
-//!   another node. If it does not, the blocking voter is removed without a replacement.
+//!   another node. If it does not, the blocking voter is removed without a replacement. A
+//!   [lost](crate::lost) voter is removed at once, because it will never respond again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,6 +44,7 @@ use openraft::{ChangeMembers, ServerState};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
+use crate::nodes::hosts;
 use crate::state::PeerStatus;
 use crate::{Cluster, PlacementRow};
 
@@ -287,6 +289,18 @@ impl LeaderView {
         self.voters.iter().copied().filter(is_replaced).min_by_key(|voter| *voter == self.leader)
     }
 
+    /// Whether the blocking voter has stopped responding because its node no longer runs it.
+    /// `is_gone` is given the voter and its node ID.
+    fn is_blocking_voter_lost(
+        &self,
+        row: &PlacementRow,
+        is_gone: impl Fn(ReplicaId, u64) -> bool,
+    ) -> bool {
+        self.blocking_voter(row).is_some_and(|voter| {
+            !self.responsive.contains(&voter) && is_gone(voter, self.members[&voter])
+        })
+    }
+
     /// Removes the blocking voter. The group has one voter fewer until the new one has joined.
     fn remove_blocking_voter(&self, row: &PlacementRow) -> Step {
         let removed_voter = self.blocking_voter(row);
@@ -419,8 +433,13 @@ impl Converger {
         let (step, progress) = (view.next_step(row), self.progress.entry(id).or_default());
         progress.occupied_since = (step == Step::Wait(OCCUPIED))
             .then(|| progress.occupied_since.unwrap_or_else(Instant::now));
-        let blocked_too_long =
-            progress.occupied_since.is_some_and(|since| since.elapsed() >= BLOCKING_VOTER_TIMEOUT);
+        let cluster = &self.cluster;
+        let is_gone = |voter: ReplicaId, node: u64| {
+            cluster.status(node).is_some_and(|peer| !hosts(&peer.status, id, voter))
+        };
+        let blocked_too_long = progress.occupied_since.is_some_and(|since| {
+            since.elapsed() >= BLOCKING_VOTER_TIMEOUT || view.is_blocking_voter_lost(row, is_gone)
+        });
         match if blocked_too_long { view.remove_blocking_voter(row) } else { step } {
             Step::Converged => {
                 let step = self
@@ -553,8 +572,14 @@ mod tests {
     use crate::ReplicaAssignment;
 
     fn row(voters: &[u64], learners: &[u64]) -> PlacementRow {
-        let assigned =
-            |voter| move |id: &u64| ReplicaAssignment { replica: *id, node_id: 10 + *id, voter };
+        let assigned = |voter| {
+            move |id: &u64| ReplicaAssignment {
+                replica: *id,
+                node_id: 10 + *id,
+                voter,
+                store_id: None,
+            }
+        };
         let replicas =
             voters.iter().map(assigned(true)).chain(learners.iter().map(assigned(false))).collect();
         PlacementRow { epoch: 2, replicas, next_replica: 99 }
@@ -702,7 +727,12 @@ mod tests {
         let row = PlacementRow {
             epoch: 30,
             replicas: [(25, 4), (31, 7), (32, 9)]
-                .map(|(replica, node_id)| ReplicaAssignment { replica, node_id, voter: true })
+                .map(|(replica, node_id)| ReplicaAssignment {
+                    replica,
+                    node_id,
+                    voter: true,
+                    store_id: None,
+                })
                 .to_vec(),
             next_replica: 33,
         };
@@ -769,6 +799,17 @@ mod tests {
             matches!(current.remove_blocking_voter(&row), Step::Wait(_)),
             "the removal should wait while the remaining voters have no responsive quorum"
         );
+    }
+
+    #[test]
+    fn blocking_voter_is_lost_only_if_silent_and_not_hosted() {
+        let mut row = row(&[1, 2, 7], &[]);
+        row.replicas[2].node_id = 13;
+        let mut current = view(&[1, 2, 3], &[]);
+        assert!(!current.is_blocking_voter_lost(&row, |_, _| true), "the status may be stale");
+        current.responsive.remove(&3);
+        assert!(!current.is_blocking_voter_lost(&row, |_, _| false));
+        assert!(current.is_blocking_voter_lost(&row, |voter, node| (voter, node) == (3, 13)));
     }
 
     /// The nodes of replicas 2 and 3 are lost. Replica 3 never received any data. The remaining

@@ -50,15 +50,6 @@ pub fn write(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
     try_write().map_err(file_error("write", path))
 }
 
-/// Removes the file durably.
-pub fn remove(path: &Path) -> Result<(), FileError> {
-    let try_remove = || {
-        std::fs::remove_file(path)?;
-        File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
-    };
-    try_remove().map_err(file_error("remove", path))
-}
-
 /// Returns the data directory's ID, creating it on first use.
 pub fn dir_id(data_dir: &Path) -> Result<String, FileError> {
     let path: PathBuf = data_dir.join(DIR_ID_FILE);

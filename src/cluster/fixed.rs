@@ -14,6 +14,8 @@
 //!   node 2: waits for 1 and 3 --> node 1 recorded b, which matches   --> bootstraps
 //!   node 2 after disk loss, with ID d --> node 1 recorded b          --> fails to start
 //! ```
+//!
+//! A node that was restored from an old snapshot fails too (see [`crate::lost`]).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -41,9 +43,16 @@ pub enum FixedError {
         "the cluster is already bootstrapped: node {peer} recorded a different data directory for \
          node {node}, and this one is empty. A node that lost its disk cannot rejoin under the \
          same ID, because it could vote twice. Restore the data directory, or use --etcd, which \
-         can replace a lost node with a new --node-id"
+         can rebuild a node"
     )]
     DataDirLost { node: u64, peer: u64 },
+    #[error(
+        "the data directory lacks votes or writes that this node acknowledged, probably because it \
+         was restored from an old snapshot. Running it could lose data, and a node in a fixed \
+         --peers list cannot be rebuilt. Start the node on its latest data directory, or leave it \
+         stopped"
+    )]
+    StateLost,
     #[error(
         "--peers: the cluster was bootstrapped with nodes {recorded}, not {configured}; the node \
          list cannot change"
@@ -78,6 +87,7 @@ pub fn table(shards: u16, nodes: &[u64], replicas: u16) -> PlacementTable {
             replica: *node,
             node_id: *node,
             voter: position < voters,
+            store_id: None,
         };
         let replica_count = if group == GroupId::SYSTEM { nodes.len() } else { voters };
         let replicas = nodes.iter().take(replica_count).enumerate().map(assigned).collect();
@@ -88,7 +98,7 @@ pub fn table(shards: u16, nodes: &[u64], replicas: u16) -> PlacementTable {
 
 /// The placement table for single-node mode.
 pub fn single_node_table(shards: u16, node_id: u64) -> PlacementTable {
-    let assigned = ReplicaAssignment { replica: 1, node_id, voter: true };
+    let assigned = ReplicaAssignment { replica: 1, node_id, voter: true, store_id: None };
     let row = |group| (group, PlacementRow { epoch: 1, replicas: vec![assigned], next_replica: 2 });
     (0..=shards).map(GroupId).map(row).collect()
 }

@@ -5,6 +5,7 @@
 //! the table ([`plan`]) and writes it. Each node hosts the replicas assigned to it ([`agent`]), and
 //! each leader moves its group's membership toward the table ([`converge`]). [`rebalance`] migrates
 //! slots between shards. [`relay`] sends attempts for a leader that cannot reach their receiver.
+//! [`lost`] replaces the replicas of a node that has lost state.
 //!
 //! etcd is not on the request path. While it is unavailable, replicas stay where they are and the
 //! cluster keeps serving.
@@ -19,12 +20,15 @@ pub mod etcd;
 mod files;
 pub mod fixed;
 pub mod flags;
+pub mod lineage;
+pub mod lost;
 pub mod nodes;
 pub mod outcomes;
 pub mod plan;
 pub mod rebalance;
 pub mod relay;
 pub mod state;
+mod stuck;
 pub mod verify;
 
 use std::collections::BTreeMap;
@@ -35,6 +39,7 @@ use std::time::Duration;
 use boomerang_base::clock::Clock;
 use boomerang_base::flags::InvalidFlag;
 use boomerang_dispatch::propose::slots::SlotOwners;
+use boomerang_raft::gate::trusts_old_state;
 use boomerang_raft::groups::GroupError;
 use boomerang_raft::{ReplicaId, ReplicaInit};
 use boomerang_schema::format::Format;
@@ -42,8 +47,8 @@ use boomerang_task::GroupId;
 pub use converge::LeaderTransfer;
 pub use etcd::ControlError;
 use etcd::access::{Access, AccessSettings};
-use etcd::recovery::Recovery;
 use etcd::register::{self, Registration};
+use lost::OnLoss;
 pub use nodes::{Digests, NodesService};
 use serde::{Deserialize, Serialize};
 pub use state::{Cluster, LeaderHint};
@@ -90,6 +95,16 @@ pub struct ReplicaAssignment {
     /// False for a learner. The system shard has a learner on every node that hosts none of its
     /// voters.
     pub voter: bool,
+    /// The only store that may create this replica (see [`lost`]). [`lineage::NO_STORE`] if the
+    /// replica may already exist in an unknown store. `None` without etcd.
+    pub store_id: Option<u64>,
+}
+
+impl ReplicaAssignment {
+    /// Whether the store with this ID may create the replica.
+    fn belongs_to(&self, store_id: u64) -> bool {
+        self.store_id.is_none_or(|owner| owner == store_id) || trusts_old_state()
+    }
 }
 
 /// The desired replicas of one group.
@@ -320,6 +335,13 @@ async fn start_fixed(
     let dir_id = files::dir_id(&deps.data_dir)?;
     let has_replicas = !cluster.groups().all().is_empty();
     let groups = cluster.groups();
+    let is_store_deleted = cluster.lineage().is_new()
+        && !has_replicas
+        && deps.data_dir.join(fixed::BOOTSTRAP_FILE).exists();
+    if is_store_deleted || !groups.lost_replicas().is_empty() {
+        return Err(fixed::FixedError::StateLost.into());
+    }
+    lost::start(cluster, &deps.clock, OnLoss::Stop, tasks).await?;
     tasks.spawn(groups.panic_guarded(
         "peer status polling",
         nodes::poll_peers(cluster.clone(), deps.clock.clone()),
@@ -362,12 +384,12 @@ async fn start_etcd(
     cluster
         .set_bootstrap_info(state::BootstrapInfo { dir_id: dir_id.clone(), ..Default::default() });
     let cached = etcd::CachedPlacement::read(&deps.data_dir)?;
-    let hosted: BTreeMap<GroupId, ReplicaId> =
-        cluster.groups().all().into_iter().map(|group| (group.id, group.replica)).collect();
-    let has_replicas = !hosted.is_empty();
+    let stored = cluster.groups().stored_replicas();
+    let has_replicas = !stored.is_empty();
     if let Some(cached) = &cached {
         cached.apply_to(cluster);
     }
+    lost::start(cluster, &deps.clock, OnLoss::Rejoin, tasks).await?;
     let (view_tx, view) = watch::channel(Arc::default());
     let (registration_tx, mut registration) = watch::channel(Registration::Pending);
     let registrant = register::Registrant {
@@ -376,7 +398,10 @@ async fn start_etcd(
         dir_id,
         shards: deps.slots.initial_shards(),
         replicas: options.replicas,
-        hosted,
+        stored,
+        is_empty: !has_replicas && cached.is_none(),
+        cluster: cluster.clone(),
+        clock: deps.clock.clone(),
     };
     handle.control = PlacementControl::Etcd(etcd::EtcdControl::new(
         options.link.clone(),
@@ -415,11 +440,6 @@ async fn start_etcd(
         deps.data_dir.clone(),
     );
     tasks.spawn(groups.panic_guarded("etcd placement sync", sync));
-    if let Some(recovery) = Recovery::read(&deps.data_dir)?
-        && let PlacementControl::Etcd(control) = &handle.control
-    {
-        recovery.rejoin(control, cluster, &deps.data_dir).await?;
-    }
     let controller = etcd::controller::Controller {
         link: options.link,
         cluster: cluster.clone(),
@@ -448,7 +468,7 @@ async fn wait_for_table(cluster: &Cluster) {
 }
 
 /// Waits until this node hosts all its assigned replicas, then spawns into `tasks` the loops that
-/// keep following the table.
+/// keep following the table. Does not wait for lost replicas, which may never be replaced.
 pub async fn follow_table(
     cluster: &Cluster,
     clock: &Arc<dyn Clock>,
@@ -459,7 +479,9 @@ pub async fn follow_table(
         let table = cluster.table().borrow().clone();
         let hosts_all = || {
             table.iter().all(|(id, row)| {
-                row.replica_on(cluster.node_id()).is_none() || cluster.groups().get(*id).is_some()
+                row.replica_on(cluster.node_id()).is_none()
+                    || cluster.groups().get(*id).is_some()
+                    || lost::blocks_hosting(cluster, *id, row)
             })
         };
         agent::reconcile_once(cluster, clock, &table).await;

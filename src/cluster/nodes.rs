@@ -31,6 +31,7 @@ use tokio::time::{Instant, timeout};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
+use crate::etcd::controller::STATUS_AGE_MAX;
 use crate::outcomes::OutcomeForwarder;
 use crate::state::PeerStatus;
 use crate::{Cluster, LeaderHint};
@@ -91,8 +92,20 @@ impl Nodes for NodesService {
         &self,
         request: Request<peer::StatusRequest>,
     ) -> Result<Response<peer::NodeStatus>, Status> {
-        self.check_cluster_name(&request.get_ref().cluster)?;
-        Ok(Response::new(local_status(&self.cluster, &*self.clock)))
+        let (cluster, request) = (&self.cluster, request.into_inner());
+        self.check_cluster_name(&request.cluster)?;
+        cluster.lineage().check(&request.marks, cluster.network().gate());
+        if request.is_member {
+            cluster.record_member_poll(request.node_id);
+        }
+        let caller = cluster
+            .status(request.node_id)
+            .filter(|caller| caller.received_at.elapsed() <= STATUS_AGE_MAX);
+        Ok(Response::new(peer::NodeStatus {
+            marks: cluster.lineage().marks_for(request.node_id),
+            caller_dir_id: caller.map(|caller| caller.status.dir_id.clone()).unwrap_or_default(),
+            ..local_status(cluster, &*self.clock)
+        }))
     }
 
     async fn digest(
@@ -143,6 +156,12 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
     let local_node = cluster.node(node_id);
     let bootstrap_info = cluster.bootstrap_info();
     let initial_node = |(node_id, dir_id)| peer::InitialNode { node_id, dir_id };
+    let lost_replicas =
+        cluster.groups().lost_replicas().into_iter().map(|(group, lost)| peer::LostReplica {
+            group: group.0.into(),
+            replica: lost.replica,
+            last_log_id: lost.last_log_id.as_ref().map(to_log_id),
+        });
     let clock_us = clock.now_us();
     let mut status = peer::NodeStatus {
         node_id,
@@ -160,6 +179,9 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         supported_format: cluster.groups().formats().supported().0.into(),
         written_format: cluster.groups().formats().write_format().0.into(),
         disk_low: cluster.groups().is_disk_low(node_id),
+        lineage: cluster.lineage().report(),
+        lost_replicas: lost_replicas.collect(),
+        polled_by_member: cluster.polled_by_member(),
         ..Default::default()
     };
     if let Some(local_node) = local_node {
@@ -183,7 +205,7 @@ fn group_status(cluster: &Cluster, group: &Group) -> peer::GroupStatus {
         node_id: member.node_id,
         voter: voters.contains(replica),
         matching: matching(replica),
-        stuck: false,
+        stuck: is_leader && cluster.is_stuck((group.id, *replica)),
     });
     let committed = metrics.committed_membership_config == metrics.membership_config;
     peer::GroupStatus {
@@ -196,7 +218,19 @@ fn group_status(cluster: &Cluster, group: &Group) -> peer::GroupStatus {
         last_index: metrics.last_log_index.unwrap_or(0),
         members: members.collect(),
         joint: membership.get_joint_config().len() > 1 || !committed,
+        snapshot_rows: group.snapshot_rows(),
     }
+}
+
+/// The status of the node's replica of `group`. A node reports its groups in ascending order.
+pub(crate) fn find_group(status: &peer::NodeStatus, group: GroupId) -> Option<&peer::GroupStatus> {
+    let position = status.groups.binary_search_by_key(&u32::from(group.0), |found| found.group);
+    status.groups.get(position.ok()?)
+}
+
+/// Whether the node that reported `status` runs this replica.
+pub(crate) fn hosts(status: &peer::NodeStatus, group: GroupId, replica: ReplicaId) -> bool {
+    find_group(status, group).is_some_and(|found| found.replica == replica)
 }
 
 fn to_log_id(id: &LogId) -> peer::LogId {
@@ -207,18 +241,23 @@ fn to_log_id(id: &LogId) -> peer::LogId {
 pub async fn poll_peers(cluster: Cluster, clock: Arc<dyn Clock>) {
     let mut random = random::new_rng();
     loop {
-        let nodes = cluster
-            .nodes()
-            .into_iter()
-            .map(|node| node.node_id)
-            .filter(|node| *node != cluster.node_id());
-        join_all(nodes.map(|node| poll_peer(&cluster, &*clock, node))).await;
+        poll_all(&cluster, &*clock).await;
         let wait = POLL_INTERVAL.mul_f64(1.0 + JITTER * (random.random::<f64>() - 0.5));
         let _ = timeout(wait, cluster.poll_requested()).await;
     }
 }
 
-async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) {
+/// Polls every peer once. Returns whether any responded.
+pub(crate) async fn poll_all(cluster: &Cluster, clock: &dyn Clock) -> bool {
+    let nodes = cluster
+        .nodes()
+        .into_iter()
+        .map(|node| node.node_id)
+        .filter(|node| *node != cluster.node_id());
+    join_all(nodes.map(|node| poll_peer(cluster, clock, node))).await.contains(&true)
+}
+
+async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) -> bool {
     match fetch_status(cluster, clock, node_id).await {
         Ok(peer_status) => {
             for group in &peer_status.status.groups {
@@ -235,9 +274,17 @@ async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) {
             {
                 cluster.groups().fail(&error.to_string());
             }
+            cluster.lineage().check(&peer_status.status.marks, cluster.network().gate());
+            if let Some(lineage) = &peer_status.status.lineage {
+                cluster.lineage().observe(node_id, lineage);
+            }
             cluster.record_status(peer_status);
+            true
         }
-        Err(reason) => tracing::debug!(node = node_id, reason, "peer status request failed"),
+        Err(reason) => {
+            tracing::debug!(node = node_id, reason, "peer status request failed");
+            false
+        }
     }
 }
 
@@ -292,7 +339,13 @@ pub async fn fetch_status(
 ) -> Result<PeerStatus, String> {
     let channel = cluster.network().requests_to(node_id)?;
     let mut client = NodesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let request = peer::StatusRequest { cluster: cluster.network().cluster().to_owned() };
+    let has_table = !cluster.table().borrow().is_empty();
+    let request = peer::StatusRequest {
+        cluster: cluster.network().cluster().to_owned(),
+        node_id: cluster.node_id(),
+        is_member: has_table || !cluster.groups().stored_replicas().is_empty(),
+        marks: cluster.lineage().marks_for(node_id),
+    };
     let (sent_at, sent_us) = (Instant::now(), clock.now_us());
     let response = timeout(RESPONSE_TIMEOUT, client.status(request)).await;
     let response = response.map_err(|_| format!("no response within {RESPONSE_TIMEOUT:?}"))?;

@@ -47,6 +47,8 @@ pub struct NodeState {
     pub disk_low: bool,
     /// The node's release cannot read the storage format that the cluster writes.
     pub outdated: bool,
+    /// The ID of the node's store, to which new replicas are assigned. `None` until it is known.
+    pub store_id: Option<u64>,
 }
 
 impl NodeState {
@@ -57,7 +59,11 @@ impl NodeState {
 
     /// Whether new replicas may be assigned to the node.
     fn accepts_replicas(&self) -> bool {
-        self.alive && self.keeps_replicas() && !self.disk_low && !self.outdated
+        self.alive
+            && self.keeps_replicas()
+            && !self.disk_low
+            && !self.outdated
+            && self.store_id.is_some()
     }
 }
 
@@ -314,14 +320,21 @@ impl<'a> Planner<'a> {
     /// Adds a voter on `node`. If `node` already hosts a learner, that learner is promoted and
     /// keeps its replica ID.
     fn add_voter(&mut self, group: GroupId, node: u64) {
+        let store_id = self.nodes[&node].store_id;
         let row = self.row_mut(group);
         let existing = row.replicas.iter().position(|assigned| assigned.node_id == node);
-        let replica = match existing {
-            Some(position) => row.replicas.remove(position).replica,
-            None => row.allocate_replica_id(),
+        let (replica, store_id) = match existing {
+            Some(position) => {
+                let learner = row.replicas.remove(position);
+                (learner.replica, learner.store_id)
+            }
+            None => (row.allocate_replica_id(), store_id),
         };
         let voter_count = row.voters().count();
-        row.replicas.insert(voter_count, ReplicaAssignment { replica, node_id: node, voter: true });
+        row.replicas.insert(
+            voter_count,
+            ReplicaAssignment { replica, node_id: node, voter: true, store_id },
+        );
     }
 
     /// Removes the voter from the row. In the system shard, which has a replica on every node,
@@ -440,10 +453,15 @@ impl<'a> Planner<'a> {
         };
         let row = self.row_mut(group);
         row.replicas.retain(should_keep);
-        for (node, _) in nodes.iter().filter(|(_, node)| node.accepts_replicas()) {
+        for (node, state) in nodes.iter().filter(|(_, node)| node.accepts_replicas()) {
             if row.replica_on(*node).is_none() {
                 let replica = row.allocate_replica_id();
-                row.replicas.push(ReplicaAssignment { replica, node_id: *node, voter: false });
+                row.replicas.push(ReplicaAssignment {
+                    replica,
+                    node_id: *node,
+                    voter: false,
+                    store_id: state.store_id,
+                });
             }
         }
     }
@@ -558,7 +576,7 @@ mod tests {
     const SHARDS: u16 = 12;
 
     fn node(zone: &str) -> NodeState {
-        NodeState { zone: zone.into(), alive: true, ..NodeState::default() }
+        NodeState { zone: zone.into(), alive: true, store_id: Some(1), ..NodeState::default() }
     }
 
     fn nodes(count: u64) -> Nodes {
@@ -856,6 +874,25 @@ mod tests {
     }
 
     #[test]
+    fn replica_stays_assigned_to_store_that_it_was_created_for() {
+        let mut cluster = TestCluster::new(nodes(3), 3);
+        cluster.nodes.insert(4, NodeState { store_id: None, ..node("") });
+        cluster.run_to_convergence();
+        assert!(cluster.table.values().all(|row| row.replica_on(4).is_none()));
+        let mut node_states = nodes(2);
+        let table = add_initial_rows(PlacementTable::new(), 1, &node_states, 1);
+        let from = table[&GroupId::SYSTEM].replicas[0].node_id;
+        let to = 3 - from;
+        node_states.get_mut(&to).unwrap().store_id = Some(2);
+        let row = move_replica(&table, &node_states, GroupId::SYSTEM, from, to).unwrap();
+        assert_eq!(
+            row.replica_on(to).map(|assigned| (assigned.voter, assigned.store_id)),
+            Some((true, Some(1))),
+            "a promoted learner should not be handed to its node's new store"
+        );
+    }
+
+    #[test]
     fn low_disk_node_gets_no_replicas() {
         let mut cluster = TestCluster::new(nodes(3), 3);
         cluster.nodes.insert(4, NodeState { disk_low: true, ..node("") });
@@ -888,7 +925,8 @@ mod tests {
     #[test]
     fn node_with_old_voter_gets_no_new_replica() {
         let group = GroupId(1);
-        let assigned = |replica, node_id| ReplicaAssignment { replica, node_id, voter: true };
+        let assigned =
+            |replica, node_id| ReplicaAssignment { replica, node_id, voter: true, store_id: None };
         let row = |replicas: &[ReplicaAssignment]| PlacementRow {
             epoch: 9,
             replicas: replicas.to_vec(),
@@ -924,7 +962,8 @@ mod tests {
     #[test]
     fn node_is_reused_after_old_voter_is_removed() {
         let group = GroupId(1);
-        let assigned = |replica, node_id| ReplicaAssignment { replica, node_id, voter: true };
+        let assigned =
+            |replica, node_id| ReplicaAssignment { replica, node_id, voter: true, store_id: None };
         // The current voters are on nodes 1, 3 and 4. Node 2, which replaces node 1, never starts
         // its replica, and node 3 is lost too.
         let row = PlacementRow {
@@ -967,7 +1006,10 @@ mod tests {
         let to = 3 - from;
         let row = move_replica(&table, &node_states, group, from, to).unwrap();
         assert_eq!((row.epoch, row.next_replica), (2, 3));
-        assert_eq!(row.replicas, vec![ReplicaAssignment { replica: 2, node_id: to, voter: true }]);
+        assert_eq!(
+            row.replicas,
+            vec![ReplicaAssignment { replica: 2, node_id: to, voter: true, store_id: Some(1) }]
+        );
         assert_eq!(
             move_replica(&table, &node_states, group, to, from),
             Err(MoveError::NoVoterOnSource { group, node: to })

@@ -18,7 +18,15 @@ use openraft::rt::WatchReceiver as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::lineage::Lineage;
+use crate::stuck::MemberId;
 use crate::{NodeInfo, PlacementTable};
+
+/// A node that has this node's address polls it at least this often, even if another of its peers
+/// does not respond.
+const POLL_GAP_MAX: Duration = Duration::from_secs(2);
+/// How long a status request from a member of a bootstrapped cluster is remembered.
+const MEMBER_POLL_RETENTION: Duration = Duration::from_secs(10);
 
 /// The last known leader of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,6 +66,12 @@ struct ClusterInner {
     groups: Groups,
     network: PeerNetwork,
     leader_state: Arc<LeaderState>,
+    lineage: Lineage,
+    /// The stuck members of the groups that this node leads.
+    stuck: RwLock<BTreeSet<MemberId>>,
+    created_at: Instant,
+    /// The member of a bootstrapped cluster that last requested this node's status, and when.
+    member_poll: RwLock<Option<(u64, Instant)>>,
     nodes: RwLock<BTreeMap<u64, NodeInfo>>,
     table: watch::Sender<Arc<PlacementTable>>,
     /// Leaders reported by other nodes. Used for groups that this node does not host.
@@ -76,11 +90,20 @@ struct ClusterInner {
 }
 
 impl Cluster {
-    pub fn new(groups: Groups, network: PeerNetwork, leader_state: Arc<LeaderState>) -> Self {
+    pub fn new(
+        groups: Groups,
+        network: PeerNetwork,
+        leader_state: Arc<LeaderState>,
+        lineage: Lineage,
+    ) -> Self {
         let inner = ClusterInner {
             groups,
             network,
             leader_state,
+            lineage,
+            stuck: RwLock::default(),
+            created_at: Instant::now(),
+            member_poll: RwLock::default(),
             nodes: RwLock::default(),
             table: watch::Sender::new(Arc::default()),
             leader_hints: RwLock::default(),
@@ -106,6 +129,31 @@ impl Cluster {
 
     pub fn leader_state(&self) -> &LeaderState {
         &self.inner.leader_state
+    }
+
+    pub fn lineage(&self) -> &Lineage {
+        &self.inner.lineage
+    }
+
+    pub(crate) fn is_stuck(&self, member: MemberId) -> bool {
+        self.inner.stuck.read().contains(&member)
+    }
+
+    pub(crate) fn set_stuck(&self, members: BTreeSet<MemberId>) {
+        *self.inner.stuck.write() = members;
+    }
+
+    pub(crate) fn record_member_poll(&self, node_id: u64) {
+        *self.inner.member_poll.write() = Some((node_id, Instant::now()));
+    }
+
+    /// See [`NodeStatus::polled_by_member`].
+    pub(crate) fn polled_by_member(&self) -> Option<u64> {
+        let member_poll = *self.inner.member_poll.read();
+        match member_poll {
+            Some((node_id, at)) if at.elapsed() < MEMBER_POLL_RETENTION => Some(node_id),
+            _ => (self.inner.created_at.elapsed() >= POLL_GAP_MAX).then_some(0),
+        }
     }
 
     /// This node's ID.

@@ -89,6 +89,8 @@ faults! {
     SkipRestorePause = "skip-restore-pause",
     /// A node starts although synced log data is missing (`src/store`).
     TrustLog = "trust-log",
+    /// A node that returns with an empty disk or an old snapshot keeps its replica IDs.
+    TrustOldState = "trust-old-state",
     /// A replaced schedule keeps running beside its replacement (`src/shard`).
     KeepReplaced = "keep-replaced",
     /// The planner skips an occurrence without recording it.

@@ -415,6 +415,7 @@ impl Node {
             Authenticator::new(store.clone(), reader_threads.handle().clone(), settings.dev_mode);
         let tokens = settings.service.tokens.clone().map(JwtVerifier::new).transpose()?;
         let ready = async {
+            boomerang_cluster::lost::wait_for_system_shard(&cluster).await;
             wait_until_ready(&groups, settings.placement == Placement::SingleNode).await?;
             ensure_admin(&settings, &auth, &cluster, &proposer).await
         };

@@ -9,8 +9,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use boomerang_cluster::etcd::recovery::Recovery;
-use boomerang_cluster::{Placement, PlacementError};
+use boomerang_cluster::Placement;
 use boomerang_schema::StoreError;
 use boomerang_store::data_dir::DataDir;
 use boomerang_store::formats::Formats;
@@ -31,7 +30,7 @@ pub struct OpenedStore {
 }
 
 /// Opens the store. With etcd placement, a corrupt store is moved aside and replaced by an empty
-/// one.
+/// one. The node then gets new replicas (see [`boomerang_cluster::lost`]).
 pub async fn open(
     settings: &Settings,
     dir: &DataDir,
@@ -70,10 +69,6 @@ impl StoreOpener {
     fn open(self, formats: Formats) -> Result<OpenedStore, NodeError> {
         let opened =
             |store: Store, damaged| Ok(OpenedStore { store: store.with_formats(formats), damaged });
-        if let Some(recovery) = Recovery::read(&self.path).map_err(PlacementError::from)? {
-            // The node stopped before an earlier recovery finished.
-            return opened(self.reset_store(&recovery)?, true);
-        }
         let (opening_wal, preserved_wal) =
             (self.path.join(OPENING_WAL_DIR), self.path.join(PRESERVED_WAL_DIR));
         self.preserve_wal(&opening_wal)?;
@@ -112,14 +107,16 @@ impl StoreOpener {
                  in the data directory to continue with the remaining data"
             }
             Placement::Etcd { .. } => {
-                let recovery = Recovery::start(&self.path).map_err(PlacementError::from)?;
-                let moved_to = recovery.corrupt_store_path(&self.path);
+                let moved_to = (1..)
+                    .map(|number| self.path.join(format!("corrupt-db-{number}")))
+                    .find(|path| !path.exists())
+                    .expect("the sequence of names is infinite");
                 tracing::error!(
                     reason,
                     moved_to = %moved_to.display(),
                     "store is corrupt; rebuilding from the other nodes. The old store stays on this disk until you delete it"
                 );
-                return opened(self.reset_store(&recovery)?, true);
+                return opened(self.reset_store(&moved_to)?, true);
             }
         };
         Err(NodeError::CorruptStore { path: self.path.display().to_string(), reason, advice })
@@ -186,24 +183,18 @@ impl StoreOpener {
         Ok(())
     }
 
-    /// Opens an empty store. The old database moves to the directory recorded in `recovery`. If an
-    /// earlier start already moved it, the current database holds only data from other nodes and is
-    /// deleted.
-    fn reset_store(&self, recovery: &Recovery) -> Result<Store, StoreError> {
-        // Remove the sync marker first. It records how many WAL writes were synced, so an empty
-        // store would appear to have lost them.
-        remove_file(&self.sync_marker)?;
-        let moved_to = recovery.corrupt_store_path(&self.path);
-        // If too many nodes are lost, an operator may restore the old database, so clear its
-        // corruption record. Otherwise the next start would reject it again.
-        Store::clear_recorded_corruption(&self.database)?;
-        if moved_to.exists() {
-            remove_dir(&self.database)?;
-        } else if self.database.exists() {
-            std::fs::rename(&self.database, &moved_to)
+    /// Moves the database to `moved_to` and opens an empty store.
+    fn reset_store(&self, moved_to: &Path) -> Result<Store, StoreError> {
+        // Move the database before removing the evidence of its corruption. After a crash in
+        // between, the next start merely moves an empty database aside too.
+        if self.database.exists() {
+            std::fs::rename(&self.database, moved_to)
                 .map_err(StoreError::file("move", &self.database))?;
+            sync_dir(&self.path)?;
         }
-        sync_dir(&self.path)?;
+        // If too many nodes are lost, an operator may need to open the old database.
+        Store::clear_recorded_corruption(moved_to)?;
+        remove_file(&self.sync_marker)?;
         let (store, _) =
             Store::open_with(&self.database, self.limits)?.with_sync_marker(&self.sync_marker)?;
         Ok(store)
@@ -301,36 +292,31 @@ mod tests {
 
     #[test]
     fn interrupted_reset_preserves_old_store() {
-        // Interrupt right after the loss is recorded, or after the empty store is created.
-        for stopped_early in [true, false] {
+        for was_interrupted in [true, false] {
             let dir = corrupt_data_dir();
-            let path = dir.path();
-            if stopped_early {
-                Recovery::start(path).unwrap();
+            let (path, moved_to) = (dir.path(), dir.path().join("corrupt-db-1"));
+            if was_interrupted {
+                std::fs::rename(path.join("db"), &moved_to).unwrap();
             }
-            for start in 0..3 {
-                let opened = open(path, etcd_placement(), false).unwrap();
-                assert!(
-                    opened.damaged && rows(&opened.store) == 0,
-                    "start {start}: the store should be reset until the node rejoins"
-                );
-                opened
-                    .store
-                    .write_log(vec![LogWrite::Put(Key::log_entry(GroupId(2), 0), vec![1])])
-                    .unwrap();
-                opened.store.sync_log().unwrap();
-            }
-            let moved_to = path.join("corrupt-db-1");
+            let opened = open(path, etcd_placement(), false).unwrap();
+            assert!(opened.damaged && rows(&opened.store) == 0, "the store should be reset");
+            opened
+                .store
+                .write_log(vec![LogWrite::Put(Key::log_entry(GroupId(1), 0), vec![1])])
+                .unwrap();
+            opened.store.sync_log().unwrap();
+            drop(opened);
             assert!(rows(&Store::open(&moved_to).unwrap()) >= ROWS / 3);
             assert_eq!(
                 path.join(PRESERVED_WAL_DIR).exists(),
-                !stopped_early,
+                !was_interrupted,
                 "the original WAL should be preserved only if the corrupt store was opened"
             );
-            assert!(!path.join("corrupt-db-2").exists() && !path.join(OPENING_WAL_DIR).exists());
-            // Simulate the cluster allowing the node to host replicas again.
-            std::fs::remove_file(path.join("recovery.json")).unwrap();
-            assert!(!open(path, etcd_placement(), false).unwrap().damaged);
+            let reopened = open(path, etcd_placement(), false).unwrap();
+            assert!(
+                !reopened.damaged && rows(&reopened.store) == 1,
+                "the new store should be kept"
+            );
         }
     }
 

@@ -42,7 +42,8 @@ const SHARDS_DEFAULT: u16 = 16;
 #[derive(Debug, Clone, clap::Args)]
 #[command(mut_args = hide_uncommon)]
 pub struct NodeFlags {
-    /// ID of this node; must be unique in the cluster and never reused
+    /// ID of this node; must be unique in the cluster. With --etcd, a node that has lost its data
+    /// keeps its ID and is rebuilt
     #[arg(long, value_name = "N", env = "BOOMERANG_NODE_ID")]
     #[arg(default_value_t = 1, value_parser = range(1, u64::MAX - 1))]
     pub node_id: u64,
@@ -271,6 +272,13 @@ impl Settings {
             return Err(invalid_flag(
                 "--etcd, --peers",
                 "require 'boomerang serve'; 'boomerang dev' runs a single node",
+            ));
+        }
+        if flags.accept_data_loss && placement != Placement::SingleNode {
+            return Err(invalid_flag(
+                "--accept-data-loss",
+                "cannot be used with --etcd or --peers, because the loss could spread to the other \
+                 nodes. With --etcd, a node rebuilds a corrupt store by itself",
             ));
         }
         if dev_mode && !flags.server.cors_origins.is_empty() {
@@ -532,6 +540,8 @@ mod tests {
             ("--peers 1=a", "not host:port"),
             ("--peers a:1", "not number=host:port"),
             ("--etcd a:2379", "not a URL"),
+            ("--etcd http://a --accept-data-loss", "--accept-data-loss: cannot be used with"),
+            ("--peers 1=a:1 --accept-data-loss", "--accept-data-loss: cannot be used with"),
             ("--etcd http://a --peers 1=a:1", "together"),
             (
                 "--etcd http://a --etcd-user u",

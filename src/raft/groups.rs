@@ -38,6 +38,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::errors::Fatal;
 use openraft::rt::{Instant as _, WatchReceiver as _};
+use openraft::storage::RaftLogStorage as _;
 use openraft::{Config, ServerState, SnapshotPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -112,6 +113,15 @@ pub struct Group {
     segments: Arc<Mutex<LogSegments>>,
     /// Nodes whose replica had an apply backlog in their last status report. See [`UNAPPLIED_MAX`].
     backlogged: Arc<Mutex<BTreeSet<u64>>>,
+    pub(crate) snapshot_rows: Arc<AtomicU64>,
+}
+
+/// A replica that may lack votes or entries that it acknowledged. It never runs again, but its data
+/// stays in the store until [`Groups::remove_replica`], in case no better copy survives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LostReplica {
+    pub replica: ReplicaId,
+    pub last_log_id: Option<LogId>,
 }
 
 impl Group {
@@ -284,6 +294,11 @@ impl Group {
         self.raft.trigger().transfer_leader(to).await.map_err(|fatal| error(fatal.to_string()))
     }
 
+    /// The number of snapshot rows received since this replica started.
+    pub fn snapshot_rows(&self) -> u64 {
+        self.snapshot_rows.load(Ordering::Relaxed)
+    }
+
     /// The latest term that this replica knows of.
     pub fn term(&self) -> u64 {
         self.raft.metrics().borrow_watched().current_term
@@ -442,6 +457,21 @@ fn stored_groups(store: &Store) -> Result<Vec<GroupId>, StoreError> {
     Ok(groups)
 }
 
+/// Describes a lost replica from its stored log.
+async fn read_lost(
+    writer: &Writer,
+    id: GroupId,
+    replica: ReplicaId,
+) -> Result<LostReplica, GroupError> {
+    let mut log = LogStore::new(id, writer.clone());
+    let state = log.get_log_state().await.map_err(|error| GroupError::Raft {
+        group: id,
+        action: "read the log of its lost replica",
+        reason: error.to_string(),
+    })?;
+    Ok(LostReplica { replica, last_log_id: state.last_log_id })
+}
+
 /// Dependencies shared by all groups on a node.
 pub struct GroupsDeps {
     pub cluster: String,
@@ -466,6 +496,7 @@ struct StateLock {
 struct GroupsInner {
     deps: GroupsDeps,
     groups: RwLock<BTreeMap<GroupId, Group>>,
+    lost: RwLock<BTreeMap<GroupId, LostReplica>>,
     state_locks: Mutex<BTreeMap<GroupId, StateLock>>,
     /// The reason for the fatal error, once there is one.
     failed: watch::Sender<Option<String>>,
@@ -509,21 +540,28 @@ impl WeakGroups {
 }
 
 impl Groups {
-    /// Starts every replica found in the store. Use [`Groups::host`] to add more.
+    /// Starts every replica found in the store, except the lost ones. Use [`Groups::host`] to add
+    /// more.
     pub async fn start(deps: GroupsDeps) -> Result<Self, GroupError> {
         clear_staging(&deps.staging)?;
-        let mut stored_replicas = Vec::new();
+        let (mut stored_replicas, mut lost) = (Vec::new(), BTreeMap::new());
         for id in stored_groups(&deps.store)? {
             if deps.store.get_log(&Key::log_retired(id))?.is_some() {
                 erase(&deps.store, id).await?;
             }
             if let Some(bytes) = deps.store.get_log(&Key::log_replica(id))? {
-                stored_replicas.push((id, codec::decode(&bytes)?));
+                let replica: ReplicaId = codec::decode(&bytes)?;
+                if deps.store.get_log(&Key::log_lost(id))?.is_some() {
+                    lost.insert(id, read_lost(&deps.writer, id, replica).await?);
+                } else {
+                    stored_replicas.push((id, replica));
+                }
             }
         }
         let inner = GroupsInner {
             deps,
             groups: RwLock::default(),
+            lost: RwLock::new(lost),
             state_locks: Mutex::default(),
             failed: watch::Sender::new(None),
             changes: watch::Sender::new(0),
@@ -547,7 +585,7 @@ impl Groups {
     }
 
     /// Starts hosting a replica of group `id`. Idempotent for the same replica ID. Fails if this
-    /// node hosts a different replica of the group.
+    /// node hosts a different replica of the group, or still stores a lost one.
     pub async fn host(&self, id: GroupId, init: ReplicaInit) -> Result<Group, GroupError> {
         let _lifecycle = self.inner.lifecycle_lock.lock().await;
         let replica = init.replica();
@@ -562,6 +600,10 @@ impl Groups {
                 action: "add another replica on this node",
                 reason,
             });
+        }
+        if let Some(lost) = self.lost_replica(id) {
+            let reason = format!("this node still stores the lost replica {}", lost.replica);
+            return Err(GroupError::Raft { group: id, action: "start", reason });
         }
         // Erase anything left by an incomplete removal of an earlier replica. Otherwise the new
         // replica would inherit the earlier replica's vote.
@@ -584,10 +626,8 @@ impl Groups {
     /// must never be reused.
     pub async fn remove_replica(&self, id: GroupId) -> Result<(), GroupError> {
         let _lifecycle = self.inner.lifecycle_lock.lock().await;
-        let Some(group) = self.get(id) else { return Ok(()) };
-        self.inner.groups.write().remove(&id);
-        self.inner.changes.send_modify(|changes| *changes += 1);
-        let _ = group.raft.shutdown().await;
+        let Some(replica) = self.stored_replica(id) else { return Ok(()) };
+        self.stop_replica(id).await;
         // Wait for the state machine to finish its backlog, because anything it wrote after the
         // erasure would never be deleted. There is no timeout: the group is no longer hosted, so
         // nothing would retry the removal.
@@ -603,9 +643,61 @@ impl Groups {
             erase(store, id).await?;
         }
         drop(state_guard);
+        self.inner.lost.write().remove(&id);
         self.inner.deps.observer.replaced(id);
-        tracing::info!(shard = %id, replica = group.replica, "replica removed");
+        tracing::info!(shard = %id, replica, "replica removed");
         Ok(())
+    }
+
+    async fn stop_replica(&self, id: GroupId) {
+        let Some(group) = self.inner.groups.write().remove(&id) else { return };
+        self.inner.changes.send_modify(|changes| *changes += 1);
+        let _ = group.raft.shutdown().await;
+    }
+
+    /// Durably marks every hosted replica as lost, and stops it. `extra_write` is stored atomically
+    /// with the markers.
+    pub async fn mark_all_lost(&self, extra_write: LogWrite) -> Result<(), GroupError> {
+        let _lifecycle = self.inner.lifecycle_lock.lock().await;
+        let (groups, writer) = (self.all(), &self.inner.deps.writer);
+        let mut writes = vec![extra_write];
+        for group in &groups {
+            writes.push(LogWrite::Put(Key::log_lost(group.id), Vec::new()));
+        }
+        writer.write_log(writes).await.map_err(|error| GroupError::Raft {
+            group: GroupId::SYSTEM,
+            action: "mark this node's replicas as lost",
+            reason: error.to_string(),
+        })?;
+        for group in groups {
+            // List the replica as lost before it stops, so that `stored_replica` never misses it.
+            let lost = read_lost(writer, group.id, group.replica).await?;
+            self.inner.lost.write().insert(group.id, lost);
+            self.stop_replica(group.id).await;
+        }
+        Ok(())
+    }
+
+    pub fn lost_replica(&self, id: GroupId) -> Option<LostReplica> {
+        self.inner.lost.read().get(&id).copied()
+    }
+
+    pub fn lost_replicas(&self) -> BTreeMap<GroupId, LostReplica> {
+        self.inner.lost.read().clone()
+    }
+
+    /// The ID of the group's replica in this node's store, whether it is hosted or lost.
+    pub fn stored_replica(&self, id: GroupId) -> Option<ReplicaId> {
+        let hosted = self.get(id).map(|group| group.replica);
+        hosted.or_else(|| self.lost_replica(id).map(|lost| lost.replica))
+    }
+
+    /// Like [`Groups::stored_replica`], for all groups.
+    pub fn stored_replicas(&self) -> BTreeMap<GroupId, ReplicaId> {
+        let hosted = self.all().into_iter().map(|group| (group.id, group.replica));
+        hosted
+            .chain(self.lost_replicas().into_iter().map(|(id, lost)| (id, lost.replica)))
+            .collect()
     }
 
     fn insert(&self, group: Group) {
@@ -722,6 +814,7 @@ impl Groups {
                 prior_grant_until,
                 segments: log_segments,
                 backlogged,
+                snapshot_rows: Arc::default(),
             };
             self.bootstrap(&group, members).await?;
             Ok(group)

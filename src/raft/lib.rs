@@ -17,10 +17,13 @@
 //!   keep increasing. A fencing token is the (term, sequence number) pair sent with each delivery.
 //! - A replica ID is never reused within a group. The ID is stored with the replica's log, and is
 //!   deleted together with that log.
+//! - A replica that may have lost votes or acknowledged entries never runs again (see [`gate`] and
+//!   [`Groups::mark_all_lost`]).
 
 pub mod dial;
 mod disk_space;
 pub mod flags;
+pub mod gate;
 pub mod groups;
 mod heartbeats;
 pub mod inspect;

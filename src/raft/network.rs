@@ -64,8 +64,8 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, StorageError};
 use tokio::runtime::Handle;
@@ -76,6 +76,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status, Streaming};
 
 use crate::dial::{Dial, Dialer};
+use crate::gate::{RaftGate, trusts_old_state};
 use crate::heartbeats::HeartbeatBatcher;
 use crate::peer_messages::{
     MESSAGE_BYTES_MAX, from_append_response, from_vote, from_vote_response, to_append,
@@ -152,6 +153,7 @@ struct NetworkInner {
     /// counted.
     messages: Arc<AtomicU64>,
     remotes: RwLock<BTreeMap<u64, Arc<Remote>>>,
+    gate: RaftGate,
 }
 
 /// The runtimes that drive the connections.
@@ -207,8 +209,13 @@ impl PeerNetwork {
                 runtimes: OnceLock::new(),
                 messages: Arc::default(),
                 remotes,
+                gate: RaftGate::default(),
             }),
         }
+    }
+
+    pub fn gate(&self) -> &RaftGate {
+        &self.inner.gate
     }
 
     /// Total number of Raft requests sent to other nodes.
@@ -244,7 +251,7 @@ impl PeerNetwork {
         requests: Vec<peer::LeaseRequest>,
         time_limit: Duration,
     ) -> Option<Vec<bool>> {
-        let remote = self.remote(node_id).ok()?;
+        let remote = self.raft_remote(node_id).ok()?;
         remote.check_reachable().ok()?;
         let mut client = client(&remote.connections().ok()?.control);
         self.count_message();
@@ -313,6 +320,14 @@ impl PeerNetwork {
     /// Returns openraft's network factory for one group.
     pub fn for_group(&self, group: GroupId) -> GroupNetwork {
         GroupNetwork { network: self.clone(), group, last_index: None }
+    }
+
+    /// Like [`Self::remote`], but fails while the gate is closed.
+    fn raft_remote(&self, node_id: u64) -> Result<Arc<Remote>, Unreachable<TypeConfig>> {
+        if !self.inner.gate.is_open() {
+            return Err(unreachable("this node's store is not verified"));
+        }
+        self.remote(node_id)
     }
 
     fn remote(&self, node_id: u64) -> Result<Arc<Remote>, Unreachable<TypeConfig>> {
@@ -432,6 +447,7 @@ impl GroupNetwork {
             is_heartbeat,
             last_index,
             idle_stream: None,
+            acked_index: None,
         }
     }
 }
@@ -459,11 +475,14 @@ pub struct ReplicaClient {
     last_index: Option<watch::Receiver<u64>>,
     /// An open stream with no outstanding responses, ready for reuse.
     idle_stream: Option<AppendStream>,
+    /// The highest index that the replica has acknowledged to this client. A client serves one
+    /// leader in one term.
+    acked_index: Option<u64>,
 }
 
 impl ReplicaClient {
     fn remote(&self) -> Result<Arc<Remote>, Unreachable<TypeConfig>> {
-        self.network.remote(self.node_id)
+        self.network.raft_remote(self.node_id)
     }
 
     /// Makes a unary call on the control connection, within openraft's timeout.
@@ -624,6 +643,8 @@ impl InFlightRequests {
 struct AppendSession<'s, S> {
     /// Where the stream is returned for reuse when the session ends cleanly.
     idle_slot: &'s mut Option<AppendStream>,
+    /// See [`ReplicaClient::acked_index`].
+    acked_index: &'s mut Option<u64>,
     stream: AppendStream,
     input: S,
     input_ended: bool,
@@ -697,7 +718,17 @@ where
                 biased;
                 response = responses.message() => match decode_response(&mut self.in_flight, response) {
                     Ok(Ok(last)) if self.in_flight.is_covered_by(last) => continue,
-                    Ok(Ok(last)) => return Some((Ok(Ok(last)), Some(self))),
+                    Ok(Ok(last)) => {
+                        *self.acked_index = (*self.acked_index).max(last.map(|id| id.index));
+                        return Some((Ok(Ok(last)), Some(self)));
+                    }
+                    // openraft cannot handle a log that has gone backward, so it is not told. The
+                    // next heartbeat shows the follower that it has lost state.
+                    Ok(Err(StreamAppendError::Conflict(id)))
+                        if Some(id.index) <= *self.acked_index && !trusts_old_state() =>
+                    {
+                        unreachable("the replica has lost entries that it acknowledged")
+                    }
                     // The follower ends the stream after a rejection.
                     Ok(Err(rejection)) => return Some((Ok(Err(rejection)), None)),
                     Err(error) => error,
@@ -779,6 +810,7 @@ impl NetStreamAppend<TypeConfig> for ReplicaClient {
             let messages = self.network.inner.messages.clone();
             let session = AppendSession {
                 idle_slot,
+                acked_index: &mut self.acked_index,
                 stream,
                 input,
                 input_ended: false,

@@ -52,6 +52,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::util::MapResponseLayer;
 
 use crate::dial::PeerConnection;
+use crate::gate::trusts_old_state;
 use crate::groups::{Group, Groups};
 use crate::peer_credentials::{PeerCredentials, incoming};
 use crate::peer_messages::{
@@ -186,7 +187,8 @@ impl PeerService {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Returns the addressed replica, or an error if this node does not host it.
+    /// Returns the addressed replica, or an error if this node does not host it or the
+    /// [gate](crate::gate) is closed.
     fn find(&self, to: Option<&peer::Address>) -> Result<Group, Status> {
         let to = to.ok_or_else(|| Malformed::new("to", "is missing"))?;
         let deps = self.inner.groups.deps();
@@ -208,6 +210,9 @@ impl PeerService {
                 deps.node_id, group.replica, to.replica
             );
             return Err(Status::failed_precondition(reason));
+        }
+        if !deps.network.gate().is_open() {
+            return Err(Status::unavailable("this node's store is not verified"));
         }
         Ok(group)
     }
@@ -307,7 +312,8 @@ impl Peer for PeerService {
             let may_grant =
                 |group: &Group| group.prior_grant_until.is_none_or(|until| Instant::now() >= until);
             let group = group.filter(|group| group.replica == lease.replica && may_grant(group));
-            group.is_some_and(|group| group.grant.try_grant(lease.term))
+            deps.network.gate().is_open()
+                && group.is_some_and(|group| group.grant.try_grant(lease.term))
         });
         Ok(Response::new(peer::LeaseBatchResponse { granted: granted.collect() }))
     }
@@ -487,6 +493,13 @@ impl PeerService {
         let response = response
             .ok_or_else(|| Status::unavailable("the Raft group is not running"))?
             .map_err(not_running);
+        // A heartbeat follows the last entry that this replica has acknowledged to the sender, so
+        // it conflicts only if that entry is gone.
+        if matches!(response, Ok(Err(StreamAppendError::Conflict(_)))) && !trusts_old_state() {
+            let evidence = "a replica lacks log entries that it acknowledged to its leader";
+            self.inner.groups.deps().network.gate().report_loss(evidence);
+            return Err(Status::data_loss(evidence));
+        }
         if is_from_leader(&response) {
             group.grant.record_leader_contact(campaign_count);
         }
@@ -617,6 +630,7 @@ impl PeerService {
                         rows.iter().filter_map(|(_, value)| Format::of(value)).max(),
                     )?;
                     received_rows += rows.len() as u64;
+                    group.snapshot_rows.fetch_add(rows.len() as u64, Ordering::Relaxed);
                     applied = applied.or(find_applied(id, &rows)?);
                     staging = run_blocking(move || staging.add(&rows).map(|()| staging)).await?;
                 }

@@ -154,6 +154,20 @@ impl MemoryDisk {
         self.engine().lock().log.pending.len()
     }
 
+    /// Copies the durable contents to a new disk, as a volume snapshot does.
+    pub fn snapshot(&self) -> Self {
+        let engine = self.engine();
+        let contents = engine.lock();
+        let copy = Contents { log: contents.log.recovered(), state: contents.state.recovered() };
+        Self { engine: Arc::new(Mutex::new(MemoryEngine { contents: Arc::new(Mutex::new(copy)) })) }
+    }
+
+    /// Replaces the contents with the durable contents of `other`.
+    pub fn restore(&self, other: &Self) {
+        let engine = other.snapshot().engine();
+        *self.engine.lock() = engine;
+    }
+
     /// Simulates a crash that preserves the first `surviving` unsynced log batches. To simulate a
     /// killed process rather than a power loss, pass `usize::MAX`, which preserves all of them.
     pub fn crash(&self, surviving: usize) {

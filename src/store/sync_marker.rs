@@ -28,12 +28,15 @@ use crate::Store;
 use crate::engine::LogWrite;
 
 pub(crate) struct SyncMarker {
-    file: File,
+    /// `None` on a simulated disk.
+    file: Option<File>,
     /// Sequence number of the last write that started.
     started: Mutex<u64>,
     /// Sequence number of the last write that completed. A sync that starts now is only guaranteed
     /// to cover the writes up to this one.
     written: AtomicU64,
+    /// Sequence number of the last write that is known to be durable.
+    synced: AtomicU64,
 }
 
 impl SyncMarker {
@@ -59,7 +62,10 @@ impl SyncMarker {
     /// Records that all writes up to this sequence number are durable. Errors are ignored, because
     /// an outdated marker may miss a loss but never reports a false one.
     pub fn record(&self, number: u64) {
-        let _ = self.file.write_all_at(marker_text(number).as_bytes(), 0);
+        self.synced.fetch_max(number, Ordering::AcqRel);
+        if let Some(file) = &self.file {
+            let _ = file.write_all_at(marker_text(number).as_bytes(), 0);
+        }
     }
 }
 
@@ -79,12 +85,39 @@ impl Store {
         let recorded = std::fs::read_to_string(path).map_err(StoreError::file("read", path))?;
         // A new marker file is empty. An empty or corrupt one counts as 0.
         let recorded: u64 = recorded.trim_end().parse().unwrap_or(0);
+        let store = self.counting_writes(Some(file))?;
+        let missing = recorded.saturating_sub(store.synced_writes());
+        Ok((store, if Fault::TrustLog.is_on() { 0 } else { missing }))
+    }
+
+    /// Like [`Store::with_sync_marker`], but without a marker file.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn with_write_counter(self) -> Result<Self, StoreError> {
+        self.counting_writes(None)
+    }
+
+    fn counting_writes(self, file: Option<File>) -> Result<Self, StoreError> {
         let recovered = self.get_log(&Key::log_writes())?;
         let recovered: u64 = recovered.map(|bytes| codec::decode(&bytes)).transpose()?.unwrap_or(0);
-        let missing = if Fault::TrustLog.is_on() { 0 } else { recorded.saturating_sub(recovered) };
-        let marker =
-            SyncMarker { file, started: Mutex::new(recovered), written: AtomicU64::new(recovered) };
-        Ok((Self { sync_marker: Some(marker.into()), ..self }, missing))
+        let marker = SyncMarker {
+            file,
+            started: Mutex::new(recovered),
+            written: AtomicU64::new(recovered),
+            synced: AtomicU64::new(recovered),
+        };
+        Ok(Self { sync_marker: Some(marker.into()), ..self })
+    }
+
+    /// The number of durable log writes in the store's lifetime, or 0 if it has no sync marker.
+    /// Does not access the disk.
+    pub fn synced_writes(&self) -> u64 {
+        self.sync_marker.as_ref().map_or(0, |marker| marker.synced.load(Ordering::Acquire))
+    }
+
+    /// Writes a log row that does not count in [`Store::synced_writes`]. Only for rows whose loss
+    /// is harmless.
+    pub fn put_log_uncounted(&self, key: Key, value: Vec<u8>) -> Result<(), StoreError> {
+        self.engine.write_log(vec![LogWrite::Put(key, value)])
     }
 }
 
@@ -154,6 +187,19 @@ mod tests {
         result.unwrap();
         store.sync_log().unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), marker_text(2));
+    }
+
+    #[test]
+    fn synced_writes_counts_only_durable_counted_writes() {
+        let disk = crate::memory::MemoryDisk::default();
+        let store = disk.open().with_write_counter().unwrap();
+        store.write_log(vec![]).unwrap();
+        store.put_log_uncounted(Key::log_marks(), vec![1]).unwrap();
+        store.sync_log().unwrap();
+        store.write_log(vec![]).unwrap();
+        assert_eq!(store.synced_writes(), 1);
+        disk.crash(0);
+        assert_eq!(disk.open().with_write_counter().unwrap().synced_writes(), 1);
     }
 
     #[test]

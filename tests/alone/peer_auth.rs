@@ -52,7 +52,7 @@ async fn channel(peer: SocketAddr, tls: Option<ClientTlsConfig>) -> Result<Chann
 /// Calls the peer `Status` RPC, and returns the ID of the responding node.
 fn peer_status(peer: SocketAddr, tls: Option<ClientTlsConfig>) -> Result<u64, String> {
     block_on(async {
-        let request = StatusRequest { cluster: "boomerang".into() };
+        let request = StatusRequest { cluster: "boomerang".into(), ..Default::default() };
         let response = NodesClient::new(channel(peer, tls).await?).status(request).await;
         Ok(response.map_err(|status| status.to_string())?.into_inner().node_id)
     })

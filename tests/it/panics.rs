@@ -43,8 +43,13 @@ const ALWAYS: [&str; 22] = [
     "disk monitor",
 ];
 /// Components that run only in a cluster.
-const IN_CLUSTERS: [&str; 4] =
-    ["peer status polling", "membership convergence", "peer listener", "replica agent"];
+const IN_CLUSTERS: [&str; 5] = [
+    "replica monitor",
+    "peer status polling",
+    "membership convergence",
+    "peer listener",
+    "replica agent",
+];
 /// Components that run only when etcd stores the placement.
 const WITH_ETCD: [&str; 3] = ["etcd registration", "etcd placement sync", "etcd watch"];
 /// Components that run only with a static peer list.

@@ -471,6 +471,37 @@ async fn another_node_leads_when_the_leader_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_that_lost_acknowledged_entries_closes_its_gate() {
+    with_timeout(async {
+        let mut nodes = cluster(3, 1).await;
+        write_many(&nodes[0].raft(GROUP), 5, 100).await;
+        assert_converged(&nodes.iter().collect::<Vec<_>>(), GROUP).await;
+        let leader_vote = nodes[0].vote(GROUP);
+        let mut wiped = nodes.pop().unwrap();
+        wiped.stop_serving().await;
+        wiped.groups.stop().await.unwrap();
+        write_many(&nodes[0].raft(GROUP), 5, 100).await;
+        nodes.push(Node::start(3, 1, ReplicaInit::Join { replica: 3 }).await);
+        connect(&nodes);
+        nodes[2].network.gate().loss_reported().await;
+
+        let request = peer::VoteRequest {
+            to: Some(address(CLUSTER, GROUP, 3)),
+            vote: Some(to_peer_vote(&vote(leader_vote.leader_id.term + 1, 2, false))),
+            ..Default::default()
+        };
+        let error = nodes[2].client().await.vote(request).await.unwrap_err();
+        assert!(error.message().contains("not verified"), "{error}");
+        let request = VoteRequest::new(vote(leader_vote.leader_id.term + 1, 3, false), None);
+        let sent = client(&nodes[2], 1).await.pre_vote(request, RPCOption::new(TIMEOUT)).await;
+        assert!(sent.is_err(), "the node should not campaign either: {sent:?}");
+        write_many(&nodes[0].raft(GROUP), 5, 100).await;
+        assert_eq!(nodes[0].vote(GROUP), leader_vote, "the leader should be undisturbed");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn isolated_replica_does_not_disrupt_leader() {
     with_timeout(async {
         let mut nodes = cluster(3, 1).await;

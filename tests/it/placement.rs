@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt::Display;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -101,6 +103,41 @@ impl TestCluster {
                 Err(format!("{:?}", describe_groups(&groups)))
             }
         })
+    }
+
+    /// Waits until every group is healthy, and its voter on `node` has a higher replica ID than
+    /// any in `before`.
+    fn wait_until_rebuilt(&self, node: u64, before: &ClusterGroups) -> ClusterGroups {
+        wait_for(&format!("node {node} has new replicas"), || {
+            let groups = self.groups(1).ok_or("no response")?;
+            let is_rebuilt = groups.groups.iter().zip(&before.groups).all(|(group, old_group)| {
+                let old_id_max = old_group.replicas.iter().map(|old| old.replica).max();
+                let has_new_voter = group
+                    .replicas
+                    .iter()
+                    .any(|new| new.node_id == node && new.voter && Some(new.replica) > old_id_max);
+                group.state() == State::Ok && has_new_voter
+            });
+            if is_rebuilt { Ok(groups) } else { Err(format!("{:?}", describe_groups(&groups))) }
+        })
+    }
+
+    /// Restarts the stopped `node`, and waits until node 1 has received its status. Node 1 then
+    /// has evidence against any earlier snapshot of that node.
+    fn restart_until_polled(&mut self, node: u64) {
+        let wait_until_answers = |cluster: &Self, answers: bool| {
+            wait_for(&format!("node {node} answers: {answers}"), || {
+                let nodes = cluster.node_list(1).ok_or("no response")?.nodes;
+                // A starting node reports that it is stopping.
+                let is_up = nodes
+                    .iter()
+                    .any(|listed| listed.node_id == node && listed.answers && !listed.stopping);
+                if is_up == answers { Ok(()) } else { Err("not yet") }
+            });
+        };
+        wait_until_answers(self, false);
+        self.node(node).restart();
+        wait_until_answers(self, true);
     }
 }
 
@@ -305,13 +342,13 @@ fn three_nodes_bootstrap_and_replace_lost_node() {
         }
     });
 
-    // A node ID is bound to its data directory, and the shard count must match the cluster's.
+    // A running node keeps its ID, and the shard count must match the cluster's.
     let empty = tempfile::tempdir().unwrap();
-    let wiped_flags = flags(2);
-    let wiped_flags: Vec<&str> = wiped_flags.iter().map(String::as_str).collect();
-    let rejected = serve_until_exit(&empty.path().join("a"), &wiped_flags);
+    let duplicate_flags = flags(2);
+    let duplicate_flags: Vec<&str> = duplicate_flags.iter().map(String::as_str).collect();
+    let rejected = serve_until_exit(&empty.path().join("a"), &duplicate_flags);
     assert_eq!(rejected.code, Some(1), "{}", rejected.stderr);
-    let text = "node id 2 belongs to another data directory: a wiped node needs a new --node-id";
+    let text = "node ID 2 is in use by a running node";
     assert!(rejected.stderr.contains(text), "{}", rejected.stderr);
     let rejected = serve_until_exit(
         &empty.path().join("b"),
@@ -371,23 +408,10 @@ fn node_with_corrupt_wal_rebuilds_from_peers() {
     corrupt_wal(&cluster.node(3).data_dir());
     cluster.node(3).restart();
     assert_eq!(cluster.node(3).metric("boomerang_store_corrupt"), 1.0);
-    let after = cluster.wait_for_placement(1, &[1, 2, 3], 3);
-    let replicas_on_node_3 = |groups: &ClusterGroups| -> Vec<u64> {
-        let replicas = groups.groups.iter().flat_map(|group| &group.replicas);
-        replicas.filter(|member| member.node_id == 3).map(|member| member.replica).collect()
-    };
-    let (old_ids, new_ids) = (replicas_on_node_3(&before), replicas_on_node_3(&after));
-    assert!(
-        new_ids.len() == old_ids.len() && new_ids.iter().all(|replica| *replica > 3),
-        "node 3 should get new replica IDs; before: {old_ids:?}, after: {new_ids:?}"
-    );
+    let after = cluster.wait_until_rebuilt(3, &before);
     assert!(
         cluster.node(3).data_dir().join("corrupt-db-1").exists(),
         "the corrupt database should be kept"
-    );
-    assert!(
-        !cluster.node_list(1).unwrap().nodes.iter().any(|node| node.draining),
-        "the rebuilt node should not be draining"
     );
     workload.wait_for_acks(30);
     workload.verify();
@@ -404,11 +428,58 @@ fn node_with_corrupt_wal_rebuilds_from_peers() {
     assert!(output.code != Some(0) && output.stderr.contains("checksum"), "{}", output.stderr);
     cluster.node(3).restart();
     assert_eq!(cluster.node(3).metric("boomerang_store_corrupt"), 1.0);
-    let newest_ids = replicas_on_node_3(&cluster.wait_for_placement(1, &[1, 2, 3], 3));
-    assert!(
-        newest_ids.iter().zip(&new_ids).all(|(newest, new)| newest > new),
-        "node 3 should get new replica IDs again; before: {new_ids:?}, after: {newest_ids:?}"
-    );
+    cluster.wait_until_rebuilt(3, &after);
+}
+
+/// Copies the data directory of a stopped node, and returns the path of the copy.
+fn copy_data_dir(node: &NodeProcess) -> PathBuf {
+    let copy = node.data_dir().with_extension("copy");
+    let status = Command::new("cp").arg("-a").arg(node.data_dir()).arg(&copy).status().unwrap();
+    assert!(status.success(), "cp failed: {status}");
+    copy
+}
+
+fn restore_data_dir(node: &NodeProcess, copy: &Path) {
+    std::fs::remove_dir_all(node.data_dir()).unwrap();
+    std::fs::rename(copy, node.data_dir()).unwrap();
+}
+
+#[test]
+#[ignore = "ci: cluster"]
+fn node_with_old_snapshot_or_empty_disk_rejoins_under_same_id() {
+    let mut etcd = Etcd::start();
+    let flags = |id| etcd_flags(&etcd, id, &[]);
+    let mut cluster = TestCluster::start(&[1, 2, 3].map(flags));
+    let mut groups = cluster.wait_for_placement(1, &[1, 2, 3], 3);
+    let workload = Workload::start([1, 2].map(|id| cluster.nodes[&id].started.tcp).to_vec());
+    workload.wait_for_acks(30);
+
+    cluster.node(3).kill();
+    let snapshot = copy_data_dir(cluster.node(3));
+    cluster.restart_until_polled(3);
+    cluster.node(3).kill();
+    restore_data_dir(cluster.node(3), &snapshot);
+    cluster.node(3).restart();
+    groups = cluster.wait_until_rebuilt(3, &groups);
+
+    // The disk is replaced, and the old one comes back afterwards.
+    cluster.node(3).kill();
+    let old_disk = cluster.node(3).data_dir().with_extension("old");
+    std::fs::rename(cluster.node(3).data_dir(), &old_disk).unwrap();
+    cluster.node(3).restart();
+    groups = cluster.wait_until_rebuilt(3, &groups);
+    let old_flags = flags(3);
+    let old_flags: Vec<&str> = old_flags.iter().map(String::as_str).collect();
+    let rejected = serve_until_exit(&old_disk, &old_flags);
+    let text = "node ID 3 belongs to another data directory";
+    assert!(rejected.code == Some(1) && rejected.stderr.contains(text), "{}", rejected.stderr);
+
+    cluster.node(3).kill();
+    std::fs::remove_dir_all(cluster.node(3).data_dir()).unwrap();
+    etcd.wipe_and_restart();
+    cluster.node(3).restart();
+    cluster.wait_until_rebuilt(3, &groups);
+    workload.verify();
 }
 
 #[test]
@@ -644,6 +715,22 @@ fn a_fixed_list_of_peers_needs_no_etcd() {
     let text = "the placement is static: replicas do not move";
     assert!(rejected.code == Some(1) && rejected.stderr.contains(text), "{}", rejected.stderr);
     workload.verify();
+
+    // An old snapshot is rejected, also after the peers that exposed it have stopped.
+    cluster.node(3).kill();
+    let snapshot = copy_data_dir(cluster.node(3));
+    cluster.restart_until_polled(3);
+    cluster.node(3).kill();
+    restore_data_dir(cluster.node(3), &snapshot);
+    let assert_rejected = |node: &mut NodeProcess| {
+        let output = node.run_until_exit_as(&Release::current());
+        let is_rejected = output.code == Some(1) && output.stderr.contains("from an old snapshot");
+        assert!(is_rejected, "{}", output.stderr);
+    };
+    assert_rejected(cluster.node(3));
+    cluster.node(1).kill();
+    cluster.node(2).kill();
+    assert_rejected(cluster.node(3));
 }
 
 #[test]

@@ -96,6 +96,7 @@ fn node_state(node: &ClusterNode) -> &'static str {
         _ if node.stopping => "not ready",
         _ if node.draining => "draining",
         _ if node.disk_low => "disk low",
+        _ if node.unusable_replicas > 0 => "under-replicated",
         _ => "ok",
     }
 }
@@ -185,7 +186,11 @@ fn replica_text(replica: &ClusterReplica, leader_node: u64) -> String {
     text.push_str(if replica.voter { "" } else { "?" });
     text.push_str(if replica.coming { "+" } else { "" });
     text.push_str(if replica.leaving { "-" } else { "" });
-    if let Some(lag) = replica.lag.filter(|lag| *lag > 0) {
+    if replica.lost {
+        text.push_str("(lost)");
+    } else if replica.stuck {
+        text.push_str("(stuck)");
+    } else if let Some(lag) = replica.lag.filter(|lag| *lag > 0) {
         text.push_str(&format!("({lag} behind)"));
     }
     text
@@ -458,6 +463,16 @@ mod tests {
             error_message: text.into(),
             ..Default::default()
         })
+    }
+
+    #[test]
+    fn stuck_and_lost_replicas_are_shown() {
+        let replica =
+            ClusterReplica { node_id: 3, voter: true, lag: Some(9), ..Default::default() };
+        assert_eq!(replica_text(&ClusterReplica { stuck: true, ..replica }, 1), "3(stuck)");
+        assert_eq!(replica_text(&ClusterReplica { lost: true, ..replica }, 1), "3(lost)");
+        let node = ClusterNode { answers: true, unusable_replicas: 1, ..Default::default() };
+        assert_eq!(node_state(&node), "under-replicated");
     }
 
     #[test]

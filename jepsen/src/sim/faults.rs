@@ -14,8 +14,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::StateLoss;
 use super::net::{Link, NodeId};
-use super::world::{SYNC_MS, World, derive_rng};
+use super::world::{DiskImage, SYNC_MS, World, derive_rng};
 use crate::history::{EventType, FaultStage};
 
 /// Delay between the starts of two faults.
@@ -28,6 +29,12 @@ const STALL_MS: (u64, u64) = (350, 600);
 const SLOW_SYNC_MS: (u64, u64) = (20, 400);
 /// Possible sizes of a wall-clock jump, in either direction.
 const JUMP_SECONDS: [i64; 5] = [1, 2, 30, 3_600, 48 * 3_600];
+
+/// Fault-free time after a disk snapshot is taken. Every peer then has a durable write mark that
+/// exposes the snapshot. Without any such evidence, the guarantees do not hold.
+const SNAPSHOT_AGE_MIN: Duration = Duration::from_secs(4);
+/// Probability that a pending loss of state is injected after any one fault.
+const STATE_LOSS_RATE: f64 = 0.4;
 
 /// In simulations with upgrades, the probability that a crashed node restarts with the newer
 /// release instead of the older one.
@@ -59,6 +66,17 @@ pub async fn run(world: &Arc<World>, round: u64) {
         stop: CancellationToken::new(),
         slow_disks: Arc::default(),
     };
+    let mut pending_loss = match world.plan.state_loss {
+        None => None,
+        Some(StateLoss::Wipe) => Some((faults.random_node(), None)),
+        Some(StateLoss::OldSnapshot) => {
+            sleep(faults.random_duration(DURATION_MS)).await;
+            let node = faults.random_node();
+            let image = world.snapshot_disk(node);
+            sleep(SNAPSHOT_AGE_MIN).await;
+            Some((node, Some(image)))
+        }
+    };
     let deadline = Instant::now() + world.plan.fault_duration;
     world.receivers.set_faults_active(true);
     if world.plan.clock_jumps {
@@ -68,6 +86,12 @@ pub async fn run(world: &Arc<World>, round: u64) {
     }
     while Instant::now() < deadline {
         sleep(faults.random_duration(PAUSE_MS)).await;
+        if let Some((node, image)) = &pending_loss
+            && faults.rng.random_bool(STATE_LOSS_RATE)
+            && faults.lose_state(*node, image.as_ref())
+        {
+            pending_loss = None;
+        }
         faults.inject_random();
         world.try_finalize_upgrade();
     }
@@ -186,6 +210,17 @@ impl FaultInjector {
             world.start(node).await;
             world.record_fault(fault, FaultStage::End, format!("node {node}"));
         });
+    }
+
+    /// Crashes `node` and replaces its disk with `image`, or with an empty disk. Returns false if
+    /// the node is not running.
+    fn lose_state(&mut self, node: NodeId, image: Option<&DiskImage>) -> bool {
+        let Some(incarnation) = self.world.incarnation(node) else { return false };
+        self.crash_node(node);
+        self.world.replace_disk(&incarnation, image);
+        let fault = if image.is_some() { "old-snapshot" } else { "wipe" };
+        self.world.record_fault(fault, FaultStage::Note, format!("node {node}"));
+        true
     }
 
     fn slow_links(&mut self) {

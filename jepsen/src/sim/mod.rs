@@ -119,6 +119,15 @@ pub enum FlowPlan {
     WholeYear,
 }
 
+/// How a node loses state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StateLoss {
+    /// The node returns with an empty disk.
+    Wipe,
+    /// The node returns with a snapshot of its disk that is several seconds old.
+    OldSnapshot,
+}
+
 /// The configuration of one simulation, apart from its seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
@@ -145,6 +154,8 @@ pub struct Plan {
     /// Whether one machine's wall clock jumps forward or back during the fault phase, by one second
     /// to two days.
     pub clock_jumps: bool,
+    /// Whether one node loses state during the fault phase, and returns under the same node ID.
+    pub state_loss: Option<StateLoss>,
     /// Deliberate bugs to inject into every node.
     pub inject: Vec<Fault>,
 }
@@ -171,6 +182,13 @@ impl Plan {
             clock_offset_us: if seed % 2 == 1 { 100_000 } else { 0 },
             one_clock_ahead: seed % 8 == 5,
             clock_jumps,
+            // These seeds move no replicas. A move can leave a shard with two voters, and one loss
+            // would then cost it its quorum.
+            state_loss: match seed % 32 {
+                8 if !flows => Some(StateLoss::Wipe),
+                24 if !flows => Some(StateLoss::OldSnapshot),
+                _ => None,
+            },
             inject: Vec::new(),
         }
     }
@@ -267,7 +285,8 @@ async fn simulate(seed: u64, plan: &Plan) -> (History, Vec<String>, Vec<String>)
     let migrations = plan
         .slots
         .then(|| tokio::spawn(slots::run_migrations(world.clone(), stop_migrations.clone())));
-    let controller = plan.moves.then(|| tokio::spawn(placement::run_controller(world.clone())));
+    let controller = (plan.moves || plan.state_loss.is_some())
+        .then(|| tokio::spawn(placement::run_controller(world.clone())));
     let stop = CancellationToken::new();
     let mut clients = JoinSet::new();
     for process in 1..=plan.clients {

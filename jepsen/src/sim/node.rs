@@ -15,23 +15,28 @@ use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::{CallbackSettings, Callbacks};
 use boomerang_cluster::assembly::{Components as Assembled, NodeCore, NodeDeps};
-use boomerang_cluster::{Cluster, Digests, NodeInfo, NodesService, PlacementTable, nodes};
+use boomerang_cluster::lost::{self, OnLoss};
+use boomerang_cluster::{
+    Cluster, Digests, NodeInfo, NodesService, PlacementError, PlacementTable, nodes,
+};
 use boomerang_dispatch::propose::{DiskState, Proposer};
 use boomerang_dispatch::{Dispatch, DispatchSettings, LeaderState};
-use boomerang_raft::groups::GroupError;
 use boomerang_raft::inspect::Digest;
 use boomerang_raft::log_retention::LogRetention;
 use boomerang_raft::{Groups, Observer, PeerNetwork, PeerService, peer_service};
+use boomerang_schema::codec;
 use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
 use boomerang_schema::rows::ShardMetaRow;
+use boomerang_schema::rows::lineage::LineageRow;
 use boomerang_service::Service;
 use boomerang_service::node::router::Router;
 use boomerang_shard::Effect;
-use boomerang_store::Store;
 use boomerang_store::formats::Formats;
 use boomerang_store::memory::MemoryDisk;
 use boomerang_store::syncer::ManualSyncer;
 use boomerang_store::writer::Writer;
+use boomerang_store::{LogWrite, Store};
 use boomerang_task::GroupId;
 use boomerang_task::locks::Mutex;
 use futures::future::BoxFuture;
@@ -214,16 +219,26 @@ struct Running {
 }
 
 impl Machine {
+    /// Gives the empty disk the store ID that the initial placement table names.
+    pub fn format_disk(&self) {
+        let row = LineageRow { store_id: self.node, starts: Vec::new() };
+        let write = LogWrite::Put(Key::log_lineage(), codec::encode(Format::OLDEST, &row));
+        self.disk.open().write_log(vec![write]).expect("in-memory store cannot fail");
+        // Unlike a sync, this cannot be disabled by an injected fault.
+        self.disk.crash(usize::MAX);
+    }
+
     /// Starts a new incarnation. Returns once the node has started its replicas.
     pub async fn start(
         &self,
         id: IncarnationId,
         clock: NodeClock,
-    ) -> Result<Incarnation, GroupError> {
+    ) -> Result<Incarnation, PlacementError> {
         let (node, shards) = (self.node, self.shards);
         let mut tasks = JoinSet::new();
         let Release { supported, written } = *self.release.lock();
         let store = self.disk.open().with_formats(Formats::new(supported, written, None));
+        let store = store.with_write_counter().expect("in-memory store cannot fail");
         let (writer, syncer) = Writer::manual(store.clone());
         tasks.spawn(sync(syncer, self.disk_latency.clone()));
         let clock = Arc::new(clock);
@@ -273,6 +288,7 @@ impl Machine {
             let _ = peer_service::serve_connections(connections, service, routes).await;
         });
         let dyn_clock: Arc<dyn Clock> = clock.clone();
+        lost::start(&cluster, &dyn_clock, OnLoss::Rejoin, &mut tasks).await?;
         tasks.spawn(nodes::poll_peers(cluster.clone(), dyn_clock.clone()));
         let table = self.stored_table.lock().clone();
         cluster.set_table((*table).clone());

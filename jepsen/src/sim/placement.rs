@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use boomerang_cluster::agent::{has_converged, unconverged_groups};
 use boomerang_cluster::etcd::controller::STATUS_AGE_MAX;
+use boomerang_cluster::lost::plan_replacements;
 use boomerang_cluster::nodes::local_status;
 use boomerang_cluster::plan::{NodeState, Nodes, move_replica};
 use boomerang_cluster::{PlacementRow, PlacementTable, plan};
@@ -46,7 +47,8 @@ pub struct Placement {
 
 impl Placement {
     pub fn new(plan: &Plan) -> Self {
-        let alive = |_| NodeState { alive: true, ..NodeState::default() };
+        // A node's first store has the node's ID (see `Machine::format_disk`).
+        let alive = |node| NodeState { alive: true, store_id: Some(node), ..NodeState::default() };
         let nodes: Nodes = (1..=plan.nodes).map(|node| (node, alive(node))).collect();
         let mut table =
             plan::add_initial_rows(PlacementTable::new(), plan.shards, &nodes, plan.replicas);
@@ -79,14 +81,20 @@ pub async fn run_controller(world: Arc<World>) {
             .await;
         let random_incarnation = world.incarnation(rng.random_range(1..=world.plan.nodes));
         let Some(incarnation) = random_incarnation else { continue };
+        let (cluster, clock) = (&incarnation.cluster, &*incarnation.clock);
+        let table = placement.etcd.table();
+        let replacements = plan_replacements(cluster, clock, &table, &node_states(&world));
+        if !replacements.is_empty() || !world.plan.moves {
+            replacements.into_iter().for_each(|change| write_row(&world, change.group, change.row));
+            continue;
+        }
         if !world.receivers.faults_active() {
             placement.drained().into_iter().for_each(|node| undrain(&world, node));
         } else if rng.random_bool(OPERATOR_ACTION_RATE) {
             operator_action(&world, &mut rng);
         }
         let table = placement.etcd.table();
-        let unconverged =
-            unconverged_groups(&incarnation.cluster, &*incarnation.clock, &table, STATUS_AGE_MAX);
+        let unconverged = unconverged_groups(cluster, clock, &table, STATUS_AGE_MAX);
         for change in plan::plan(&table, &node_states(&world), world.plan.replicas, &unconverged) {
             write_row(&world, change.group, change.row);
         }
@@ -124,6 +132,7 @@ fn node_states(world: &World) -> Nodes {
                 lost: is_lost,
                 disk_low: false,
                 outdated: false,
+                store_id: world.incarnation(node).map(|up| up.cluster.lineage().store_id()),
             },
         )
     };
@@ -194,7 +203,12 @@ fn mismatches(world: &World) -> Vec<String> {
     });
     let drained =
         world.placement.drained().into_iter().map(|node| format!("node {node} is still drained"));
-    groups.chain(nodes).chain(drained).collect()
+    let reused = world.lost_replicas().into_iter().filter_map(|(node, group, replica)| {
+        (world.incarnation(node)?.groups.stored_replica(group) == Some(replica)).then(|| {
+            format!("node {node} lost state, but still has replica {replica} of shard {group}")
+        })
+    });
+    groups.chain(nodes).chain(drained).chain(reused).collect()
 }
 
 /// Describes the mismatch if the node does not host the replica of `group` that `row` assigns to

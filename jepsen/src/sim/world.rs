@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use boomerang_raft::groups::GroupError;
+use boomerang_cluster::{PlacementError, PlacementTable};
+use boomerang_raft::ReplicaId;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_store::engine::ColumnFamily;
@@ -43,6 +44,12 @@ impl HistoryClock for SimClock {
     }
 }
 
+/// A copy of what a node stores.
+pub struct DiskImage {
+    disk: MemoryDisk,
+    table: Arc<PlacementTable>,
+}
+
 pub struct World {
     pub plan: Plan,
     slots: Mutex<Arc<Slots>>,
@@ -67,6 +74,8 @@ pub struct World {
     upgraded: AtomicBool,
     /// The node whose wall clock has jumped, and by how many microseconds (positive is forward).
     jumped: Mutex<Option<(NodeId, i64)>>,
+    /// The replicas that nodes hosted when they lost state.
+    lost_replicas: Mutex<Vec<(NodeId, GroupId, ReplicaId)>>,
     rng: Mutex<SmallRng>,
 }
 
@@ -99,8 +108,10 @@ impl World {
             applied: applied.clone(),
             release: Mutex::new(Release { supported: Format::NEWEST, written: Format::NEWEST }),
         });
+        let machines: Vec<Machine> = machines.collect();
+        machines.iter().for_each(Machine::format_disk);
         Arc::new(Self {
-            machines: machines.collect(),
+            machines,
             upgraded: AtomicBool::new(!plan.upgrades),
             slots: Mutex::new(Arc::new(Slots::even(plan.shards))),
             plan,
@@ -118,6 +129,7 @@ impl World {
             leaders: Mutex::default(),
             failures: Mutex::default(),
             jumped: Mutex::default(),
+            lost_replicas: Mutex::default(),
             rng: Mutex::new(derive_rng(seed, 3)),
         })
     }
@@ -196,7 +208,7 @@ impl World {
         }
         let id: IncarnationId = self.next_incarnation.fetch_add(1, Ordering::SeqCst);
         let clock = self.clock(node);
-        let result: Result<Incarnation, GroupError> = self.machine(node).start(id, clock).await;
+        let result: Result<Incarnation, PlacementError> = self.machine(node).start(id, clock).await;
         match result {
             Ok(incarnation) => {
                 let incarnation = Arc::new(incarnation);
@@ -259,6 +271,29 @@ impl World {
         self.machine(node).release.lock().written = incarnation.store.formats().write_format();
         incarnation.stop();
         true
+    }
+
+    pub fn snapshot_disk(&self, node: NodeId) -> DiskImage {
+        let machine = self.machine(node);
+        let disk = machine.disk.snapshot();
+        let table = machine.stored_table.lock().clone();
+        DiskImage { disk, table }
+    }
+
+    /// Replaces the disk of the `crashed` incarnation's node with `image`, or with an empty disk.
+    pub fn replace_disk(&self, crashed: &Incarnation, image: Option<&DiskImage>) {
+        let machine = self.machine(crashed.node);
+        let empty = DiskImage { disk: MemoryDisk::default(), table: self.placement.etcd.table() };
+        let image = image.unwrap_or(&empty);
+        machine.disk.restore(&image.disk);
+        *machine.stored_table.lock() = image.table.clone();
+        for (group, replica) in crashed.groups.stored_replicas() {
+            self.lost_replicas.lock().push((crashed.node, group, replica));
+        }
+    }
+
+    pub fn lost_replicas(&self) -> Vec<(NodeId, GroupId, ReplicaId)> {
+        self.lost_replicas.lock().clone()
     }
 
     /// Selects the older or the newer server release for the node's next start. A downgrade is

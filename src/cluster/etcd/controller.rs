@@ -8,7 +8,8 @@
 //!
 //! The initial rows are written once `--bootstrap-expect` nodes have registered. Nodes may already
 //! host groups at that point, if etcd has lost its data or a single node is becoming a cluster. In
-//! those cases, the rows are rebuilt from the membership that the leaders report.
+//! those cases, the rows are rebuilt from the membership that the leaders report. A new
+//! cluster is bootstrapped only if no member of an existing one polls any of its nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,6 +32,8 @@ use super::{
     with_timeout,
 };
 use crate::agent::unconverged_groups;
+use crate::lineage::NO_STORE;
+use crate::lost::plan_replacements;
 use crate::nodes::local_status;
 use crate::plan::{Nodes, add_initial_rows, plan};
 use crate::{Cluster, PlacementRow, PlacementTable, ReplicaAssignment};
@@ -191,7 +194,10 @@ impl Controller {
                 let mut required =
                     [GroupId::SYSTEM].into_iter().chain(slot_map.owners.iter().copied());
                 if required.any(|group| !table.contains_key(&group)) {
-                    return Ok(false);
+                    if table.is_empty() {
+                        self.cluster.poll_now();
+                    }
+                    return Ok(table.is_empty());
                 }
                 PlacementTable::new()
             }
@@ -213,10 +219,12 @@ impl Controller {
             if !unconverged.is_empty() {
                 self.cluster.poll_now();
             }
-            let mut rows: PlacementTable = plan(&table, &nodes, replicas, &unconverged)
-                .into_iter()
-                .map(|change| (change.group, change.row))
-                .collect();
+            let mut changes = plan_replacements(&self.cluster, &*self.clock, &table, &nodes);
+            if changes.is_empty() {
+                changes = plan(&table, &nodes, replicas, &unconverged);
+            }
+            let mut rows: PlacementTable =
+                changes.into_iter().map(|change| (change.group, change.row)).collect();
             for (group, row) in &rows {
                 tracing::info!(shard = %group, epoch = row.epoch, replicas = ?describe_replicas(row), "changing placement");
             }
@@ -294,7 +302,8 @@ impl Controller {
         for node in view.nodes.keys().filter(|node| **node != self.cluster.node_id()) {
             let peer_status = peers
                 .get(node)
-                .filter(|peer_status| peer_status.received_at.elapsed() <= STATUS_AGE_MAX);
+                .filter(|peer_status| peer_status.received_at.elapsed() <= STATUS_AGE_MAX)
+                .filter(|_| nodes.get(node).is_some_and(|state| state.store_id.is_some()));
             let peer_status = peer_status
                 .ok_or_else(|| format!("node {node} has not reported its replicas yet"))?;
             statuses.push((*peer_status.status).clone());
@@ -320,6 +329,8 @@ impl Controller {
                 shards = rebuilt_rows.len(),
                 "placement missing in etcd, rebuilding from local state"
             );
+        } else if table.is_empty() {
+            check_cluster_is_new(&statuses)?;
         }
         for (group, row) in rebuilt_rows {
             rows.entry(group).or_insert(row);
@@ -345,6 +356,26 @@ fn is_existing_cluster(
     }
 }
 
+/// Fails if a cluster already exists, although etcd and the running replicas show no sign of it.
+/// That happens when etcd and these nodes have lost their data, and a survivor has not registered
+/// again yet. The survivor still polls the addresses that it knows.
+fn check_cluster_is_new(statuses: &[NodeStatus]) -> Result<(), String> {
+    for status in statuses {
+        if !status.lost_replicas.is_empty() {
+            return Err(format!(
+                "node {} has lost replicas of an existing cluster",
+                status.node_id
+            ));
+        }
+        match status.polled_by_member {
+            None => return Err("waiting for nodes of an existing cluster to make contact".into()),
+            Some(0) => {}
+            Some(node) => return Err(format!("node {node} belongs to an existing cluster")),
+        }
+    }
+    Ok(())
+}
+
 /// Formats each replica as `replica@node`, with a `?` after the ID of a learner.
 fn describe_replicas(row: &PlacementRow) -> Vec<String> {
     let describe = |assigned: &ReplicaAssignment| {
@@ -363,6 +394,9 @@ fn describe_replicas(row: &PlacementRow) -> Vec<String> {
 /// The lost rows may have had higher epochs and replica IDs than any known here. Epochs and replica
 /// IDs therefore restart from `unix_seconds`, the current Unix time. That number exceeds any lost
 /// value, because a row would have had to change every second since 1970 to reach it.
+///
+/// Any member may already have voted, so no store may create it. A member that its node does not
+/// host is lost, and is replaced.
 fn rebuild_rows(
     statuses: &[NodeStatus],
     cached: &PlacementTable,
@@ -391,15 +425,23 @@ fn rebuild_rows(
         let leader = leader
             .max_by_key(|group| group.term)
             .ok_or_else(|| format!("shard {id} has no leader"))?;
-        let mut replicas: Vec<ReplicaAssignment> = leader
-            .members
-            .iter()
-            .map(|member| ReplicaAssignment {
-                replica: member.replica,
-                node_id: member.node_id,
-                voter: member.voter,
-            })
-            .collect();
+        // While a replica is being replaced, its node has two members. Keep the newer one.
+        let mut replicas: Vec<ReplicaAssignment> = Vec::new();
+        for member in &leader.members {
+            match replicas.iter().position(|assigned| assigned.node_id == member.node_id) {
+                Some(position) => {
+                    let assigned = &mut replicas[position];
+                    assigned.replica = assigned.replica.max(member.replica);
+                    assigned.voter |= member.voter;
+                }
+                None => replicas.push(ReplicaAssignment {
+                    replica: member.replica,
+                    node_id: member.node_id,
+                    voter: member.voter,
+                    store_id: Some(NO_STORE),
+                }),
+            }
+        }
         replicas.sort_by_key(|assigned| !assigned.voter);
         let (epoch, next) = cached.get(&id).map_or((0, 0), |row| (row.epoch, row.next_replica));
         let row = PlacementRow {
@@ -414,15 +456,21 @@ fn rebuild_rows(
 
 #[cfg(test)]
 mod tests {
-    use boomerang_wire::peer::{GroupMember, GroupStatus};
+    use boomerang_wire::peer::{GroupMember, GroupStatus, LostReplica};
 
     use super::*;
 
     #[test]
     fn rows_are_rebuilt_from_hosted_groups() {
-        let member =
-            |replica, node_id, voter| GroupMember { replica, node_id, voter, matching: None };
-        let members = vec![member(4, 1, false), member(9, 2, true), member(5, 3, true)];
+        let member = |replica, node_id, voter| GroupMember {
+            replica,
+            node_id,
+            voter,
+            matching: None,
+            stuck: false,
+        };
+        let members =
+            vec![member(4, 1, false), member(9, 2, true), member(2, 3, true), member(5, 3, false)];
         let follower =
             GroupStatus { group: 1, replica: 5, members: members.clone(), ..Default::default() };
         let leader = GroupStatus { replica: 9, is_leader: true, term: 3, ..follower.clone() };
@@ -465,5 +513,18 @@ mod tests {
             "rebuilt rows should indicate an existing cluster, and initial rows should not"
         );
         assert_eq!(describe_replicas(row), ["9@2", "5@3", "4?@1"]);
+        assert!(row.replicas.iter().all(|assigned| assigned.store_id == Some(NO_STORE)));
+    }
+
+    #[test]
+    fn cluster_is_not_bootstrapped_beside_survivor() {
+        let status = |polled_by_member| NodeStatus { polled_by_member, ..Default::default() };
+        let check = |other| check_cluster_is_new(&[status(Some(0)), other]);
+        assert_eq!(check(status(Some(0))), Ok(()));
+        assert!(check(status(None)).unwrap_err().contains("waiting"));
+        assert!(check(status(Some(4))).unwrap_err().contains("node 4 belongs to an existing"));
+        let restored =
+            NodeStatus { lost_replicas: vec![LostReplica::default()], ..status(Some(0)) };
+        assert!(check(restored).unwrap_err().contains("lost replicas"));
     }
 }

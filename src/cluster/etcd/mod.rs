@@ -19,7 +19,6 @@
 
 pub mod access;
 pub mod controller;
-pub mod recovery;
 pub mod register;
 pub mod view;
 
@@ -66,8 +65,13 @@ pub enum EtcdError {
     ShardCountMismatch { cluster: u16, ours: u16 },
     #[error("the cluster's keys in etcd have format {0}, but this binary supports formats up to {format}", format = view::FORMAT)]
     UnsupportedFormat(u32),
-    #[error("node id {0} belongs to another data directory: a wiped node needs a new --node-id")]
+    #[error(
+        "node ID {0} belongs to another data directory, so this one is out of date or from another \
+         cluster. Use the node's current --data-dir, or an empty one to rebuild the node"
+    )]
     NodeIdTaken(u64),
+    #[error("node ID {0} is in use by a running node; stop that node or choose another --node-id")]
+    NodeIdInUse(u64),
     #[error(
         "the data directory contains replicas from another cluster: node {0} is not registered in \
          this one. Use an empty --data-dir or a different --cluster"
@@ -302,6 +306,16 @@ pub fn node_states(view: &View, cluster: &Cluster, is_lost: impl Fn(u64) -> bool
     let state = |(node_id, info): (u64, NodeInfo)| {
         let alive = view.nodes.contains_key(&node_id);
         let draining = view.drains.contains(&node_id);
+        let store_id = if node_id == cluster.node_id() {
+            Some(cluster.lineage().store_id())
+        } else {
+            // Ignore a process that responds at the node's address but does not hold its ID.
+            let holder = view.ids.get(&node_id);
+            cluster
+                .status(node_id)
+                .filter(|peer| holder.is_some_and(|holder| holder.dir_id == peer.status.dir_id))
+                .and_then(|peer| peer.status.lineage.as_ref().map(|lineage| lineage.store_id))
+        };
         (
             node_id,
             NodeState {
@@ -311,6 +325,7 @@ pub fn node_states(view: &View, cluster: &Cluster, is_lost: impl Fn(u64) -> bool
                 lost: !alive && is_lost(node_id),
                 disk_low: cluster.groups().is_disk_low(node_id),
                 outdated: info.format_known < write_format,
+                store_id,
             },
         )
     };
@@ -383,7 +398,7 @@ impl EtcdControl {
         Ok(())
     }
 
-    /// Removes the node permanently, which frees its ID for another data directory.
+    /// Removes the node permanently.
     pub async fn forget(&self, node_id: u64) -> Result<(), ControlError> {
         let view = self.view();
         if !view.ids.contains_key(&node_id) {

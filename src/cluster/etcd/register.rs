@@ -1,27 +1,38 @@
 //! Registers this node in etcd: checks the cluster configuration, claims the node ID, and holds the
 //! etcd lease that marks the node as up.
 //!
-//! A node ID is bound to one data directory. A node that has lost its disk must join as a new node,
-//! because under its old ID its replicas would forget their votes and could vote twice. Each data
-//! directory therefore gets a random ID before the node first contacts etcd, and a node ID cannot
-//! be registered again with a different directory ID.
+//! A node ID is bound to one data directory, which gets a random ID before the node first contacts
+//! etcd. Only an empty directory may take the node ID over, and only when the previous holder is
+//! gone: it has no etcd lease, and no peer hears from it. The previous directory is rejected from
+//! then on, and a node that still runs on it stops.
+//!
+//! These rules keep two processes from competing for one node ID. Raft's safety does not depend on
+//! them, because the new directory never creates the old one's replicas (see [`crate::lost`]).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_base::clock::Clock;
 use boomerang_raft::ReplicaId;
 use boomerang_task::GroupId;
-use etcd_client::{Client, GetOptions, PutOptions, Txn, TxnOp};
+use etcd_client::{Client, Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp};
+use futures::future::join_all;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::view::{Config, FORMAT, IdRow};
 use super::{EtcdConnector, EtcdError, absent, backoff, sleep_backoff, to_json, with_timeout};
-use crate::{NodeInfo, PlacementRow};
+use crate::nodes::fetch_status;
+use crate::{Cluster, NodeInfo, PlacementRow};
 
 /// Lifetime of the etcd lease. A node that does not renew its lease for this long counts as down.
 const LEASE_SECONDS: i64 = 5;
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an empty data directory waits for the previous holder of its node ID to be gone. Twice
+/// the time that the lease of a killed node takes to expire.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The identity and settings that this node registers with.
 pub struct Registrant {
@@ -30,8 +41,12 @@ pub struct Registrant {
     pub dir_id: String,
     pub shards: u16,
     pub replicas: u16,
-    /// The replicas found in the store at startup.
-    pub hosted: BTreeMap<GroupId, ReplicaId>,
+    /// The replicas found in the store at startup, including lost ones.
+    pub stored: BTreeMap<GroupId, ReplicaId>,
+    /// Whether the data directory had neither replicas nor a placement table at startup.
+    pub is_empty: bool,
+    pub cluster: Cluster,
+    pub clock: Arc<dyn Clock>,
 }
 
 #[derive(Debug, Clone)]
@@ -48,10 +63,11 @@ pub enum Registration {
 /// rejected.
 pub async fn stay_registered(registrant: Registrant, registration: watch::Sender<Registration>) {
     let mut retry_backoff = backoff();
-    let mut failure_logged = false;
+    let (mut failure_logged, mut is_first) = (false, true);
     loop {
-        match registrant.register().await {
+        match registrant.register(is_first).await {
             Ok((client, lease)) => {
+                is_first = false;
                 registration.send_replace(Registration::Registered(lease));
                 (retry_backoff, failure_logged) = (backoff(), false);
                 let error = keep_alive(client, lease).await;
@@ -60,6 +76,11 @@ pub async fn stay_registered(registrant: Registrant, registration: watch::Sender
             }
             Err(error) if error.is_permanent() => {
                 tracing::error!(%error, "the cluster rejected this node");
+                // The node may already be running. It keeps serving after other rejections, which
+                // a misconfigured node can cause by writing to an empty etcd.
+                if matches!(error, EtcdError::NodeIdTaken(_)) {
+                    registrant.cluster.groups().fail(&error.to_string());
+                }
                 registration.send_replace(Registration::Rejected(error));
                 return;
             }
@@ -97,19 +118,26 @@ async fn keep_alive(mut client: Client, lease: i64) -> EtcdError {
 }
 
 impl Registrant {
-    async fn register(&self) -> Result<(Client, i64), EtcdError> {
+    /// `is_first` is true until this process has registered once.
+    async fn register(&self, is_first: bool) -> Result<(Client, i64), EtcdError> {
+        let node_id = self.local_node.node_id;
         let mut client = self.link.connect().await?;
         self.check_config(&mut client).await?;
-        self.claim_node_id(&mut client).await?;
+        let id_row = to_json(&IdRow { dir_id: self.dir_id.clone(), node: self.local_node.clone() });
+        let conditions = self.claim_node_id(&mut client, id_row.clone(), is_first).await?;
         let lease = with_timeout(client.lease_grant(LEASE_SECONDS, None)).await?.id();
         let lease_options = Some(PutOptions::new().with_lease(lease));
-        with_timeout(client.put(
-            self.link.keys.node(self.local_node.node_id),
-            to_json(&self.local_node),
-            lease_options,
-        ))
-        .await?;
-        tracing::info!(node = self.local_node.node_id, "registered in etcd");
+        let puts = [
+            TxnOp::put(self.link.keys.id(node_id), id_row, None),
+            TxnOp::put(self.link.keys.node(node_id), to_json(&self.local_node), lease_options),
+        ];
+        let txn = Txn::new().when(conditions).and_then(puts);
+        if !with_timeout(client.txn(txn)).await?.succeeded() {
+            return Err(EtcdError::Failed(format!(
+                "another process is claiming node ID {node_id}"
+            )));
+        }
+        tracing::info!(node = node_id, "registered in etcd");
         Ok((client, lease))
     }
 
@@ -146,30 +174,67 @@ impl Registrant {
         Ok(())
     }
 
-    async fn claim_node_id(&self, client: &mut Client) -> Result<(), EtcdError> {
+    /// Checks that this data directory may hold the node ID, and claims the ID if it is free.
+    /// Returns the transaction conditions under which the check remains valid.
+    async fn claim_node_id(
+        &self,
+        client: &mut Client,
+        id_row: Vec<u8>,
+        is_first: bool,
+    ) -> Result<Vec<Compare>, EtcdError> {
         let node_id = self.local_node.node_id;
         let key = self.link.keys.id(node_id);
-        let our_row = IdRow { dir_id: self.dir_id.clone(), node: self.local_node.clone() };
-        if !self.hosted.is_empty()
+        if is_first
+            && !self.stored.is_empty()
             && with_timeout(client.get(key.clone(), None)).await?.kvs().is_empty()
         {
             self.check_replicas_belong(client).await?;
         }
-        let Some(existing) = self.put_if_absent(client, key.clone(), to_json(&our_row)).await?
-        else {
-            return Ok(());
-        };
-        let parse_error = |error: serde_json::Error| {
-            EtcdError::Failed(format!("cannot parse key {key}: {error}"))
-        };
-        let stored: IdRow = serde_json::from_slice(&existing).map_err(parse_error)?;
-        if stored.dir_id != self.dir_id {
-            return Err(EtcdError::NodeIdTaken(node_id));
+        let existing = self.put_if_absent(client, key.clone(), id_row.clone()).await?;
+        let current_row = existing.unwrap_or(id_row);
+        let holder: IdRow = serde_json::from_slice(&current_row)
+            .map_err(|error| EtcdError::Failed(format!("cannot parse key {key}: {error}")))?;
+        let mut conditions = vec![Compare::value(key, CompareOp::Equal, current_row)];
+        if holder.dir_id != self.dir_id {
+            if !(is_first && self.is_empty) {
+                return Err(EtcdError::NodeIdTaken(node_id));
+            }
+            tracing::warn!(
+                node = node_id,
+                "this data directory is empty, taking over the node ID once its holder is gone"
+            );
+            let deadline = Instant::now() + TAKEOVER_TIMEOUT;
+            while self.is_running(client, &holder.dir_id).await? {
+                if Instant::now() >= deadline {
+                    return Err(EtcdError::NodeIdInUse(node_id));
+                }
+                sleep(TAKEOVER_POLL_INTERVAL).await;
+            }
+            conditions.push(absent(self.link.keys.node(node_id)));
         }
-        if stored != our_row {
-            with_timeout(client.put(key, to_json(&our_row), None)).await?;
+        Ok(conditions)
+    }
+
+    /// Whether the holder of this node's ID, whose data directory is `dir_id`, has an etcd lease or
+    /// responds to a peer. A node that has lost only its connection to etcd keeps serving.
+    async fn is_running(&self, client: &mut Client, dir_id: &str) -> Result<bool, EtcdError> {
+        let node_id = self.local_node.node_id;
+        if !with_timeout(client.get(self.link.keys.node(node_id), None)).await?.kvs().is_empty() {
+            return Ok(true);
         }
-        Ok(())
+        let options = Some(GetOptions::new().with_prefix());
+        let response = with_timeout(client.get(self.link.keys.ids_prefix(), options)).await?;
+        let mut requests = Vec::new();
+        for kv in response.kvs() {
+            if let Ok(IdRow { node, .. }) = serde_json::from_slice::<IdRow>(kv.value())
+                && node.node_id != node_id
+            {
+                requests.push(fetch_status(&self.cluster, &*self.clock, node.node_id));
+                self.cluster.set_node(node);
+            }
+        }
+        let peers = join_all(requests).await;
+        Ok(peers.into_iter().flatten().any(|peer| peer.status.caller_dir_id == dir_id))
     }
 
     /// Checks that the local replicas belong to this cluster. If they belong to another cluster,
@@ -195,7 +260,7 @@ impl Registrant {
         let node_id = self.local_node.node_id;
         let lists_our_replica = |(group, row): (GroupId, PlacementRow)| {
             row.replica_on(node_id)
-                .is_some_and(|assigned| self.hosted.get(&group) == Some(&assigned.replica))
+                .is_some_and(|assigned| self.stored.get(&group) == Some(&assigned.replica))
         };
         if !response.kvs().is_empty() && !rows.into_iter().any(lists_our_replica) {
             return Err(EtcdError::ForeignReplicas(node_id));

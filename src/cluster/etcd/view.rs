@@ -37,7 +37,7 @@ pub struct Config {
 /// A node ID's binding to a data directory. It outlives the node's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdRow {
-    /// The ID of the only data directory that may use this node ID.
+    /// The ID of the data directory that holds this node ID.
     pub dir_id: String,
     /// The node's metadata from its last registration.
     pub node: NodeInfo,
@@ -80,6 +80,10 @@ impl Keys {
 
     pub fn id(&self, node_id: u64) -> String {
         format!("{}ids/{node_id}", self.prefix)
+    }
+
+    pub fn ids_prefix(&self) -> String {
+        format!("{}ids/", self.prefix)
     }
 
     pub fn node(&self, node_id: u64) -> String {

@@ -14,6 +14,7 @@ use std::io::{self, Write};
 
 use boomerang_schema::codec::Stored;
 use boomerang_schema::keys::{Key, Parsed, ParsedLog, parse_log, parse_state};
+use boomerang_schema::rows::lineage::{LineageRow, MarksRow};
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::restore::{RestoreState, Resume};
 use boomerang_schema::rows::{
@@ -103,7 +104,7 @@ impl Line {
             return Self::unrecognized(ColumnFamily::Log, key, value);
         };
         let text = decode_log(&parsed, value).map(LogRow::into_text);
-        let group = (parsed != ParsedLog::Writes).then_some(group);
+        let group = parsed.belongs_to_group().then_some(group);
         let row = log_key_text(&parsed);
         Self {
             family: ColumnFamily::Log,
@@ -412,8 +413,11 @@ pub enum LogRow {
     Purged(Applied),
     Replica(ReplicaId),
     Retired,
+    Lost,
     /// Total number of log writes this node has ever made.
     Writes(u64),
+    Lineage(LineageRow),
+    Marks(MarksRow),
     Blank(LogId),
     Membership(LogId, Membership),
     /// The last field is the encoded size in bytes.
@@ -427,7 +431,10 @@ pub fn decode_log(key: &ParsedLog, value: &[u8]) -> Result<LogRow, StoreError> {
         ParsedLog::Purged => LogRow::Purged(read(value)?),
         ParsedLog::Replica => LogRow::Replica(read(value)?),
         ParsedLog::Retired => LogRow::Retired,
+        ParsedLog::Lost => LogRow::Lost,
         ParsedLog::Writes => LogRow::Writes(read(value)?),
+        ParsedLog::Lineage => LogRow::Lineage(read(value)?),
+        ParsedLog::Marks => LogRow::Marks(read(value)?),
         ParsedLog::Entry(index) => {
             let entry = decode_entry(value)?;
             if entry.log_id.index != *index {
@@ -455,7 +462,10 @@ fn log_key_text(key: &ParsedLog) -> String {
         ParsedLog::Purged => "purged".into(),
         ParsedLog::Replica => "replica".into(),
         ParsedLog::Retired => "retired".into(),
+        ParsedLog::Lost => "lost".into(),
         ParsedLog::Writes => "writes".into(),
+        ParsedLog::Lineage => "lineage".into(),
+        ParsedLog::Marks => "marks".into(),
         ParsedLog::Entry(index) => format!("entry {index}"),
     }
 }
@@ -466,7 +476,9 @@ impl LogRow {
             Self::Vote(vote) => vote.to_string(),
             Self::Purged(row) => applied_text(row),
             Self::Replica(id) | Self::Writes(id) => id.to_string(),
-            Self::Retired => String::new(),
+            Self::Retired | Self::Lost => String::new(),
+            Self::Lineage(row) => format!("store={} starts={}", row.store_id, row.starts.len()),
+            Self::Marks(row) => format!("{:?}", row.by_node),
             Self::Blank(id) => format!("term={} blank", term_of(&id)),
             Self::Membership(id, membership) => {
                 format!("term={} membership {membership}", term_of(&id))

@@ -56,6 +56,9 @@ struct GroupSummary {
     replica: Option<ReplicaId>,
     /// The replica was removed. Its remaining data is deleted at the next start.
     retired: bool,
+    /// The replica may lack votes or entries that it acknowledged, and never runs again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    lost: bool,
     vote: Option<VoteSummary>,
     applied: Option<Applied>,
     log: LogSummary,
@@ -147,6 +150,7 @@ impl GroupScan {
             shard: group.shard().map(|shard| shard.0),
             replica: None,
             retired: false,
+            lost: false,
             vote: None,
             applied: None,
             log: LogSummary::default(),
@@ -233,7 +237,7 @@ impl SummaryBuilder {
         let Some((group, parsed)) = parse_log(key) else {
             return self.record_corrupt_row(ColumnFamily::Log, key, value);
         };
-        if parsed == ParsedLog::Writes {
+        if !parsed.belongs_to_group() {
             return;
         }
         if let ParsedLog::Entry(index) = parsed {
@@ -254,7 +258,8 @@ impl SummaryBuilder {
             }
             Ok(LogRow::Replica(replica)) => summary.replica = Some(replica),
             Ok(LogRow::Retired) => summary.retired = true,
-            Ok(LogRow::Writes(_)) => {}
+            Ok(LogRow::Lost) => summary.lost = true,
+            Ok(LogRow::Writes(_) | LogRow::Lineage(_) | LogRow::Marks(_)) => {}
             Ok(LogRow::Membership(id, membership)) => {
                 if is_unapplied(id) {
                     summary.next_membership = Some(MembershipSummary::new(Some(id), &membership));
@@ -471,6 +476,8 @@ impl GroupSummary {
     fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let removal_note = if self.retired {
             "; replica removed, remaining data is deleted at the next start"
+        } else if self.lost {
+            "; replica lost, its data may be out of date"
         } else {
             ""
         };
@@ -582,6 +589,6 @@ fn is_group_key(family: ColumnFamily, key: &[u8]) -> bool {
         ColumnFamily::State => {
             parse_state(key).is_some_and(|(_, parsed)| parsed != Parsed::NodeOpened)
         }
-        ColumnFamily::Log => parse_log(key).is_some_and(|(_, parsed)| parsed != ParsedLog::Writes),
+        ColumnFamily::Log => parse_log(key).is_some_and(|(_, parsed)| parsed.belongs_to_group()),
     }
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use boomerang_schema::keys::Key;
 use boomerang_shard::Batch;
-use boomerang_store::Store;
 use boomerang_store::writer::{Writer, WriterThreads};
+use boomerang_store::{LogWrite, Store};
 use boomerang_task::GroupId;
 use boomerang_testkit::{assert_timing, seed};
 use futures::future::{FutureExt as _, join_all};
@@ -430,4 +430,39 @@ async fn group_with_lost_state_fails_to_start() {
         ),
         "{error}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_replica_keeps_its_data_but_never_runs_again() {
+    const GROUP: GroupId = GroupId(1);
+    let temp = tempfile::tempdir().unwrap();
+    let node = TestNode::start(temp.path(), 1).await;
+    wait_for_leader(&node.groups.get(GROUP).unwrap()).await;
+    node.groups.mark_all_lost(LogWrite::Put(Key::log_marks(), Vec::new())).await.unwrap();
+    assert!(node.groups.all().is_empty());
+    let lost = node.groups.lost_replica(GROUP).unwrap();
+    assert!(lost.replica == 1 && lost.last_log_id.is_some(), "{lost:?}");
+
+    let restarted = Groups::start(GroupsDeps {
+        cluster: "test".into(),
+        node_id: 1,
+        store: node.store.clone(),
+        writer: node.writer.clone(),
+        staging: temp.path().join("staging"),
+        network: PeerNetwork::single_node("test", 1),
+        observer: Arc::new(NoopObserver),
+        log_retention: LogRetention::default(),
+    });
+    let groups = restarted.await.unwrap();
+    assert!(groups.all().is_empty());
+    assert_eq!(groups.lost_replica(GROUP), Some(lost));
+    for replica in [1, 2] {
+        let hosted = groups.host(GROUP, ReplicaInit::Join { replica }).await;
+        assert!(hosted.is_err(), "replica {replica} should not start on the stale data");
+    }
+    groups.remove_replica(GROUP).await.unwrap();
+    assert_eq!(groups.stored_replica(GROUP), None);
+    assert_eq!(node.store.get_log(&Key::log_lost(GROUP)).unwrap(), None);
+    groups.host(GROUP, ReplicaInit::Join { replica: 2 }).await.unwrap();
+    groups.stop().await.unwrap();
 }

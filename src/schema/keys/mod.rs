@@ -218,6 +218,9 @@ const LOG_REPLICA: u8 = 2;
 const LOG_ENTRY: u8 = 3;
 const LOG_RETIRED: u8 = 4;
 const LOG_WRITES: u8 = 5;
+const LOG_LOST: u8 = 6;
+const LOG_LINEAGE: u8 = 7;
+const LOG_MARKS: u8 = 8;
 
 /// Pseudo group ID for node-level rows, which sort after all real groups.
 const NODE: u16 = u16::MAX;
@@ -668,6 +671,16 @@ impl Key {
         Self::new(NODE, LOG_WRITES, &[])
     }
 
+    /// The store's ID and the node's latest starts. Only cluster nodes have this row.
+    pub fn log_lineage() -> Self {
+        Self::new(NODE, LOG_LINEAGE, &[])
+    }
+
+    /// The write counts that other nodes have reported.
+    pub fn log_marks() -> Self {
+        Self::new(NODE, LOG_MARKS, &[])
+    }
+
     pub fn log_vote(group: GroupId) -> Self {
         Self::new(group.0, LOG_VOTE, &[])
     }
@@ -686,6 +699,11 @@ impl Key {
     /// anything else for the group.
     pub fn log_retired(group: GroupId) -> Self {
         Self::new(group.0, LOG_RETIRED, &[])
+    }
+
+    /// Marks a replica that may lack votes or entries that it acknowledged. It is never started.
+    pub fn log_lost(group: GroupId) -> Self {
+        Self::new(group.0, LOG_LOST, &[])
     }
 
     pub fn log_entry(group: GroupId, index: u64) -> Self {
@@ -904,9 +922,19 @@ pub enum ParsedLog {
     Purged,
     Replica,
     Retired,
+    Lost,
     Entry(u64),
-    /// The node's write counter, which belongs to no group.
+    /// The node's write counter.
     Writes,
+    Lineage,
+    Marks,
+}
+
+impl ParsedLog {
+    /// False for the rows that describe the node as a whole.
+    pub fn belongs_to_group(&self) -> bool {
+        !matches!(self, Self::Writes | Self::Lineage | Self::Marks)
+    }
 }
 
 /// Decodes a key of the `log` column family. `None` if the key is not recognized.
@@ -917,7 +945,10 @@ pub fn parse_log(bytes: &[u8]) -> Option<(GroupId, ParsedLog)> {
         [LOG_PURGED] => ParsedLog::Purged,
         [LOG_REPLICA] => ParsedLog::Replica,
         [LOG_RETIRED] => ParsedLog::Retired,
+        [LOG_LOST] => ParsedLog::Lost,
         [LOG_WRITES] => ParsedLog::Writes,
+        [LOG_LINEAGE] => ParsedLog::Lineage,
+        [LOG_MARKS] => ParsedLog::Marks,
         [LOG_ENTRY, index @ ..] => ParsedLog::Entry(u64::from_be_bytes(index.try_into().ok()?)),
         _ => return None,
     };
@@ -993,13 +1024,21 @@ mod tests {
             (Key::log_purged(group), ParsedLog::Purged),
             (Key::log_replica(group), ParsedLog::Replica),
             (Key::log_retired(group), ParsedLog::Retired),
+            (Key::log_lost(group), ParsedLog::Lost),
             (Key::log_entry(group, 0), ParsedLog::Entry(0)),
             (Key::log_entry(group, u64::MAX), ParsedLog::Entry(u64::MAX)),
         ] {
             assert_eq!(parse_log(key.as_ref()), Some((group, parsed)));
             assert!(key < Key::group_range(group).1);
         }
-        assert_eq!(parse_log(Key::log_writes().as_ref()), Some((GroupId(NODE), ParsedLog::Writes)));
+        for (key, parsed) in [
+            (Key::log_writes(), ParsedLog::Writes),
+            (Key::log_lineage(), ParsedLog::Lineage),
+            (Key::log_marks(), ParsedLog::Marks),
+        ] {
+            assert!(!parsed.belongs_to_group());
+            assert_eq!(parse_log(key.as_ref()), Some((GroupId(NODE), parsed)));
+        }
     }
 
     #[test]

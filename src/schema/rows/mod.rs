@@ -3,6 +3,7 @@
 //! only at the end.
 
 pub mod jobs;
+pub mod lineage;
 pub mod logouts;
 pub mod restore;
 pub mod schedules;

@@ -36,6 +36,7 @@ pub struct Alarm {
 pub enum AlarmKind {
     NoLeader,
     Paused,
+    QuorumLost,
     NodeDown,
     DiskLow,
     ClockSkew,
@@ -124,7 +125,10 @@ impl AlarmCollector {
             AlarmKind::DiskLow => (Critical, "Free up space on its disk."),
             AlarmKind::ClockSkew => (Warning, "Check time synchronization on both machines."),
             AlarmKind::Relaying => (Warning, "Check its log, then its routes, firewall and DNS."),
-            AlarmKind::UnderReplicated => (Warning, "Bring the missing nodes back, or add others."),
+            AlarmKind::QuorumLost => (Critical, "Run 'boomerang recover', or restore a backup."),
+            AlarmKind::UnderReplicated => {
+                (Warning, "Bring the missing nodes back, and check those with stuck replicas.")
+            }
             AlarmKind::Overdue => (Warning, "Check whether their receivers are slow or down."),
             AlarmKind::DeadLetters => (Warning, "Fix the cause, then replay or purge them."),
             AlarmKind::BackupFailing => (Warning, "Check the nodes' logs and --backup-to."),
@@ -163,6 +167,20 @@ impl AlarmCollector {
         }
     }
 
+    fn check_quorums(&mut self, groups: &[proto::ClusterGroup]) {
+        let mut count = 0;
+        for group in groups.iter().filter(|group| group.state() == cluster_group::State::NoLeader) {
+            let voters = || group.replicas.iter().filter(|replica| replica.voter);
+            let lost_voters = voters().filter(|replica| replica.lost).count();
+            count += u64::from(lost_voters > 0 && 2 * lost_voters >= voters().count());
+        }
+        if count > 0 {
+            let groups = pluralize(count, "shard has", "shards have");
+            let text = format!("{groups} lost the data of too many replicas to elect a leader.");
+            self.raise(AlarmKind::QuorumLost, None, text);
+        }
+    }
+
     fn check_quota(&mut self, owner_label: &str, usage: &proto::Usage) {
         let Some(quota) = &usage.quota else { return };
         let resources = [
@@ -190,6 +208,7 @@ impl AlarmCollector {
         if let Answer::Groups(response) =
             query_cluster(node, session, Ask::Groups(proto::ClusterGroupsRequest {})).await?
         {
+            self.check_quorums(&response.groups);
             let under_replicated_count = response
                 .groups
                 .iter()
@@ -251,5 +270,29 @@ impl AlarmCollector {
             );
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quorum_is_lost_only_if_too_few_voters_have_data() {
+        for (lost_voters, expected_alarms) in [(0, 0), (1, 0), (2, 1), (3, 1)] {
+            let replica = |n: u64| proto::ClusterReplica {
+                voter: true,
+                lost: n < lost_voters,
+                ..Default::default()
+            };
+            let group = proto::ClusterGroup {
+                state: cluster_group::State::NoLeader.into(),
+                replicas: (0..3).map(replica).collect(),
+                ..Default::default()
+            };
+            let mut collector = AlarmCollector::default();
+            collector.check_quorums(&[group]);
+            assert_eq!(collector.alarms.len(), expected_alarms, "{lost_voters} lost voters");
+        }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_cluster::agent::has_converged;
+use boomerang_cluster::lost::is_lost;
 use boomerang_cluster::nodes::{local_status, supported_format};
 use boomerang_cluster::verify::{VerifyResult, verify};
 use boomerang_cluster::{ControlError, PlacementControl, PlacementRow};
@@ -258,6 +259,7 @@ fn nodes(service: &AdminService) -> proto::ClusterNodes {
         PlacementControl::Etcd(control) => Some(control.view()),
         PlacementControl::SingleNode | PlacementControl::Fixed => None,
     };
+    let groups = groups(service).groups;
     let nodes = cluster.nodes().into_iter().map(|node| {
         let id = node.node_id;
         let status = statuses.get(&id);
@@ -265,6 +267,9 @@ fn nodes(service: &AdminService) -> proto::ClusterNodes {
         let hosted_replicas = status.map_or(0, |status| status.groups.len());
         let leaders =
             status.map_or(0, |status| status.groups.iter().filter(|group| group.is_leader).count());
+        let replicas = groups.iter().flat_map(|group| &group.replicas);
+        let unusable_replicas =
+            replicas.filter(|replica| replica.node_id == id && is_unusable(replica)).count();
         let peer = cluster.status(id);
         let silent_since = peer.as_ref().filter(|_| status.is_none()).map(|peer| {
             let silent_ms =
@@ -291,6 +296,7 @@ fn nodes(service: &AdminService) -> proto::ClusterNodes {
             format_known: status.map_or(0, |status| supported_format(status).0.into()),
             disk_low: status.is_some_and(|status| status.disk_low),
             paused_shards: status.map_or(0, |status| status.paused_shards),
+            unusable_replicas: saturating_u32(unusable_replicas),
         }
     });
     proto::ClusterNodes {
@@ -328,6 +334,11 @@ fn target_voter_count(service: &AdminService) -> usize {
     view.config.as_ref().map_or(0, |config| usize::from(config.replicas)).min(eligible_nodes)
 }
 
+/// Whether the group relies on this replica although it is stuck or lost.
+fn is_unusable(replica: &proto::ClusterReplica) -> bool {
+    !replica.leaving && (replica.stuck || replica.lost)
+}
+
 fn group_to_proto(
     id: GroupId,
     row: &PlacementRow,
@@ -335,6 +346,11 @@ fn group_to_proto(
     statuses: &BTreeMap<u64, NodeStatus>,
     target_voters: usize,
 ) -> proto::ClusterGroup {
+    let is_replica_lost = |replica: u64| {
+        row.replicas.iter().filter(|assigned| assigned.replica == replica).any(|assigned| {
+            statuses.get(&assigned.node_id).is_some_and(|status| is_lost(status, id, assigned))
+        })
+    };
     let mut replicas = Vec::new();
     let members = leader.map(|status| &*status.members).unwrap_or_default();
     for member in members {
@@ -349,6 +365,8 @@ fn group_to_proto(
             leaving,
             coming: false,
             lag: if is_leader { Some(0) } else { lag },
+            stuck: member.stuck,
+            lost: is_replica_lost(member.replica),
         });
     }
     for assignment in row
@@ -364,6 +382,8 @@ fn group_to_proto(
             leaving: false,
             coming,
             lag: None,
+            stuck: false,
+            lost: is_replica_lost(assignment.replica),
         });
     }
     replicas.sort_by_key(|replica| (!replica.voter, replica.replica));
@@ -371,6 +391,9 @@ fn group_to_proto(
     let live_voters = voters().filter(|node| statuses.contains_key(node)).count();
     let state = match leader {
         None => State::NoLeader,
+        Some(_) if replicas.iter().any(|replica| replica.voter && is_unusable(replica)) => {
+            State::UnderReplicated
+        }
         Some(status) if !has_converged(status, row) => State::Moving,
         Some(_) if live_voters < voters().count().max(target_voters) => State::UnderReplicated,
         Some(_) => State::Ok,
@@ -395,7 +418,7 @@ fn saturating_u32(number: usize) -> u32 {
 #[cfg(test)]
 mod tests {
     use boomerang_cluster::ReplicaAssignment;
-    use boomerang_wire::peer::{GroupMember, LogId};
+    use boomerang_wire::peer::{GroupMember, LogId, StoreLineage};
     use boomerang_wire::problems::Code;
     use openraft::rt::WatchReceiver as _;
 
@@ -403,7 +426,12 @@ mod tests {
     use crate::test_util::{LOCAL_SHARD, TestNode, assert_problem};
 
     fn row() -> PlacementRow {
-        let replica_at = |replica, node_id| ReplicaAssignment { replica, node_id, voter: true };
+        let replica_at = |replica, node_id| ReplicaAssignment {
+            replica,
+            node_id,
+            voter: true,
+            store_id: Some(node_id),
+        };
         PlacementRow {
             epoch: 4,
             replicas: vec![replica_at(1, 1), replica_at(2, 2)],
@@ -418,6 +446,7 @@ mod tests {
             node_id: *node_id,
             voter: true,
             matching,
+            stuck: false,
         };
         let group = GroupStatus {
             group: 1,
@@ -473,12 +502,28 @@ mod tests {
         );
     }
 
+    #[test]
+    fn stuck_or_lost_voter_makes_group_under_replicated() {
+        let members = [(1, 1), (2, 2)];
+        let mut leader = status(1, true, &members);
+        leader.groups[0].members[1].stuck = true;
+        let stuck = group_view(&[leader, status(2, false, &members)], 2);
+        assert_eq!((stuck.state(), stuck.replicas[1].stuck), (State::UnderReplicated, true));
+        let lineage = Some(StoreLineage { store_id: 99, ..Default::default() });
+        let wiped = NodeStatus { node_id: 2, lineage, ..Default::default() };
+        let lost = group_view(&[status(1, true, &members), wiped.clone()], 2);
+        assert_eq!((lost.state(), lost.replicas[1].lost), (State::UnderReplicated, true));
+        let leaderless = group_view(&[status(1, false, &members), wiped], 2);
+        assert_eq!((leaderless.state(), leaderless.replicas[1].lost), (State::NoLeader, true));
+    }
+
     #[tokio::test(start_paused = true)]
     async fn operator_move_requires_converged_membership() {
         let fixture = TestNode::start().await;
         let group = GroupId::of_shard(LOCAL_SHARD);
         assert!(is_placement_applied(&fixture.node, group));
-        let replica_at = |replica, node_id| ReplicaAssignment { replica, node_id, voter: true };
+        let replica_at =
+            |replica, node_id| ReplicaAssignment { replica, node_id, voter: true, store_id: None };
         let row = |replicas| PlacementRow { epoch: 2, replicas, next_replica: 3 };
         fixture.node.cluster.set_table([(group, row(vec![replica_at(1, 1)]))].into());
         // The initial membership takes effect only once it is committed.

@@ -81,7 +81,8 @@ mod tests {
         );
         assert_eq!(current_format(), Format::OLDEST, "a dry run should change nothing");
         let cluster = &fixture.node.cluster;
-        let unreachable_replica = ReplicaAssignment { replica: 2, node_id: 2, voter: true };
+        let unreachable_replica =
+            ReplicaAssignment { replica: 2, node_id: 2, voter: true, store_id: None };
         let row = PlacementRow { epoch: 1, replicas: vec![unreachable_replica], next_replica: 3 };
         cluster.set_table([(GroupId(1), row)].into());
         assert_problem(

@@ -10,7 +10,8 @@ pub enum ClusterCommand {
     #[command(
         long_about = "Show each node's address, state, replicas and leaderships.\n\nSTATE is \
                       'ok', 'unreachable' (since the time shown), 'draining' (its replicas \
-                      move to other nodes), 'disk low' (it accepts no new work) or 'not ready' \
+                      move to other nodes), 'disk low' (it accepts no new work), \
+                      'under-replicated' (some of its replicas are stuck or lost) or 'not ready' \
                       (starting or stopping). CLOCK is how far the node's clock is ahead of the \
                       responding node's. You can connect to any node.",
         after_help = "\
@@ -25,7 +26,9 @@ Examples:
                       shown as its node ID, with its lag in log entries if it has any. '*' marks \
                       the leader, '?' a learner, '+' a replica being added and '-' a replica \
                       being removed. STATE is 'ok', 'moving', 'under-replicated' (too few voters, \
-                      or some are unreachable) or 'no leader'. The shard 'system' holds \
+                      or some are unreachable, stuck or lost) or 'no leader'. A stuck replica has \
+                      stopped catching up. A lost one is on a node that came back with an empty \
+                      disk or an old snapshot. The shard 'system' holds \
                       cluster-wide data, such as clients and their credentials.",
         after_help = "\
 Examples:

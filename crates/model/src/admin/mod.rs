@@ -51,6 +51,9 @@ pub struct Node {
     pub disk_low: bool,
     /// Number of replicas that the node hosts or that are assigned to it
     pub replicas: u32,
+    /// Number of the node's replicas that are stuck or lost; absent if there are none
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unusable_replicas: Option<u32>,
     /// Number of shards that the node leads
     pub leads: u32,
     /// Number of those shards whose delivery is paused after a restore
@@ -81,6 +84,7 @@ impl From<ClusterNode> for Node {
             stopping: node.stopping,
             disk_low: node.disk_low,
             replicas: node.replicas,
+            unusable_replicas: (node.unusable_replicas > 0).then_some(node.unusable_replicas),
             leads: node.leaders,
             paused_shards: node.paused_shards,
             clock_ahead_us: node.clock_ahead_us,
@@ -145,6 +149,11 @@ pub struct Replica {
     pub coming: bool,
     /// Whether the replica is still a member but is being removed
     pub leaving: bool,
+    /// Whether the replica is missing entries and has stopped catching up
+    pub stuck: bool,
+    /// Whether the replica's node has lost its data. The replica is replaced if its group has a
+    /// quorum
+    pub lost: bool,
     /// Number of Raft log entries that the replica has not stored yet; absent if unknown
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lag: Option<u64>,
@@ -158,6 +167,8 @@ impl From<ClusterGroup> for Group {
             voter: replica.voter,
             coming: replica.coming,
             leaving: replica.leaving,
+            stuck: replica.stuck,
+            lost: replica.lost,
             lag: replica.lag,
         });
         Self {

@@ -163,11 +163,12 @@ pub struct Alarm {
 ///
 /// - `no_leader`: a shard has no leader
 /// - `paused`: delivery is paused after a restore, until `boomtool cluster resume` is run
+/// - `quorum_lost`: so many replicas of a shard have lost their data that it cannot elect a leader
 /// - `node_down`: a node is not responding
 /// - `disk_low`: a node is low on disk space and rejects new tasks
 /// - `clock_skew`: a node's clock differs from the responding node's by 500 ms or more
 /// - `relaying`: a node cannot connect to some receivers, and calls them through another node
-/// - `under_replicated`: a shard has too few replicas
+/// - `under_replicated`: a shard has too few replicas, not counting stuck or lost ones
 /// - `overdue`: tasks are more than a minute past their due time and have no attempt in flight
 /// - `dead_letters`: dead letters are waiting to be replayed or purged
 /// - `backup_failing`: the scheduled backup has failed or is an hour overdue
@@ -178,6 +179,7 @@ pub struct Alarm {
 pub enum AlarmKind {
     NoLeader,
     Paused,
+    QuorumLost,
     NodeDown,
     DiskLow,
     ClockSkew,

@@ -33,6 +33,7 @@ fn to_model(alarm: alarms::Alarm) -> Alarm {
     let kind = match kind {
         alarms::AlarmKind::NoLeader => AlarmKind::NoLeader,
         alarms::AlarmKind::Paused => AlarmKind::Paused,
+        alarms::AlarmKind::QuorumLost => AlarmKind::QuorumLost,
         alarms::AlarmKind::NodeDown => AlarmKind::NodeDown,
         alarms::AlarmKind::DiskLow => AlarmKind::DiskLow,
         alarms::AlarmKind::ClockSkew => AlarmKind::ClockSkew,

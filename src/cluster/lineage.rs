@@ -1,0 +1,325 @@
+//! The identity of a node's store, and the evidence that a store has gone back in time.
+//!
+//! A store has a random *store ID*, which is kept inside it. An empty store therefore has a new ID,
+//! however it came to be empty. A store that was restored from a snapshot still has its old ID, and
+//! only the peers can tell that it is out of date:
+//!
+//! - The store counts its synced log writes, which include every vote and acknowledged entry.
+//! - Its *lineage* lists the node's latest starts, each with a random ID and the count at the time.
+//! - Each peer remembers the highest count that it has seen, and the start that reported it. That
+//!   is a *write mark*. Every status request and response carries the sender's marks for the
+//!   receiver.
+//!
+//! A mark proves a loss if the lineage does not include it. That remains true after the restored
+//! store has passed the mark's count, and after further restarts:
+//!
+//! ```text
+//!   start a at 0 ---- snapshot at 50 ---- 90       a peer remembers (a, 90)
+//!                          '-- start b at 50 ---- 200   but here, start a ended at 50
+//! ```
+//!
+//! [`crate::lost`] acts on the evidence.
+
+use boomerang_base::{blocking, random};
+use boomerang_raft::Groups;
+use boomerang_raft::gate::{RaftGate, trusts_old_state};
+use boomerang_raft::groups::GroupError;
+use boomerang_schema::codec::Stored;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::lineage::{LineageRow, MarksRow, StoreStart, WriteMark};
+use boomerang_schema::{StoreError, codec};
+use boomerang_store::writer::Writer;
+use boomerang_store::{LogWrite, Store};
+use boomerang_task::GroupId;
+use boomerang_task::locks::Mutex;
+use boomerang_wire::peer;
+use rand::RngExt;
+
+/// A value that is no store's ID.
+pub const NO_STORE: u64 = 0;
+/// Number of starts in a lineage. A mark from an earlier start is compared only by its count.
+const STARTS_MAX: usize = 32;
+/// Number of stores per node for which a mark is kept. The marks of a node's earlier stores expose
+/// snapshots from before its last loss.
+const STORES_PER_NODE_MAX: usize = 4;
+
+/// This node's lineage, and its marks for the other nodes.
+pub struct Lineage {
+    writer: Writer,
+    /// Whether the store had no lineage when the node started.
+    is_new: bool,
+    state: Mutex<LineageState>,
+    /// See [`Lineage::lock_store_id`].
+    store_id_lock: tokio::sync::Mutex<()>,
+}
+
+struct LineageState {
+    /// Includes the current start.
+    row: LineageRow,
+    /// Whether the current start is durable. Until then it is not reported, because a mark for a
+    /// start that a crash erases would look like evidence.
+    is_stored: bool,
+    marks: MarksRow,
+    has_unsaved_marks: bool,
+}
+
+fn read<T: Stored>(store: &Store, key: &Key) -> Result<Option<T>, StoreError> {
+    store.get_log(key)?.map(|bytes| codec::decode(&bytes)).transpose()
+}
+
+/// Appends a start to `row`, or begins a lineage with a new store ID.
+fn with_new_start(row: Option<LineageRow>, store: &Store) -> LineageRow {
+    let mut random = random::new_rng();
+    let mut row = row.unwrap_or_else(|| LineageRow {
+        store_id: random.random_range(NO_STORE + 1..u64::MAX),
+        starts: Vec::new(),
+    });
+    if row.starts.len() >= STARTS_MAX {
+        row.starts.remove(0);
+    }
+    row.starts.push(StoreStart { start_id: random.random(), writes: store.synced_writes() });
+    row
+}
+
+fn to_write(row: &LineageRow) -> LogWrite {
+    LogWrite::Put(Key::log_lineage(), codec::encode(Format::OLDEST, row))
+}
+
+/// Whether the store still has the first `writes` writes, as they were during start `start_id`.
+fn includes(lineage: &peer::StoreLineage, start_id: u64, writes: u64) -> bool {
+    let position = lineage.starts.iter().position(|start| start.start_id == start_id);
+    // An unknown start is legitimate only if it is older than all the listed ones.
+    let next_start = lineage.starts.get(position.map_or(0, |position| position + 1));
+    writes <= next_start.map_or(lineage.writes, |start| start.writes)
+}
+
+impl Lineage {
+    /// Reads the lineage and the marks. Must be called before the node writes to its log.
+    pub(crate) fn load(writer: Writer) -> Result<Self, StoreError> {
+        let store = writer.store();
+        let stored_row: Option<LineageRow> = read(store, &Key::log_lineage())?;
+        let is_new = stored_row.is_none();
+        let state = LineageState {
+            row: with_new_start(stored_row, store),
+            is_stored: false,
+            marks: read::<MarksRow>(store, &Key::log_marks())?.unwrap_or_default(),
+            has_unsaved_marks: false,
+        };
+        let (state, store_id_lock) = (Mutex::new(state), tokio::sync::Mutex::default());
+        Ok(Self { writer, is_new, state, store_id_lock })
+    }
+
+    pub(crate) fn is_new(&self) -> bool {
+        self.is_new
+    }
+
+    /// Makes the current start durable. A standalone node never calls this.
+    pub(crate) async fn store_start(&self) -> Result<(), GroupError> {
+        let write = to_write(&self.state.lock().row);
+        self.writer.write_log(vec![write]).await.map_err(|error| GroupError::Raft {
+            group: GroupId::SYSTEM,
+            action: "record this node's start",
+            reason: error.to_string(),
+        })?;
+        self.state.lock().is_stored = true;
+        Ok(())
+    }
+
+    pub fn store_id(&self) -> u64 {
+        self.state.lock().row.store_id
+    }
+
+    /// Keeps the store ID from changing, so that a replica can be created for that ID.
+    pub(crate) async fn lock_store_id(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.store_id_lock.lock().await
+    }
+
+    /// Marks all replicas as lost and takes a new store ID, in one atomic write.
+    pub(crate) async fn start_over(&self, groups: &Groups) -> Result<(), GroupError> {
+        let _store_id = self.lock_store_id().await;
+        let row = with_new_start(None, self.writer.store());
+        groups.mark_all_lost(to_write(&row)).await?;
+        self.state.lock().row = row;
+        Ok(())
+    }
+
+    /// Marks all replicas as lost, but keeps the store ID, so that the peers' marks still apply.
+    pub(crate) async fn give_up(&self, groups: &Groups) -> Result<(), GroupError> {
+        let write = to_write(&self.state.lock().row);
+        groups.mark_all_lost(write).await
+    }
+
+    /// The lineage as reported to peers. `None` until the current start is durable.
+    pub(crate) fn report(&self) -> Option<peer::StoreLineage> {
+        let state = self.state.lock();
+        state.is_stored.then(|| self.to_proto(&state.row))
+    }
+
+    fn to_proto(&self, row: &LineageRow) -> peer::StoreLineage {
+        let starts = row
+            .starts
+            .iter()
+            .map(|start| peer::StoreStart { start_id: start.start_id, writes: start.writes });
+        peer::StoreLineage {
+            store_id: row.store_id,
+            starts: starts.collect(),
+            writes: self.writer.store().synced_writes(),
+        }
+    }
+
+    /// Reports a loss to `gate` if one of a peer's `marks` proves that this store has lost writes.
+    pub(crate) fn check(&self, marks: &[peer::WriteMark], gate: &RaftGate) {
+        // The lock is held throughout, so that a loss is never reported for an earlier store ID.
+        let state = self.state.lock();
+        let Some(mark) = marks.iter().find(|mark| mark.store_id == state.row.store_id) else {
+            return;
+        };
+        if !includes(&self.to_proto(&state.row), mark.start_id, mark.writes) && !trusts_old_state()
+        {
+            gate.report_loss("a peer remembers log writes that this node's store does not have");
+        }
+    }
+
+    pub(crate) fn marks_for(&self, node_id: u64) -> Vec<peer::WriteMark> {
+        let state = self.state.lock();
+        let marks = state.marks.by_node.get(&node_id).into_iter().flatten();
+        let to_proto = |mark: &WriteMark| peer::WriteMark {
+            store_id: mark.store_id,
+            start_id: mark.start_id,
+            writes: mark.writes,
+        };
+        marks.map(to_proto).collect()
+    }
+
+    /// Advances the mark for a peer's store. A mark that proves a loss is kept.
+    pub(crate) fn observe(&self, node_id: u64, lineage: &peer::StoreLineage) {
+        let Some(start) = lineage.starts.last() else { return };
+        let store_id = lineage.store_id;
+        let latest = WriteMark { store_id, start_id: start.start_id, writes: lineage.writes };
+        let mut state = self.state.lock();
+        let marks = state.marks.by_node.entry(node_id).or_default();
+        if let Some(position) = marks.iter().position(|mark| mark.store_id == store_id) {
+            let mark = marks[position];
+            if mark == latest || !includes(lineage, mark.start_id, mark.writes) {
+                return;
+            }
+            marks.remove(position);
+        } else if marks.len() >= STORES_PER_NODE_MAX {
+            marks.remove(0);
+        }
+        marks.push(latest);
+        state.has_unsaved_marks = true;
+    }
+
+    /// Writes the marks if they have changed. The write is not synced, because losing it only loses
+    /// evidence. It is not counted either, or the nodes of an idle cluster would keep changing each
+    /// other's marks.
+    pub(crate) async fn save_marks(&self) -> Result<(), StoreError> {
+        let value = {
+            let mut state = self.state.lock();
+            if !std::mem::take(&mut state.has_unsaved_marks) {
+                return Ok(());
+            }
+            codec::encode(Format::OLDEST, &state.marks)
+        };
+        let store = self.writer.store().clone();
+        let saved = blocking::spawn(move || store.put_log_uncounted(Key::log_marks(), value)).await;
+        // The blocking pool cancels its work when the runtime shuts down.
+        saved.unwrap_or(Err(StoreError::Closed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use boomerang_store::memory::MemoryDisk;
+
+    use super::*;
+
+    const NODE: u64 = 3;
+
+    /// Starts a node on `disk`, and syncs `writes` log writes in addition to the start.
+    fn start(disk: &MemoryDisk, writes: usize) -> Lineage {
+        let store = disk.open().with_write_counter().unwrap();
+        let lineage = Lineage::load(Writer::manual(store.clone()).0).unwrap();
+        assert_eq!(lineage.report(), None, "a start should be reported only once it is durable");
+        let write = to_write(&lineage.state.lock().row);
+        store.write_log(vec![write]).unwrap();
+        lineage.state.lock().is_stored = true;
+        write_log(&lineage, writes);
+        lineage
+    }
+
+    fn write_log(lineage: &Lineage, writes: usize) {
+        let store = lineage.writer.store();
+        (0..writes).for_each(|_| store.write_log(Vec::new()).unwrap());
+        store.sync_log().unwrap();
+    }
+
+    /// Lets `peer` poll `node`, and returns whether the peer's marks then prove a loss.
+    fn proves_loss(peer: &Lineage, node: &Lineage) -> bool {
+        let gate = RaftGate::default();
+        peer.observe(NODE, &node.report().unwrap());
+        node.check(&peer.marks_for(NODE), &gate);
+        gate.loss().is_some()
+    }
+
+    #[test]
+    fn restarts_and_power_losses_are_not_losses() {
+        let (disk, peer) = (MemoryDisk::default(), start(&MemoryDisk::default(), 0));
+        let node = start(&disk, 5);
+        node.writer.store().write_log(Vec::new()).unwrap();
+        assert!(!proves_loss(&peer, &node));
+        disk.crash(0);
+        assert!(!proves_loss(&peer, &start(&disk, 0)));
+        for _ in 0..2 * STARTS_MAX {
+            start(&disk, 1);
+        }
+        let restarted = start(&disk, 0);
+        assert!(!proves_loss(&peer, &restarted), "the mark's start is no longer listed");
+        assert_eq!(restarted.store_id(), node.store_id());
+        assert_eq!(restarted.report().unwrap().starts.len(), STARTS_MAX);
+    }
+
+    #[test]
+    fn old_snapshot_is_detected_after_its_count_has_caught_up() {
+        for restarted_after_snapshot in [false, true] {
+            let (disk, peer) = (MemoryDisk::default(), start(&MemoryDisk::default(), 0));
+            let mut node = start(&disk, 5);
+            let snapshot = disk.snapshot();
+            if restarted_after_snapshot {
+                node = start(&disk, 0);
+            }
+            write_log(&node, 5);
+            assert!(!proves_loss(&peer, &node));
+            for writes in [0, 100, 0] {
+                assert!(proves_loss(&peer, &start(&snapshot, writes)), "after {writes} writes");
+            }
+        }
+    }
+
+    #[test]
+    fn new_store_is_not_compared_with_marks_of_earlier_one() {
+        let (disk, peer) = (MemoryDisk::default(), start(&MemoryDisk::default(), 0));
+        let node = start(&disk, 5);
+        let snapshot = disk.snapshot();
+        write_log(&node, 5);
+        assert!(!proves_loss(&peer, &node));
+        let wiped = start(&MemoryDisk::default(), 0);
+        assert!(wiped.is_new() && wiped.store_id() != node.store_id());
+        assert!(!proves_loss(&peer, &wiped));
+        assert!(proves_loss(&peer, &start(&snapshot, 0)), "the earlier mark should be kept");
+    }
+
+    #[tokio::test]
+    async fn marks_survive_restart_of_peer() {
+        let (disk, peer_disk) = (MemoryDisk::default(), MemoryDisk::default());
+        let (node, peer) = (start(&disk, 0), start(&peer_disk, 0));
+        let snapshot = disk.snapshot();
+        write_log(&node, 5);
+        assert!(!proves_loss(&peer, &node));
+        peer.save_marks().await.unwrap();
+        peer_disk.crash(usize::MAX);
+        assert!(proves_loss(&start(&peer_disk, 0), &start(&snapshot, 0)));
+    }
+}

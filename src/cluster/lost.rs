@@ -1,0 +1,326 @@
+//! Replaces the replicas of a node that has lost state: its disk is empty, its corrupt store was
+//! moved aside, or it was restored from an old snapshot.
+//!
+//! Those replicas had cast votes and acknowledged entries. If they ran again under their old IDs,
+//! they could vote twice in a term, or elect a leader that lacks committed entries. One rule
+//! prevents that: each assignment names a store ID (see [`crate::lineage`]), and only that store
+//! may create the replica. Every kind of loss gives the node a new store ID, so its old assignments
+//! become *lost replicas*.
+//!
+//! ```text
+//!   empty or reset store ------------------------.
+//!   old snapshot --> Raft gate closes --> replicas stop --> new store ID
+//!     --> the controller assigns new replica IDs --> each leader removes the old replica
+//!     --> the node deletes the stale data and creates the new replica
+//! ```
+//!
+//! An old snapshot is detected from a peer's write mark. The [gate](boomerang_raft::gate) stays
+//! closed at startup until one round of status requests has reached a peer, so the node casts no
+//! vote before then. A snapshot that is newer than all marks is detected when a leader's heartbeat
+//! refers to an entry that the replica has acknowledged and no longer has.
+//!
+//! Only a group with a leader gets new replicas. A group whose quorum is lost keeps its row and its
+//! stale data, and stays unavailable.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use boomerang_base::clock::Clock;
+use boomerang_task::GroupId;
+use boomerang_wire::peer::NodeStatus;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::etcd::controller::STATUS_AGE_MAX;
+use crate::fixed::FixedError;
+use crate::nodes::{find_group, hosts, local_status, poll_all};
+use crate::plan::{Nodes, RowChange};
+use crate::stuck::StuckTracker;
+use crate::{
+    Cluster, LOG_INTERVAL, PlacementError, PlacementRow, PlacementTable, ReplicaAssignment,
+};
+
+/// Interval for saving write marks and for looking for stuck replicas and lost quorums.
+const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
+/// Retry interval while the node waits for a first peer, or for a new system shard replica.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What a node does when its store turns out to have lost state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnLoss {
+    /// Wait for the controller to assign new replicas.
+    Rejoin,
+    /// Stop the node, because static placement cannot replace replicas.
+    Stop,
+}
+
+/// The latest status of each reachable node, including this one.
+type Statuses = BTreeMap<u64, Arc<NodeStatus>>;
+
+/// Records this start in the store and checks the store against the reachable peers. Then spawns
+/// into `tasks` the loop that keeps checking. The known peers must already be set in `cluster`.
+pub async fn start(
+    cluster: &Cluster,
+    clock: &Arc<dyn Clock>,
+    on_loss: OnLoss,
+    tasks: &mut JoinSet<()>,
+) -> Result<(), PlacementError> {
+    cluster.lineage().store_start().await?;
+    verify_store(cluster, &**clock, on_loss).await?;
+    let monitor = run_monitor(cluster.clone(), clock.clone(), on_loss);
+    tasks.spawn(cluster.groups().panic_guarded("replica monitor", monitor));
+    Ok(())
+}
+
+/// Opens the gate if a peer responds without evidence of a loss, and handles any reported loss.
+async fn verify_store(
+    cluster: &Cluster,
+    clock: &dyn Clock,
+    on_loss: OnLoss,
+) -> Result<(), PlacementError> {
+    let gate = cluster.network().gate();
+    // Without a reachable peer, the closed gate blocks nothing that could succeed.
+    if !gate.is_open() && gate.loss().is_none() && poll_all(cluster, clock).await {
+        gate.set_verified();
+    }
+    let Some(evidence) = gate.loss() else { return Ok(()) };
+    tracing::error!(
+        evidence,
+        "this node has lost state, probably because its disk was restored from an old snapshot; \
+         its replicas will not run again"
+    );
+    match on_loss {
+        OnLoss::Rejoin => {
+            cluster.lineage().start_over(cluster.groups()).await?;
+            gate.reopen();
+        }
+        OnLoss::Stop => {
+            cluster.lineage().give_up(cluster.groups()).await?;
+            return Err(FixedError::StateLost.into());
+        }
+    }
+    Ok(())
+}
+
+async fn run_monitor(cluster: Cluster, clock: Arc<dyn Clock>, on_loss: OnLoss) {
+    let gate = cluster.network().gate();
+    let (mut stuck, mut logged_groups) = (StuckTracker::default(), Vec::new());
+    loop {
+        let wait = if gate.is_open() { MONITOR_INTERVAL } else { RETRY_INTERVAL };
+        let _ = timeout(wait, gate.loss_reported()).await;
+        if let Err(error) = verify_store(&cluster, &*clock, on_loss).await {
+            return cluster.groups().fail(&error.to_string());
+        }
+        stuck.sample(&cluster);
+        log_lost_quorums(&cluster, &*clock, &mut logged_groups);
+        if !cluster.groups().is_disk_low(cluster.node_id())
+            && let Err(error) = cluster.lineage().save_marks().await
+        {
+            tracing::warn!(%error, "cannot save the write marks of other nodes");
+        }
+    }
+}
+
+/// Logs each group that has lost its quorum, unless it is in `logged_groups` from the last call.
+fn log_lost_quorums(cluster: &Cluster, clock: &dyn Clock, logged_groups: &mut Vec<GroupId>) {
+    let table = cluster.table().borrow().clone();
+    let groups = lost_quorums(&table, &recent_statuses(cluster, clock));
+    for group in groups.iter().filter(|group| !logged_groups.contains(*group)) {
+        tracing::error!(
+            shard = %group,
+            "too many replicas have lost their data to form a quorum; the shard stays unavailable \
+             until you run 'boomerang recover' or restore a backup"
+        );
+    }
+    *logged_groups = groups;
+}
+
+fn recent_statuses(cluster: &Cluster, clock: &dyn Clock) -> Statuses {
+    let peers = cluster.statuses().into_iter();
+    let recent = peers.filter(|(_, peer)| peer.received_at.elapsed() <= STATUS_AGE_MAX);
+    let own = (cluster.node_id(), Arc::new(local_status(cluster, clock)));
+    recent.map(|(node, peer)| (node, peer.status)).chain([own]).collect()
+}
+
+fn has_leader(statuses: &Statuses, group: GroupId) -> bool {
+    statuses.values().any(|status| find_group(status, group).is_some_and(|found| found.is_leader))
+}
+
+/// Whether the node that reported `status` can never run the replica that is `assigned` to it.
+pub fn is_lost(status: &NodeStatus, group: GroupId, assigned: &ReplicaAssignment) -> bool {
+    let is_foreign =
+        status.lineage.as_ref().is_some_and(|lineage| !assigned.belongs_to(lineage.store_id));
+    let is_marked = status
+        .lost_replicas
+        .iter()
+        .any(|lost| lost.group == u32::from(group.0) && lost.replica == assigned.replica);
+    is_marked || (is_foreign && !hosts(status, group, assigned.replica))
+}
+
+/// Whether a lost replica keeps this node from hosting the replica that `row` assigns to it: either
+/// that replica is lost, or the data of its lost predecessor has not been deleted yet.
+pub(crate) fn blocks_hosting(cluster: &Cluster, group: GroupId, row: &PlacementRow) -> bool {
+    let Some(assigned) = row.replica_on(cluster.node_id()) else { return false };
+    let groups = cluster.groups();
+    groups.lost_replica(group).is_some()
+        || (groups.get(group).is_none() && !assigned.belongs_to(cluster.lineage().store_id()))
+}
+
+/// Waits while this node's replica of the system shard is lost. Until then, the node has stale
+/// credentials and slot assignments, or none.
+pub async fn wait_for_system_shard(cluster: &Cluster) {
+    let is_blocked = || {
+        let table = cluster.table().borrow().clone();
+        table.get(&GroupId::SYSTEM).is_some_and(|row| blocks_hosting(cluster, GroupId::SYSTEM, row))
+    };
+    let mut next_log_at = Instant::now();
+    while is_blocked() {
+        if Instant::now() >= next_log_at {
+            tracing::warn!(
+                "this node's replicas are lost, waiting for the cluster to replace them"
+            );
+            next_log_at = Instant::now() + LOG_INTERVAL;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// The groups in which the voters that are not lost are too few to form a quorum.
+fn lost_quorums(table: &PlacementTable, statuses: &Statuses) -> Vec<GroupId> {
+    let mut groups = Vec::new();
+    for (&group, row) in table {
+        let lost_voters = row.voters().filter(|assigned| {
+            statuses.get(&assigned.node_id).is_some_and(|status| is_lost(status, group, assigned))
+        });
+        if 2 * lost_voters.count() >= row.voters().count() && !has_leader(statuses, group) {
+            groups.push(group);
+        }
+    }
+    groups
+}
+
+/// Gives each lost replica a new replica ID on the same node. All groups are changed at once,
+/// because each of them is short of a copy until then.
+pub fn plan_replacements(
+    cluster: &Cluster,
+    clock: &dyn Clock,
+    table: &PlacementTable,
+    nodes: &Nodes,
+) -> Vec<RowChange> {
+    replacements(table, nodes, &recent_statuses(cluster, clock))
+}
+
+fn replacements(table: &PlacementTable, nodes: &Nodes, statuses: &Statuses) -> Vec<RowChange> {
+    let mut changes = Vec::new();
+    for (&group, before) in table.iter().filter(|(group, _)| has_leader(statuses, **group)) {
+        let mut row = before.clone();
+        for (position, assigned) in before.replicas.iter().enumerate() {
+            let (Some(node), Some(status)) =
+                (nodes.get(&assigned.node_id), statuses.get(&assigned.node_id))
+            else {
+                continue;
+            };
+            // Low disk space is no obstacle, because the stale data is deleted first. The planner
+            // moves the replicas of a draining node elsewhere.
+            let is_eligible = node.alive && !node.draining && !node.outdated;
+            let store_id = status.lineage.as_ref().map(|lineage| lineage.store_id);
+            let is_current = store_id.is_some() && store_id == node.store_id;
+            if is_eligible && is_current && is_lost(status, group, assigned) {
+                let replica = row.allocate_replica_id();
+                row.replicas[position] = ReplicaAssignment { replica, store_id, ..*assigned };
+            }
+        }
+        if row != *before {
+            changes.push(RowChange { group, row: PlacementRow { epoch: row.epoch + 1, ..row } });
+        }
+    }
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use boomerang_wire::peer::{GroupStatus, LostReplica, StoreLineage};
+
+    use super::*;
+    use crate::lineage::NO_STORE;
+    use crate::plan::NodeState;
+
+    const GROUP: GroupId = GroupId(1);
+
+    /// Replica `n` is on node `n`, and belongs to the store with ID `n`.
+    fn table() -> PlacementTable {
+        let assigned =
+            |n| ReplicaAssignment { replica: n, node_id: n, voter: true, store_id: Some(n) };
+        let replicas = [3, 1, 2].map(assigned).to_vec();
+        [(GROUP, PlacementRow { epoch: 1, replicas, next_replica: 4 })].into()
+    }
+
+    fn empty(node_id: u64, store_id: u64) -> NodeStatus {
+        let lineage = Some(StoreLineage { store_id, ..Default::default() });
+        NodeStatus { node_id, lineage, ..Default::default() }
+    }
+
+    fn intact(node_id: u64, is_leader: bool) -> NodeStatus {
+        let group = GroupStatus { group: 1, replica: node_id, is_leader, ..Default::default() };
+        NodeStatus { groups: vec![group], ..empty(node_id, node_id) }
+    }
+
+    fn cluster(reported: [NodeStatus; 3]) -> (Nodes, Statuses) {
+        let (mut nodes, mut statuses) = (Nodes::new(), Statuses::new());
+        for status in reported {
+            let store_id = status.lineage.as_ref().map(|lineage| lineage.store_id);
+            nodes.insert(status.node_id, NodeState { alive: true, store_id, ..Default::default() });
+            statuses.insert(status.node_id, Arc::new(status));
+        }
+        (nodes, statuses)
+    }
+
+    #[test]
+    fn replica_is_lost_if_its_store_is_gone() {
+        let assigned = table()[&GROUP].replicas[0];
+        let rebuilt = ReplicaAssignment { store_id: Some(NO_STORE), ..assigned };
+        let marked = NodeStatus {
+            lost_replicas: vec![LostReplica { group: 1, replica: 3, last_log_id: None }],
+            ..empty(3, 3)
+        };
+        for (case, status, assigned, expected) in [
+            ("hosted", intact(3, false), assigned, false),
+            ("not created yet", empty(3, 3), assigned, false),
+            ("starting", NodeStatus::default(), assigned, false),
+            ("new store", empty(3, 30), assigned, true),
+            ("marked", marked, assigned, true),
+            ("rebuilt row, hosted", intact(3, false), rebuilt, false),
+            ("rebuilt row, not hosted", empty(3, 3), rebuilt, true),
+        ] {
+            assert_eq!(is_lost(&status, GROUP, &assigned), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn lost_replica_gets_new_id_on_same_node() {
+        let (mut nodes, statuses) = cluster([intact(1, true), intact(2, false), empty(3, 30)]);
+        let mut row = table().remove(&GROUP).unwrap();
+        row.replicas[0] =
+            ReplicaAssignment { replica: 4, node_id: 3, voter: true, store_id: Some(30) };
+        let row = PlacementRow { epoch: 2, next_replica: 5, ..row };
+        assert_eq!(
+            replacements(&table(), &nodes, &statuses),
+            [RowChange { group: GROUP, row: row.clone() }]
+        );
+        assert!(replacements(&[(GROUP, row)].into(), &nodes, &statuses).is_empty());
+        assert!(lost_quorums(&table(), &statuses).is_empty());
+        nodes.get_mut(&3).unwrap().store_id = None;
+        assert!(
+            replacements(&table(), &nodes, &statuses).is_empty(),
+            "a node should get no replica before it has taken over its ID"
+        );
+    }
+
+    #[test]
+    fn group_with_lost_quorum_is_reported_and_left_alone() {
+        let (nodes, statuses) = cluster([intact(1, false), empty(2, 20), empty(3, 30)]);
+        assert!(replacements(&table(), &nodes, &statuses).is_empty());
+        assert_eq!(lost_quorums(&table(), &statuses), [GROUP]);
+    }
+}

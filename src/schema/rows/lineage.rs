@@ -1,0 +1,45 @@
+//! The rows with which a cluster detects that a node's store has gone back in time. They are local
+//! to a node and not replicated. `src/cluster/lineage.rs` explains their use.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::codec::stored;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LineageRow {
+    /// Random and never 0. It changes whenever the node loses state.
+    pub store_id: u64,
+    /// The node's latest starts under this store ID, oldest first.
+    pub starts: Vec<StoreStart>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreStart {
+    /// Random.
+    pub start_id: u64,
+    /// The number of log writes that the store held at this start.
+    pub writes: u64,
+}
+
+/// What this node remembers of other nodes' stores.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MarksRow {
+    /// For each node ID, one mark for each of its latest stores, oldest first.
+    pub by_node: BTreeMap<u64, Vec<WriteMark>>,
+}
+
+/// The highest number of synced log writes that a store has reported, and the start that reported
+/// it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteMark {
+    pub store_id: u64,
+    pub start_id: u64,
+    pub writes: u64,
+}
+
+stored! {
+    LineageRow: "the store's lineage",
+    MarksRow: "the write marks of other nodes",
+}
