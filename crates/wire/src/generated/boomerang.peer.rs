@@ -265,10 +265,19 @@ pub struct SnapshotResponse {
 }
 /// Requests a node's status.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatusRequest {
     #[prost(string, tag = "1")]
     pub cluster: ::prost::alloc::string::String,
+    /// The caller's node ID.
+    #[prost(uint64, tag = "40")]
+    pub node_id: u64,
+    /// The caller has replicas or a placement table, so its cluster has been bootstrapped.
+    #[prost(bool, tag = "41")]
+    pub is_member: bool,
+    /// What the caller remembers of the receiver's stores.
+    #[prost(message, repeated, tag = "42")]
+    pub marks: ::prost::alloc::vec::Vec<WriteMark>,
 }
 /// A node's own view of its state.
 #[allow(clippy::all)]
@@ -300,7 +309,7 @@ pub struct NodeStatus {
     /// The replicas that the node hosts.
     #[prost(message, repeated, tag = "9")]
     pub groups: ::prost::alloc::vec::Vec<GroupStatus>,
-    /// ID of the data directory. A node that has lost its disk rejoins with a different ID.
+    /// Random ID of the data directory.
     #[prost(string, tag = "10")]
     pub dir_id: ::prost::alloc::string::String,
     /// Without etcd: the nodes and data directories with which this node bootstrapped the cluster.
@@ -330,6 +339,72 @@ pub struct NodeStatus {
     /// Number of shards that the node leads and whose delivery is paused after a restore.
     #[prost(uint32, tag = "50")]
     pub paused_shards: u32,
+    /// Absent early in startup.
+    #[prost(message, optional, tag = "40")]
+    pub lineage: ::core::option::Option<StoreLineage>,
+    /// What the node remembers of the caller's stores.
+    #[prost(message, repeated, tag = "41")]
+    pub marks: ::prost::alloc::vec::Vec<WriteMark>,
+    /// Lost replicas whose stale data is still on the node's disk. They are not listed in `groups`.
+    #[prost(message, repeated, tag = "42")]
+    pub lost_replicas: ::prost::alloc::vec::Vec<LostReplica>,
+    /// The `dir_id` of the node that has recently responded to this node under the caller's node ID.
+    /// Empty if none has.
+    #[prost(string, tag = "43")]
+    pub caller_dir_id: ::prost::alloc::string::String,
+    /// ID of a node that has recently sent a `StatusRequest` with `is_member`, or 0 if none has.
+    /// Absent until the node has been up for long enough to tell.
+    #[prost(uint64, optional, tag = "44")]
+    pub polled_by_member: ::core::option::Option<u64>,
+}
+/// The identity and past of a node's store. See `cluster::lineage`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StoreLineage {
+    /// Random and never 0. It changes whenever the node loses state.
+    #[prost(uint64, tag = "1")]
+    pub store_id: u64,
+    /// The latest starts of the node on this store, oldest first. The last is the current one.
+    #[prost(message, repeated, tag = "2")]
+    pub starts: ::prost::alloc::vec::Vec<StoreStart>,
+    /// The number of log writes that the store has synced.
+    #[prost(uint64, tag = "3")]
+    pub writes: u64,
+}
+/// One start of a node.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoreStart {
+    /// Random.
+    #[prost(uint64, tag = "1")]
+    pub start_id: u64,
+    /// The number of log writes that the store held at that start.
+    #[prost(uint64, tag = "2")]
+    pub writes: u64,
+}
+/// The highest `StoreLineage.writes` that a peer has seen from a store, and the start that reported
+/// it.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WriteMark {
+    #[prost(uint64, tag = "1")]
+    pub store_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub start_id: u64,
+    #[prost(uint64, tag = "3")]
+    pub writes: u64,
+}
+/// A replica that will never run again, because its node has lost votes or log entries.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LostReplica {
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    #[prost(uint64, tag = "2")]
+    pub replica: u64,
+    /// The last entry of its log. Absent if the log is empty.
+    #[prost(message, optional, tag = "3")]
+    pub last_log_id: ::core::option::Option<LogId>,
 }
 /// A node that took part in bootstrapping the cluster.
 #[allow(clippy::all)]
@@ -369,6 +444,9 @@ pub struct GroupStatus {
     /// A membership change is in progress: the membership is joint or not yet committed.
     #[prost(bool, tag = "9")]
     pub joint: bool,
+    /// Number of snapshot rows that the replica has received since it started.
+    #[prost(uint64, tag = "40")]
+    pub snapshot_rows: u64,
 }
 /// A member of a Raft group.
 #[allow(clippy::all)]

@@ -4621,6 +4621,9 @@ pub struct ClusterNode {
     /// Number of shards that the node leads and whose delivery is paused. See `ResumeDelivery`.
     #[prost(uint32, tag = "50")]
     pub paused_shards: u32,
+    /// Number of the node's replicas that are stuck or lost. See `ClusterReplica`.
+    #[prost(uint32, tag = "40")]
+    pub unusable_replicas: u32,
 }
 /// The cluster's Raft groups, as seen by the responding node.
 #[allow(clippy::all)]
@@ -4669,7 +4672,7 @@ pub mod cluster_group {
         Ok = 0,
         /// The membership is changing to match the placement.
         Moving = 1,
-        /// Some voters are unreachable, or there are too few voters.
+        /// Some voters are unreachable, stuck or lost, or there are too few voters.
         UnderReplicated = 2,
         /// The shard accepts no writes and dispatches no tasks until a leader is elected.
         NoLeader = 3,
@@ -4719,6 +4722,13 @@ pub struct ClusterReplica {
     /// Number of Raft log entries that the replica has not stored yet. Absent if unknown.
     #[prost(uint64, optional, tag = "6")]
     pub lag: ::core::option::Option<u64>,
+    /// The replica is missing entries and has stopped catching up.
+    #[prost(bool, tag = "40")]
+    pub stuck: bool,
+    /// The replica's node has returned with an empty disk or an old snapshot. The replica never runs
+    /// again, and is replaced if its group has a quorum.
+    #[prost(bool, tag = "41")]
+    pub lost: bool,
 }
 /// What a job executes. The cluster stores it and passes it to the worker without interpreting it.
 #[allow(clippy::all)]
