@@ -8,6 +8,7 @@ pub mod dial;
 pub mod events;
 pub mod flags;
 pub mod metrics;
+pub mod progress;
 pub mod random;
 pub mod rate_limit;
 pub mod threads;

@@ -82,6 +82,9 @@ pub struct Metrics {
     pub disk_free_bytes: Gauge,
     pub clock_offset_seconds: Gauge<f64, AtomicU64>,
     pub store_corrupt: Gauge,
+    pub stalled: Gauge,
+    pub disk_write_age_seconds: Gauge<f64, AtomicU64>,
+    pub disk_sync_age_seconds: Gauge<f64, AtomicU64>,
     certificate_expires: Family<[(&'static str, &'static str); 1], Gauge>,
     namespace_tasks: Family<[(&'static str, String); 1], Gauge>,
     namespace_dead_letters: Family<[(&'static str, String); 1], Gauge>,
@@ -263,6 +266,22 @@ impl Metrics {
                 r,
                 "memtable_bytes",
                 "Memory used by the store's memtables (unflushed writes)",
+            ),
+            stalled: gauge(
+                r,
+                "stalled",
+                "1 while the node's disk is hung or its dispatcher is stuck, and until it has \
+                 recovered",
+            ),
+            disk_write_age_seconds: float_gauge(
+                r,
+                "disk_write_age_seconds",
+                "How long the store's current write has been running, in steps of 0.1 s",
+            ),
+            disk_sync_age_seconds: float_gauge(
+                r,
+                "disk_sync_age_seconds",
+                "How long the current sync of the Raft log has been running, in steps of 0.1 s",
             ),
             disk_free_bytes: gauge(r, "disk_free_bytes", "Free space on the data directory's disk"),
             clock_offset_seconds: float_gauge(

@@ -8,7 +8,8 @@
 //!   ticker that sends it and the peer listener that receives it. A leader lease lasts only 450 ms,
 //!   so a late heartbeat can cause it to expire. Raft log entries arrive on the same listener and
 //!   are also read here, because peers wait for the responses. Other threads store those entries,
-//!   and read snapshots and forwarded requests.
+//!   and read snapshots and forwarded requests. The watchdog and the polling of peer statuses run
+//!   here too, so that they keep working while other threads wait for a hung disk.
 //! - `frontend`: client connections. Requests are read and validated here, and rejected under
 //!   overload; other threads store and dispatch the admitted work. Requests that involve other
 //!   nodes are also coordinated here.
@@ -31,6 +32,7 @@ use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 
 /// Two, so that one busy connection does not delay another.
 const URGENT_THREADS: usize = 2;
+const URGENT_THREAD_NAME: &str = "urgent";
 /// Minimum size of the runtimes that scale with the number of cores.
 const THREADS_MIN: usize = 2;
 pub const READER_THREADS: usize = 2;
@@ -90,6 +92,11 @@ pub fn run_in_real_time(priority: u8) -> io::Result<()> {
     })
 }
 
+/// Whether this is one of the urgent threads, which must never block.
+pub fn is_urgent() -> bool {
+    std::thread::current().name() == Some(URGENT_THREAD_NAME)
+}
+
 fn half_of_the_cores() -> usize {
     THREADS_MIN.max(available_parallelism().map_or(1, NonZeroUsize::get) / 2)
 }
@@ -106,7 +113,7 @@ impl Threads {
         if Fault::QueueHeartbeats.is_on() {
             return Ok(Self { runtime: None, handle: Handle::current() });
         }
-        Self::start("urgent", URGENT_THREADS, || {})
+        Self::start(URGENT_THREAD_NAME, URGENT_THREADS, || {})
     }
 
     pub fn frontend() -> io::Result<Self> {

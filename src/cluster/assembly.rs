@@ -40,7 +40,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::lineage::Lineage;
 use crate::outcomes::OutcomeForwarder;
-use crate::{Cluster, LeaderTransfer, clock_guard};
+use crate::{Cluster, LeaderTransfer, clock_guard, watchdog};
 
 pub struct NodeDeps {
     /// Cluster name. Peers from other clusters are rejected.
@@ -121,7 +121,7 @@ impl NodeCore {
             cluster,
             node_id,
             store: store.clone(),
-            writer,
+            writer: writer.clone(),
             staging,
             network: network.clone(),
             observer: Arc::new(observers),
@@ -136,6 +136,12 @@ impl NodeCore {
             .spawn(groups.panic_guarded("group supervisor", groups.clone().supervise()));
         background_tasks.spawn(
             groups.panic_guarded("clock guard", clock_guard::watch(cluster.clone(), clock.clone())),
+        );
+        let watchdog =
+            watchdog::run(cluster.clone(), writer, leader_state.clone(), metrics.clone());
+        background_tasks.spawn_on(
+            groups.panic_guarded("watchdog", watchdog),
+            &cluster.network().urgent_runtime(),
         );
         let outcomes = Arc::new(OutcomeForwarder::new(cluster.clone()));
         Ok(Self {

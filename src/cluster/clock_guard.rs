@@ -16,7 +16,6 @@
 //! because one that is ahead fires tasks early. It is not harmless, though: a delay or key lifetime
 //! that starts from a time in the past ends too soon.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -104,7 +103,7 @@ pub async fn watch(cluster: Cluster, clock: Arc<dyn Clock>) {
         cluster.groups().set_clock_skewed(!trust.may_lead());
         if trust == Trust::Skewed {
             // Retry on every iteration: a transfer target may have become available.
-            transfer_all_leaderships(cluster.groups()).await;
+            transfer_all_leaderships(&cluster).await;
         }
         // Poll while unconfirmed. A node whose groups have no other members trusts its own clock,
         // but nothing notifies this loop when such a group bootstraps.
@@ -212,9 +211,10 @@ fn median_ahead_us(mut peer_offsets_us: Vec<i64>) -> Option<i64> {
 /// Transfers all leaderships immediately. No graceful transfer is needed, because this node has
 /// already stopped dispatching and proposing. If a transfer fails, the node stops sending
 /// heartbeats (see `raft::ticker`) and the followers elect a new leader.
-async fn transfer_all_leaderships(groups: &Groups) {
-    for group in groups.all() {
-        if let Some(target) = group.best_transfer_target(&BTreeSet::new())
+async fn transfer_all_leaderships(cluster: &Cluster) {
+    let unhealthy = cluster.unhealthy_nodes();
+    for group in cluster.groups().all() {
+        if let Some(target) = group.best_transfer_target(&unhealthy)
             && let Err(error) = group.transfer(group.term(), target).await
         {
             tracing::warn!(shard = %group.id, %error, "leader transfer failed");

@@ -19,7 +19,8 @@
 //! also transfers leadership. It can lose its vote by completing a membership change that the
 //! previous leader started. Once the membership matches the row, leadership moves to the row's
 //! first voter, the *preferred leader*, after that voter has been healthy for a while. A node runs
-//! only one leader transfer at a time.
+//! only one leader transfer at a time. A node that an operator has told to avoid leadership
+//! transfers it to the first voter that is able to lead.
 //!
 //! A node hosts at most one replica of a group, so a new replica cannot start on a node that still
 //! hosts an old one. The old replica *blocks* the new one until it is removed. Three rules keep the
@@ -45,7 +46,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use crate::nodes::hosts;
-use crate::state::PeerStatus;
 use crate::{Cluster, PlacementRow};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -56,17 +56,12 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 const HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(2);
 /// Maximum lag, in entries, at which a learner may be promoted to voter. This is roughly the number
 /// of entries appended during one or two round trips.
-const VOTER_LAG_MAX: u64 = 64;
+pub(crate) const VOTER_LAG_MAX: u64 = 64;
 /// Maximum lag, in entries, for a transfer target. Lower than [`VOTER_LAG_MAX`], because writes
 /// stall while the target catches up.
 const TRANSFER_LAG_MAX: u64 = 8;
 /// How long the preferred leader must be healthy before leadership is transferred to it.
 const HEALTHY_PERIOD: Duration = Duration::from_secs(5);
-/// A node whose clock differs from ours by more than this is not given leadership, because its skew
-/// is close to the limit at which [`clock_guard`](crate::clock_guard) would stop it from leading.
-const CLOCK_SKEW_US_MAX: u64 = 400_000;
-/// A node counts as up if its status is at most this old.
-const STATUS_AGE_MAX: Duration = Duration::from_secs(3);
 /// How long to wait for this node to step down before a transfer counts as failed.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum interval between a group's transfer attempts. Each one leaves the group briefly without
@@ -118,8 +113,7 @@ struct LeaderView {
     /// Replicas with a large apply backlog. They do not count as caught up, even if their log is up
     /// to date.
     backlogged: BTreeSet<ReplicaId>,
-    /// Replicas whose node is starting, is stopping, is low on disk space or has a skewed clock.
-    /// They are not given leadership, because they would transfer it away again.
+    /// Replicas on the [`Cluster::ineligible_nodes`], which are not given leadership.
     ineligible: BTreeSet<ReplicaId>,
 }
 
@@ -167,19 +161,11 @@ impl LeaderView {
     }
 
     fn mark_ineligible(&mut self, cluster: &Cluster) {
-        let statuses = cluster.statuses();
-        let is_ineligible = |node: &u64| {
-            statuses.get(node).is_some_and(|peer| {
-                let PeerStatus { status, clock_ahead_us, .. } = peer;
-                status.stopping
-                    || status.disk_low
-                    || clock_ahead_us.unsigned_abs() > CLOCK_SKEW_US_MAX
-            })
-        };
+        let nodes = cluster.ineligible_nodes();
         self.ineligible = self
             .members
             .iter()
-            .filter(|(_, node)| is_ineligible(node))
+            .filter(|(_, node)| nodes.contains(*node))
             .map(|(replica, _)| *replica)
             .collect();
     }
@@ -441,6 +427,16 @@ impl Converger {
             since.elapsed() >= BLOCKING_VOTER_TIMEOUT || view.is_blocking_voter_lost(row, is_gone)
         });
         match if blocked_too_long { view.remove_blocking_voter(row) } else { step } {
+            Step::Converged | Step::Wait(_)
+                if view.committed && self.cluster.avoids_leadership() =>
+            {
+                let voters = row.voters().map(|assigned| assigned.replica);
+                let targets = voters
+                    .chain(view.voters.iter().copied())
+                    .filter(|replica| *replica != view.leader && view.voters.contains(replica));
+                let step = view.transfer_step(targets);
+                self.start_step(group, step, TRANSFER_RETRY_INTERVAL, steps);
+            }
             Step::Converged => {
                 let step = self
                     .preferred_leader(id, row, &view)
@@ -508,9 +504,7 @@ impl Converger {
         let candidate = row.voters().find(|assigned| {
             has_disk_space || (assigned.replica != view.leader && view.could_lead(assigned.replica))
         })?;
-        let is_healthy = candidate.replica != view.leader
-            && view.could_lead(candidate.replica)
-            && self.cluster.is_responsive(candidate.node_id, STATUS_AGE_MAX);
+        let is_healthy = candidate.replica != view.leader && view.could_lead(candidate.replica);
         let progress = self.progress.entry(id).or_default();
         if !is_healthy {
             progress.healthy_since = None;

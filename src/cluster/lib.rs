@@ -5,7 +5,8 @@
 //! the table ([`plan`]) and writes it. Each node hosts the replicas assigned to it ([`agent`]), and
 //! each leader moves its group's membership toward the table ([`converge`]). [`rebalance`] migrates
 //! slots between shards. [`relay`] sends attempts for a leader that cannot reach their receiver.
-//! [`lost`] replaces the replicas of a node that has lost state.
+//! [`lost`] replaces the replicas of a node that has lost state. The [`watchdog`] detects that this
+//! node has stalled, and [`health`] judges nodes by their statuses.
 //!
 //! etcd is not on the request path. While it is unavailable, replicas stay where they are and the
 //! cluster keeps serving.
@@ -20,6 +21,7 @@ pub mod etcd;
 mod files;
 pub mod fixed;
 pub mod flags;
+pub mod health;
 pub mod lineage;
 pub mod lost;
 pub mod nodes;
@@ -30,6 +32,7 @@ pub mod relay;
 pub mod state;
 mod stuck;
 pub mod verify;
+pub mod watchdog;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -289,6 +292,15 @@ pub async fn start(deps: PlacementDeps) -> Result<PlacementHandle, PlacementErro
     Ok(handle)
 }
 
+/// Polls on the urgent threads, because the watchdog needs the peers' statuses while other threads
+/// may be blocked.
+fn spawn_peer_polling(deps: &PlacementDeps, tasks: &mut JoinSet<()>) {
+    let cluster = &deps.cluster;
+    let polling = nodes::poll_peers(cluster.clone(), deps.clock.clone());
+    let polling = cluster.groups().panic_guarded("peer status polling", polling);
+    tasks.spawn_on(polling, &cluster.network().urgent_runtime());
+}
+
 async fn start_single_node(
     deps: &PlacementDeps,
     tasks: &mut JoinSet<()>,
@@ -342,10 +354,7 @@ async fn start_fixed(
         return Err(fixed::FixedError::StateLost.into());
     }
     lost::start(cluster, &deps.clock, OnLoss::Stop, tasks).await?;
-    tasks.spawn(groups.panic_guarded(
-        "peer status polling",
-        nodes::poll_peers(cluster.clone(), deps.clock.clone()),
-    ));
+    spawn_peer_polling(deps, tasks);
     tasks.spawn(
         groups.panic_guarded("peer address discovery", fixed::discover_addresses(cluster.clone())),
     );
@@ -410,10 +419,7 @@ async fn start_etcd(
     ));
     handle.lease = Some((options.link.clone(), registration.clone()));
     let groups = cluster.groups();
-    tasks.spawn(groups.panic_guarded(
-        "peer status polling",
-        nodes::poll_peers(cluster.clone(), deps.clock.clone()),
-    ));
+    spawn_peer_polling(deps, tasks);
     tasks.spawn(groups.panic_guarded(
         "etcd registration",
         register::stay_registered(registrant, registration_tx),

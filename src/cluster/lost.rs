@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::etcd::controller::STATUS_AGE_MAX;
 use crate::fixed::FixedError;
-use crate::nodes::{find_group, hosts, local_status, poll_all};
+use crate::nodes::{find_group, hosts, local_status, poll_peers_once};
 use crate::plan::{Nodes, RowChange};
 use crate::stuck::StuckTracker;
 use crate::{
@@ -81,7 +81,7 @@ async fn verify_store(
 ) -> Result<(), PlacementError> {
     let gate = cluster.network().gate();
     // Without a reachable peer, the closed gate blocks nothing that could succeed.
-    if !gate.is_open() && gate.loss().is_none() && poll_all(cluster, clock).await {
+    if !gate.is_open() && gate.loss().is_none() && poll_peers_once(cluster, clock).await {
         gate.set_verified();
     }
     let Some(evidence) = gate.loss() else { return Ok(()) };

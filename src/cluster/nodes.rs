@@ -8,7 +8,7 @@
 //! A stored status may be stale. Do not base a decision on it if acting on outdated information
 //! would be unsafe.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -108,6 +108,16 @@ impl Nodes for NodesService {
         }))
     }
 
+    async fn avoid_leadership(
+        &self,
+        request: Request<peer::AvoidLeadershipRequest>,
+    ) -> Result<Response<peer::AvoidLeadershipResponse>, Status> {
+        let request = request.into_inner();
+        self.check_cluster_name(&request.cluster)?;
+        avoid_leadership_here(&self.cluster, request.avoid).map_err(Status::failed_precondition)?;
+        Ok(Response::new(peer::AvoidLeadershipResponse {}))
+    }
+
     async fn digest(
         &self,
         request: Request<peer::DigestRequest>,
@@ -162,6 +172,7 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
             replica: lost.replica,
             last_log_id: lost.last_log_id.as_ref().map(to_log_id),
         });
+    let progress = cluster.progress();
     let clock_us = clock.now_us();
     let mut status = peer::NodeStatus {
         node_id,
@@ -182,6 +193,10 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         lineage: cluster.lineage().report(),
         lost_replicas: lost_replicas.collect(),
         polled_by_member: cluster.polled_by_member(),
+        stall: progress.stall.map(|stall| stall.to_string()).unwrap_or_default(),
+        blocked_ms: u64::try_from(progress.blocked.as_millis()).unwrap_or(u64::MAX),
+        clock_skewed: cluster.groups().is_clock_skewed(),
+        avoids_leadership: cluster.avoids_leadership(),
         ..Default::default()
     };
     if let Some(local_node) = local_node {
@@ -241,20 +256,85 @@ fn to_log_id(id: &LogId) -> peer::LogId {
 pub async fn poll_peers(cluster: Cluster, clock: Arc<dyn Clock>) {
     let mut random = random::new_rng();
     loop {
-        poll_all(&cluster, &*clock).await;
+        poll_peers_once(&cluster, &*clock).await;
         let wait = POLL_INTERVAL.mul_f64(1.0 + JITTER * (random.random::<f64>() - 0.5));
         let _ = timeout(wait, cluster.poll_requested()).await;
     }
 }
 
-/// Polls every peer once. Returns whether any responded.
-pub(crate) async fn poll_all(cluster: &Cluster, clock: &dyn Clock) -> bool {
+/// Polls every peer now, and stores each status as soon as it arrives. Returns whether any peer
+/// responded.
+pub async fn poll_peers_once(cluster: &Cluster, clock: &dyn Clock) -> bool {
     let nodes = cluster
         .nodes()
         .into_iter()
         .map(|node| node.node_id)
         .filter(|node| *node != cluster.node_id());
     join_all(nodes.map(|node| poll_peer(cluster, clock, node))).await.contains(&true)
+}
+
+/// Polls every peer, and returns the statuses of this node and of the peers that responded. Takes
+/// at most [`RESPONSE_TIMEOUT`].
+pub async fn current_statuses(
+    cluster: &Cluster,
+    clock: &dyn Clock,
+) -> BTreeMap<u64, peer::NodeStatus> {
+    let started = Instant::now();
+    poll_peers_once(cluster, clock).await;
+    let peers = cluster.statuses().into_iter().filter(|(_, peer)| peer.received_at >= started);
+    peers
+        .map(|(node_id, peer)| (node_id, Arc::unwrap_or_clone(peer.status)))
+        .chain([(cluster.node_id(), local_status(cluster, clock))])
+        .collect()
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum AvoidLeadershipError {
+    #[error("{0}")]
+    Rejected(String),
+    /// The node may have received the request.
+    #[error("node {0} did not respond; retry when it is reachable")]
+    Unreachable(u64),
+}
+
+/// Makes a node, which may be this one, start or stop avoiding leadership. While it does,
+/// [`crate::converge`] transfers its leaderships away, and transfers none to it.
+pub async fn avoid_leadership(
+    cluster: &Cluster,
+    node_id: u64,
+    avoid: bool,
+) -> Result<(), AvoidLeadershipError> {
+    if node_id == cluster.node_id() {
+        return avoid_leadership_here(cluster, avoid).map_err(AvoidLeadershipError::Rejected);
+    }
+    let unreachable = AvoidLeadershipError::Unreachable(node_id);
+    let Ok(channel) = cluster.network().control_to(node_id) else { return Err(unreachable) };
+    let mut client = NodesClient::new(channel);
+    let request =
+        peer::AvoidLeadershipRequest { cluster: cluster.network().cluster().to_owned(), avoid };
+    let response = timeout(RESPONSE_TIMEOUT, client.avoid_leadership(request)).await;
+    cluster.poll_now();
+    match response {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(status)) if status.code() == tonic::Code::FailedPrecondition => {
+            Err(AvoidLeadershipError::Rejected(status.message().to_owned()))
+        }
+        Ok(Err(_)) | Err(_) => Err(unreachable),
+    }
+}
+
+fn avoid_leadership_here(cluster: &Cluster, avoid: bool) -> Result<(), String> {
+    let is_sole_voter = |group: &Group| group.holds_term() && !group.has_other_voters();
+    if avoid && let Some(group) = cluster.groups().all().into_iter().find(is_sole_voter) {
+        return Err(format!(
+            "node {} hosts the only voter of shard {}, so no other node can lead that shard",
+            cluster.node_id(),
+            group.id
+        ));
+    }
+    cluster.set_avoids_leadership(avoid);
+    tracing::info!(avoid, "leadership avoidance set by an operator");
+    Ok(())
 }
 
 async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) -> bool {
@@ -337,7 +417,7 @@ pub async fn fetch_status(
     clock: &dyn Clock,
     node_id: u64,
 ) -> Result<PeerStatus, String> {
-    let channel = cluster.network().requests_to(node_id)?;
+    let channel = cluster.network().control_to(node_id)?;
     let mut client = NodesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let has_table = !cluster.table().borrow().is_empty();
     let request = peer::StatusRequest {

@@ -18,8 +18,10 @@ use openraft::rt::WatchReceiver as _;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::health::{NodeProblem, STATUS_AGE_MAX};
 use crate::lineage::Lineage;
 use crate::stuck::MemberId;
+use crate::watchdog::{NodeProgress, STALL_TIMEOUT, is_blocked_for};
 use crate::{NodeInfo, PlacementTable};
 
 /// A node that has this node's address polls it at least this often, even if another of its peers
@@ -27,6 +29,9 @@ use crate::{NodeInfo, PlacementTable};
 const POLL_GAP_MAX: Duration = Duration::from_secs(2);
 /// How long a status request from a member of a bootstrapped cluster is remembered.
 const MEMBER_POLL_RETENTION: Duration = Duration::from_secs(10);
+/// A node whose clock differs from ours by more than this is not given leadership, because its skew
+/// is close to the limit at which [`clock_guard`](crate::clock_guard) would stop it from leading.
+const CLOCK_SKEW_US_MAX: u64 = 400_000;
 
 /// The last known leader of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +79,8 @@ struct ClusterInner {
     member_poll: RwLock<Option<(u64, Instant)>>,
     nodes: RwLock<BTreeMap<u64, NodeInfo>>,
     table: watch::Sender<Arc<PlacementTable>>,
-    /// Leaders reported by other nodes. Used for groups that this node does not host.
+    /// Leaders reported by other nodes. Used for groups that this node does not host, and while
+    /// this node is stalled.
     leader_hints: RwLock<BTreeMap<GroupId, LeaderHint>>,
     statuses: RwLock<BTreeMap<u64, PeerStatus>>,
     /// Incremented for every status received.
@@ -87,6 +93,8 @@ struct ClusterInner {
     stopping: AtomicBool,
     /// Whether startup has finished and the node serves clients.
     started: AtomicBool,
+    avoids_leadership: AtomicBool,
+    progress: watch::Sender<NodeProgress>,
 }
 
 impl Cluster {
@@ -115,6 +123,8 @@ impl Cluster {
             destinations_relayed: AtomicU32::new(0),
             stopping: AtomicBool::new(false),
             started: AtomicBool::new(false),
+            avoids_leadership: AtomicBool::new(false),
+            progress: watch::Sender::new(NodeProgress::default()),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -224,16 +234,49 @@ impl Cluster {
             .is_some_and(|peer| peer.received_at.elapsed() <= max_age && !peer.status.stopping)
     }
 
-    /// Nodes that are starting or stopping and must not be given leadership.
-    pub fn ineligible_nodes(&self) -> BTreeSet<u64> {
-        self.statuses()
-            .into_iter()
-            .filter(|(_, peer)| peer.status.stopping)
-            .map(|(node, _)| node)
-            .collect()
+    /// The statuses of the peers that count as reachable.
+    pub(crate) fn recent_statuses(&self) -> BTreeMap<u64, PeerStatus> {
+        let mut statuses = self.statuses();
+        statuses.retain(|_, peer| peer.received_at.elapsed() <= STATUS_AGE_MAX);
+        statuses
     }
 
-    pub(crate) fn record_status(&self, peer_status: PeerStatus) {
+    /// Peers that have a [`NodeProblem`]. Leadership is never transferred to them.
+    pub fn unhealthy_nodes(&self) -> BTreeSet<u64> {
+        self.unhealthy_nodes_and(|_| false)
+    }
+
+    /// The [`Cluster::unhealthy_nodes`], and the peers that would soon transfer leadership away
+    /// again.
+    pub fn ineligible_nodes(&self) -> BTreeSet<u64> {
+        self.unhealthy_nodes_and(|peer| {
+            peer.status.avoids_leadership || peer.clock_ahead_us.unsigned_abs() > CLOCK_SKEW_US_MAX
+        })
+    }
+
+    fn unhealthy_nodes_and(&self, also: impl Fn(&PeerStatus) -> bool) -> BTreeSet<u64> {
+        let statuses = self.recent_statuses();
+        let mut nodes: BTreeSet<u64> = self.inner.nodes.read().keys().copied().collect();
+        nodes.remove(&self.node_id());
+        nodes.retain(|node| {
+            let peer = statuses.get(node);
+            NodeProblem::of(peer.map(|peer| &*peer.status)).is_some() || peer.is_some_and(&also)
+        });
+        nodes
+    }
+
+    /// Whether a peer is stalled right now and leads no shard. It is then pointless to send it a
+    /// request, or to keep waiting for its response.
+    pub fn is_stalled_follower(&self, node_id: u64) -> bool {
+        self.status(node_id).is_some_and(|peer| {
+            !peer.status.stall.is_empty()
+                && is_blocked_for(&peer.status, STALL_TIMEOUT)
+                && peer.received_at.elapsed() <= STATUS_AGE_MAX
+                && !peer.status.groups.iter().any(|group| group.is_leader)
+        })
+    }
+
+    pub fn record_status(&self, peer_status: PeerStatus) {
         let node_id = peer_status.status.node_id;
         self.groups().set_node_disk_low(node_id, peer_status.status.disk_low);
         let applied_indexes: BTreeMap<u32, u64> = peer_status
@@ -309,6 +352,29 @@ impl Cluster {
         self.inner.stopping.store(true, Ordering::Release);
     }
 
+    /// Whether an operator has asked this node to transfer its leaderships away.
+    pub fn avoids_leadership(&self) -> bool {
+        self.inner.avoids_leadership.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_avoids_leadership(&self, avoid: bool) {
+        self.inner.avoids_leadership.store(avoid, Ordering::Release);
+    }
+
+    /// Whether this node is stalled, according to the [`watchdog`](crate::watchdog).
+    pub fn progress(&self) -> NodeProgress {
+        *self.inner.progress.borrow()
+    }
+
+    /// Like [`Cluster::progress`], for a caller that must not keep the node's store open.
+    pub fn watch_progress(&self) -> watch::Receiver<NodeProgress> {
+        self.inner.progress.subscribe()
+    }
+
+    pub(crate) fn set_progress(&self, progress: NodeProgress) {
+        self.inner.progress.send_replace(progress);
+    }
+
     pub fn table(&self) -> watch::Receiver<Arc<PlacementTable>> {
         self.inner.table.subscribe()
     }
@@ -330,6 +396,14 @@ impl Cluster {
         };
         if let Some(term) = local.leads(Duration::ZERO) {
             return Some(LeaderHint { node_id: self.node_id(), term });
+        }
+        // A replica whose disk is hung cannot store a vote, so it never learns of a new leader.
+        if self.progress().stall.is_some() {
+            let hint = self.inner.leader_hints.read().get(&group).copied();
+            if hint.is_some_and(|hint| hint.node_id != self.node_id() && hint.term >= local.term())
+            {
+                return hint;
+            }
         }
         let metrics = local.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -127,8 +127,10 @@ impl DiskGuard {
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticker.tick().await;
-            let ((state, free), compaction_behind) =
-                tokio::task::block_in_place(|| (self.check(), self.store.compaction_behind()));
+            let ((state, free), compaction_behind) = tokio::task::block_in_place(|| {
+                self.store.publish_throttling();
+                (self.check(), self.store.compaction_behind())
+            });
             if compaction_behind && !groups.compaction_behind() {
                 tracing::warn!("compaction is falling behind; temporarily rejecting new tasks");
             }

@@ -21,6 +21,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use boomerang_base::clock::Clock;
@@ -218,7 +219,9 @@ fn run_steps(
     let (mut failed, mut batch) = (Vec::new(), Vec::new());
     // Shutdown must also wait for attempts that have started but are not spawned yet.
     let _tracked = deps.deliveries.token();
+    let running = deps.leader_state.activity().batches.begin();
     while let Some(output) = dispatcher.step()? {
+        running.advance();
         match output {
             StepOutput::Nothing => {}
             StepOutput::Deliver(outgoing) if outgoing.job.is_some() => {
@@ -380,6 +383,7 @@ async fn deliver(
     }
     let mut in_flight = in_flight.ready_chunks(DELIVERY_BATCH_MAX);
     while let Some(finished) = in_flight.next().await {
+        deps.leader_state.activity().completions.fetch_add(1, Ordering::Relaxed);
         let (with_simple_plan, with_complex_plan): (Vec<_>, Vec<_>) = finished
             .into_iter()
             .partition(|(_, plan_input)| plan_input.as_deref().is_none_or(PlanInput::is_simple));

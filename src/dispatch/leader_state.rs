@@ -49,6 +49,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::DispatchSettings;
+use crate::activity::DispatchActivity;
 use crate::fair_queue::{BurstThrottle, FairQueue, Timer};
 use crate::held::HeldTasks;
 use crate::ids::{IdMap, IdSet};
@@ -403,6 +404,7 @@ pub struct LeaderState {
     /// Locked only by the driver, for a whole iteration.
     throttle: Mutex<BurstThrottle>,
     sleep: DriverSleep,
+    activity: DispatchActivity,
     /// Cancelled when the node stops, which ends all waits for jobs.
     stopping: CancellationToken,
     store: Store,
@@ -430,6 +432,7 @@ impl LeaderState {
             paused_warning_minute: AtomicU64::new(0),
             throttle: Mutex::new(BurstThrottle::new(settings.burst_rate)),
             sleep: DriverSleep::new(),
+            activity: DispatchActivity::default(),
             stopping: CancellationToken::new(),
             store,
             clock,
@@ -448,6 +451,15 @@ impl LeaderState {
 
     pub fn settings(&self) -> &DispatchSettings {
         &self.settings
+    }
+
+    pub fn activity(&self) -> &DispatchActivity {
+        &self.activity
+    }
+
+    /// See [`DispatchActivity::backlog_progress`]. Always `None` once dispatch has stopped.
+    pub fn backlog_progress(&self) -> Option<u64> {
+        self.activity.backlog_progress().filter(|_| !self.sleep.is_stopped())
     }
 
     fn shard(&self, group: GroupId) -> MutexGuard<'_, Shard> {
@@ -496,6 +508,7 @@ impl LeaderState {
         let mut shard = self.shard(group);
         let Some(leading) = shard.led(term) else { return };
         leading.dispatcher_backlog -= count;
+        self.activity.backlog.fetch_sub(count, Ordering::Relaxed);
         if count > 0 && !leading.fair_queue.is_empty() && !leading.is_throttled {
             self.sleep.wake_at(0);
         }
@@ -528,6 +541,7 @@ impl LeaderState {
         let previous = shard.leading.take()?;
         self.led.fetch_sub(1, Ordering::Relaxed);
         self.remove_timers(previous.timers());
+        self.activity.backlog.fetch_sub(previous.dispatcher_backlog, Ordering::Relaxed);
         self.release_capacity(previous.capacity_used_by(previous.in_flight.len()));
         shard.fence = (previous.term, previous.fence_seq);
         Some(previous)
@@ -855,6 +869,7 @@ impl LeaderState {
         if self.sleep.is_stopped() {
             return DriverAction::Stop;
         }
+        let _running = self.activity.driver.begin();
         self.sleep.until_ms.store(InstantMs::MAX, Ordering::SeqCst);
         let early_ms = if Fault::FireEarly.is_on() { EARLY_MS } else { 0 };
         // Read the clock before taking a lock. A panic under the lock would poison it, and the
@@ -893,6 +908,7 @@ impl LeaderState {
                 });
                 self.acquire_capacity(due.len());
                 leading.dispatcher_backlog += due.len();
+                self.activity.backlog.fetch_add(due.len(), Ordering::Relaxed);
                 // The receiver is dropped only when leadership ends, and then the message is
                 // obsolete.
                 let _ = leading.to_dispatcher.send(DispatchMessage::Due(due));

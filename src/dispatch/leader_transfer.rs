@@ -48,7 +48,7 @@ const TRANSFER_TIMEOUT: Duration = LEASE.saturating_mul(3);
 pub enum LeaderTransferError {
     #[error("this node does not lead shard {0}")]
     NotLeader(GroupId),
-    #[error("no other replica of shard {0} is caught up enough to become leader")]
+    #[error("no other replica of shard {0} is responsive and healthy enough to become leader")]
     NoTarget(GroupId),
     #[error("replica {to} of shard {group} did not take over leadership")]
     TransferFailed { group: GroupId, to: ReplicaId },
@@ -121,8 +121,8 @@ pub(crate) async fn record_in_flight<T, E: Display, F: Future<Output = Result<T,
     }
 }
 
-/// Transfers leadership of `group` to `to`. If `to` is `None`, picks the most up-to-date replica,
-/// avoiding the nodes in `ineligible_nodes` if possible.
+/// Transfers leadership of `group` to `to`. If `to` is `None`, picks the most up-to-date replica
+/// that is not on one of the `excluded_nodes`.
 ///
 /// Returns once this replica has stepped down. Even if the result is
 /// [`LeaderTransferError::TransferFailed`], this replica no longer acts as leader in its term.
@@ -130,16 +130,10 @@ pub async fn transfer_leadership(
     leader_state: &Arc<LeaderState>,
     group: &Group,
     to: Option<ReplicaId>,
-    ineligible_nodes: &BTreeSet<u64>,
+    excluded_nodes: &BTreeSet<u64>,
 ) -> Result<(), LeaderTransferError> {
     let term = group.leads(Duration::ZERO).ok_or(LeaderTransferError::NotLeader(group.id))?;
-    // A target on an ineligible node is better than none, even if that node then has to transfer
-    // leadership again.
-    let best_target = || {
-        group
-            .best_transfer_target(ineligible_nodes)
-            .or_else(|| group.best_transfer_target(&BTreeSet::new()))
-    };
+    let best_target = || group.best_transfer_target(excluded_nodes);
     let to = to.or_else(best_target).ok_or(LeaderTransferError::NoTarget(group.id))?;
     if let Some(idle) = leader_state.start_drain(group.id, term)
         && timeout(SETTLE_TIMEOUT, idle.notified()).await.is_err()

@@ -28,6 +28,7 @@
 //! ([`PanicGuard`](boomerang_raft::groups::PanicGuard)), because the node would otherwise remain
 //! leader without dispatching.
 
+pub mod activity;
 mod calendar_review;
 pub mod dead_letters;
 pub mod disk;

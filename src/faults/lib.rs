@@ -128,6 +128,8 @@ faults! {
     /// A job with a deduplication key is stored after the deadline for storing it has passed, which
     /// can create a duplicate (`src/shard`).
     StoreLate = "store-late",
+    /// A node with a hung disk or a stuck dispatcher keeps its leaderships.
+    IgnoreStall = "ignore-stall",
 }
 
 #[cfg(not(any(test, feature = "fault-injection")))]

@@ -1,7 +1,7 @@
 //! The server's command line.
 //!
 //! Exit codes: 0 graceful shutdown, 1 failure, 2 usage error. A panic in a thread or task started
-//! by `boomerang_base::critical` aborts the process.
+//! by `boomerang_base::critical` aborts the process, and a shutdown that hangs kills it.
 
 use std::ffi::OsString;
 use std::io::{BufWriter, IsTerminal, Write};
@@ -17,8 +17,10 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
+use crate::log_writer::LogWriter;
 use crate::restore::{self, RestoreError, RestoreOptions};
 use crate::settings::{NodeFlags, Settings, flags_in_file, setting_views};
+use crate::shutdown::Shutdown;
 use crate::{Node, NodeError, file_limits};
 
 /// A durable, replicated scheduler for tasks, jobs and workflows.
@@ -135,9 +137,13 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
     };
     // Use colors only on a terminal; files and log collectors get plain text.
     let use_colors = std::io::stderr().is_terminal();
+    let log = match LogWriter::start(std::io::stderr()) {
+        Ok(log) => log,
+        Err(error) => return failure(&format!("cannot start the log thread: {error}")),
+    };
     tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(log.clone())
         .with_ansi(use_colors)
         .init();
     let (flags, dev_mode) = match cli.command {
@@ -168,7 +174,9 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return failure(&format!("cannot start the runtime: {error}")),
     };
-    match runtime.block_on(run(settings)) {
+    let result = runtime.block_on(run(settings));
+    log.finish();
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => failure(&error.to_string()),
     }
@@ -246,13 +254,16 @@ async fn run(settings: Settings) -> Result<(), NodeError> {
     let _hangup = signal(SignalKind::hangup()).expect("failed to install the SIGHUP handler");
     let scheme = if settings.server.tls.files.is_some() { "https" } else { "http" };
     let print_panel_url = settings.dev_mode && !settings.server.rest.panel.is_off;
-    let node = Node::start(settings).await?;
-    // Install these handlers before printing the start line, because the process that reads the
-    // line may send a signal immediately.
-    let mut terminate =
-        signal(SignalKind::terminate()).expect("failed to install the SIGTERM handler");
-    let mut interrupt =
-        signal(SignalKind::interrupt()).expect("failed to install the SIGINT handler");
+    let shutdown = Shutdown::listen().map_err(NodeError::Threads)?;
+    let node = tokio::select! {
+        biased;
+        () = shutdown.requested.cancelled() => {
+            tracing::info!("stopping during startup");
+            return Ok(());
+        }
+        node = Box::pin(Node::start(settings)) => node?,
+    };
+    shutdown.set_started(node.cluster.watch_progress());
     // The start line signals readiness. A closed stdout is not a reason to stop.
     let line = serde_json::to_string(&node.start_line).expect("the start line is serializable");
     let _ = writeln!(std::io::stdout(), "{line}");
@@ -260,10 +271,12 @@ async fn run(settings: Settings) -> Result<(), NodeError> {
         let _ = writeln!(std::io::stderr(), "The panel is at {scheme}://{}/", node.start_line.http);
     }
     tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
+        () = shutdown.requested.cancelled() => {}
         // Exit without flushing or responding. Everything acknowledged is already in the Raft log.
-        error = node.failed() => return Err(error),
+        error = node.failed() => {
+            shutdown.requested.cancel();
+            return Err(error);
+        }
     }
     tracing::info!("stopping");
     node.stop().await

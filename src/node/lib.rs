@@ -1,8 +1,8 @@
 //! Assembles a node from its components, and shuts them down in reverse order.
 //!
-//! Startup order: data directory, store, Raft groups, peer listener, placement, proposer, dispatch,
-//! client listeners. The node is ready once its listeners are open and each group that it hosts has
-//! a leader, on this node or another.
+//! Startup order: data directory, health checks, store, Raft groups, peer listener, placement,
+//! proposer, dispatch, client listeners. The node has started once its listeners are open and each
+//! group that it hosts has a leader, on this node or another.
 //!
 //! Shutdown ([`Node::stop`]) transfers leadership, stops accepting requests, stops dispatching,
 //! stores the outcomes of in-flight attempts, closes the peer port and flushes the state. Killing
@@ -11,10 +11,13 @@
 pub mod cli;
 pub mod file_limits;
 mod internal_addresses;
+mod log_writer;
+mod probes;
 mod recovery;
 mod restore;
 pub mod scheduled_backups;
 pub mod settings;
+mod shutdown;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,18 +25,21 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use boomerang_base::clock::{Clock, SystemClock};
+use boomerang_base::critical;
 use boomerang_base::flags::InvalidFlag;
 use boomerang_base::metrics::Metrics;
 use boomerang_base::threads::{READER_THREADS, Threads};
 use boomerang_callback::Callbacks;
 use boomerang_callback::guard::AddressGuard;
 use boomerang_cluster::assembly::{Components, NodeCore};
-use boomerang_cluster::nodes::format_supported_by_all;
+use boomerang_cluster::nodes::{format_supported_by_all, poll_peers_once};
 use boomerang_cluster::rebalance::leaders::{ClusterMigrator, MigrationService};
 use boomerang_cluster::rebalance::local::LocalMigrator;
 use boomerang_cluster::relay::{PeerRelay, RelayService};
 use boomerang_cluster::verify::DigestRegistry;
-use boomerang_cluster::{Cluster, NodeInfo, NodesService, Placement, PlacementError, rebalance};
+use boomerang_cluster::{
+    Cluster, NodeInfo, NodesService, Placement, PlacementError, health, rebalance,
+};
 use boomerang_dispatch::disk::DiskGuard;
 use boomerang_dispatch::leader_transfer::transfer_leadership;
 use boomerang_dispatch::propose::{DiskState, Proposal, ProposeError, Proposer};
@@ -62,7 +68,6 @@ use boomerang_service::jobs::JobTracker;
 use boomerang_service::jobs::logs::local::Logs;
 use boomerang_service::node::Config;
 use boomerang_service::node::read_pool::ReadPool;
-use boomerang_service::node::router::Router;
 use boomerang_service::quotas::Quotas;
 use boomerang_service::{Service, ServiceDeps, audit};
 use boomerang_shard::{AdminAction, Administer, PutClient, Reply, Request};
@@ -74,9 +79,10 @@ use file_limits::FileBudget;
 use futures::StreamExt;
 use internal_addresses::InternalAddresses;
 use openraft::ReadPolicy;
+use probes::{Probes, placement_phase};
 use serde::Serialize;
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{SetOnce, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
@@ -99,6 +105,8 @@ const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Leader transfers at shutdown run concurrently, because each waits briefly for in-flight
 /// attempts.
 const CONCURRENT_TRANSFERS_MAX: usize = 64;
+/// How long shutdown waits for the peers' statuses before it picks the next leaders.
+const STATUS_REFRESH_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long shutdown waits for in-flight callbacks.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long shutdown waits for pending proposals. Enough to store them unless the disk is full.
@@ -173,6 +181,7 @@ pub struct Node {
     groups: Groups,
     leader_state: Arc<LeaderState>,
     cluster: Cluster,
+    clock: Arc<dyn Clock>,
     proposer: Proposer,
     placement: boomerang_cluster::PlacementHandle,
     dispatch: Dispatch,
@@ -233,8 +242,8 @@ impl Node {
             shards: settings.shards,
         };
         let data_dir = DataDir::open(&settings.data_dir, &identity, known_format)?;
-        // Bind first, so that a port conflict fails fast. Client connections are accepted only once
-        // the node is ready.
+        // Bind first, so that a port conflict fails fast. Client requests wait until the node has
+        // started.
         let tcp_listener = listen("--tcp-addr", settings.tcp_addr).await?;
         let http_listener = listen("--http-addr", settings.http_addr).await?;
         let peer_listener = match settings.placement {
@@ -258,6 +267,23 @@ impl Node {
                 .map(|(listener, requested)| bound_address(listener, requested)),
         };
 
+        let metrics = Arc::new(Metrics::new());
+        let tls = Tls::load(&settings.server.tls, &metrics)?;
+        let frontend_threads = Threads::frontend().map_err(NodeError::Threads)?;
+        let (stop, stop_peers) = (CancellationToken::new(), CancellationToken::new());
+        let (probes, http_service) =
+            (Arc::new(Probes::new(metrics.clone())), Arc::new(SetOnce::new()));
+        let http_server = {
+            let listener =
+                frontend_threads.adopt_listener(http_listener).map_err(NodeError::Threads)?;
+            let rest = RestSettings { open: settings.dev_mode, ..settings.server.rest.clone() };
+            let http = HttpSettings { connections: files.http, rest };
+            let (service, tls, stop) = (http_service.clone(), tls.clone(), stop.clone());
+            let server = http::serve(listener, probes.clone(), service, http, tls, stop);
+            let _entered = frontend_threads.handle().enter();
+            critical::spawn("HTTP listener", server)
+        };
+
         let recovery::OpenedStore { store, damaged } =
             recovery::open(&settings, &data_dir, files.sst_files).await?;
         let (writer, writer_threads) = Writer::start(store.clone());
@@ -272,11 +298,8 @@ impl Node {
             system_clock.follow_wall();
         }
         let clock: Arc<dyn Clock> = system_clock.clone();
-        let metrics = Arc::new(Metrics::new());
         metrics.store_corrupt.set(damaged.into());
-        let tls = Tls::load(&settings.server.tls, &metrics)?;
         let urgent_threads = Threads::urgent().map_err(NodeError::Threads)?;
-        let frontend_threads = Threads::frontend().map_err(NodeError::Threads)?;
         let reader_threads = Threads::readers().map_err(NodeError::Threads)?;
         let delivery_threads = Threads::delivery().map_err(NodeError::Threads)?;
         let peers = match peer_listener {
@@ -316,6 +339,7 @@ impl Node {
         let (quotas, alerts) = (Quotas::new(store.clone())?, Arc::new(Alerts::default()));
         let job_tracker = JobTracker::new();
         let (audit, audit_receiver) = mpsc::unbounded_channel();
+        probes.set_phase("starting the Raft groups");
         let mut node_core = NodeCore::open(boomerang_cluster::assembly::NodeDeps {
             cluster: settings.cluster.clone(),
             node_id: settings.node_id,
@@ -354,7 +378,6 @@ impl Node {
         let monitor = disk_guard.watch(disk_sender, metrics.clone(), node_core.groups.clone());
         node_core.spawn_background("disk monitor", monitor);
         let logs = Logs::open(data_dir.path(), settings.service.logs, disk.clone())?;
-        let (stop, stop_peers) = (CancellationToken::new(), CancellationToken::new());
         let (forwarding, migrations) = (PeerRequestServer::new(), MigrationService::new());
         let relays =
             RelayService::new(cluster.clone(), clock.clone(), delivery_threads.handle().clone());
@@ -375,6 +398,7 @@ impl Node {
                 serve_peers(listener, service, other_routes, credentials, stop_peers.clone());
             urgent_threads.handle().spawn(node_core.groups.panic_guarded("peer listener", server))
         });
+        probes.set_phase(placement_phase(&settings.placement));
         let placement_start = boomerang_cluster::start(boomerang_cluster::PlacementDeps {
             placement: settings.placement.clone(),
             slots: node_core.slots.clone(),
@@ -414,6 +438,7 @@ impl Node {
         let auth =
             Authenticator::new(store.clone(), reader_threads.handle().clone(), settings.dev_mode);
         let tokens = settings.service.tokens.clone().map(JwtVerifier::new).transpose()?;
+        probes.set_phase("waiting for the shards to have a quorum and a leader");
         let ready = async {
             boomerang_cluster::lost::wait_for_system_shard(&cluster).await;
             wait_until_ready(&groups, settings.placement == Placement::SingleNode).await?;
@@ -438,7 +463,7 @@ impl Node {
             store: store.clone(),
             readers: ReadPool::new(reader_threads.handle().clone(), READER_THREADS),
             logs,
-            clock,
+            clock: clock.clone(),
             proposer: proposer.clone(),
             dispatches: leader_state.clone(),
             sessions,
@@ -459,7 +484,7 @@ impl Node {
         callbacks.set_job_runner(service.task_targets());
         cluster.set_started();
 
-        let monitor = Arc::new(Monitor {
+        probes.set_started(Monitor {
             groups: groups.clone(),
             leader_state: leader_state.clone(),
             callbacks,
@@ -469,10 +494,9 @@ impl Node {
             service: service.clone(),
             metrics: metrics.clone(),
         });
+        assert!(http_service.set(service.clone()).is_ok(), "the HTTP service is only set here");
         let tcp_listener =
             frontend_threads.adopt_listener(tcp_listener).map_err(NodeError::Threads)?;
-        let http_listener =
-            frontend_threads.adopt_listener(http_listener).map_err(NodeError::Threads)?;
         let connection_limiter = ConnectionLimiter::new(settings.server.tcp.connections);
         let faktory_listener =
             faktory_listener.map(|listener| frontend_threads.adopt_listener(listener)).transpose();
@@ -497,15 +521,9 @@ impl Node {
             tls.clone(),
             stop.clone(),
         );
-        let http = HttpSettings {
-            connections: files.http,
-            rest: RestSettings { open: settings.dev_mode, ..settings.server.rest.clone() },
-        };
-        let http_server =
-            http::serve(http_listener, monitor, service.clone(), http, tls, stop.clone());
         let mut listeners = vec![
             frontend_threads.handle().spawn(groups.panic_guarded("client listener", tcp_server)),
-            frontend_threads.handle().spawn(groups.panic_guarded("HTTP listener", http_server)),
+            http_server,
         ];
         listeners.extend(faktory);
         let listeners = ListenerGroup { stop, running: listeners };
@@ -532,6 +550,7 @@ impl Node {
             groups,
             leader_state,
             cluster,
+            clock,
             proposer,
             placement,
             dispatch,
@@ -559,7 +578,7 @@ impl Node {
     /// so that the next start needs no replay.
     pub async fn stop(mut self) -> Result<(), NodeError> {
         self.cluster.set_stopping();
-        transfer_all_leadership(&self.cluster, &self.leader_state).await;
+        transfer_all_leadership(&self.cluster, &*self.clock, &self.leader_state).await;
         self.placement.stop().await;
         self.listeners.stop.cancel();
         // Finish pending requests and in-flight attempts. Both need the Raft groups and the peer
@@ -825,17 +844,25 @@ async fn create_admin(
     stored.map(|reply| reply == Reply::Stored).map_err(NodeError::Admin)
 }
 
-/// Transfers leadership of every group that has another voter.
-async fn transfer_all_leadership(cluster: &Cluster, leader_state: &Arc<LeaderState>) {
+/// Transfers leadership of every group that has another voter on a healthy node.
+async fn transfer_all_leadership(
+    cluster: &Cluster,
+    clock: &dyn Clock,
+    leader_state: &Arc<LeaderState>,
+) {
+    // A stored status may be a second old, and so miss that a peer has just started or stopped.
+    let _ = tokio::time::timeout(STATUS_REFRESH_TIMEOUT, poll_peers_once(cluster, clock)).await;
     // Two passes: a node that is stopping at the same time may have transferred leadership to this
     // node during the first pass.
     for _ in 0..2 {
-        let ineligible = &cluster.ineligible_nodes();
+        let (ineligible, unhealthy) = (&cluster.ineligible_nodes(), &cluster.unhealthy_nodes());
         let groups = cluster.groups().all().into_iter();
         let led_groups = groups
             .filter(|group| group.leads(Duration::ZERO).is_some() && group.has_other_voters());
         let transfers = futures::stream::iter(led_groups).for_each_concurrent(CONCURRENT_TRANSFERS_MAX, |group| async move {
-            if let Err(error) = transfer_leadership(leader_state, &group, None, ineligible).await {
+            // If no node is eligible, any healthy one will do, even if it passes leadership on.
+            let to = group.best_transfer_target(ineligible);
+            if let Err(error) = transfer_leadership(leader_state, &group, to, unhealthy).await {
                 tracing::warn!(%error, "leader transfer failed; the shard will briefly have no leader");
             }
         });
@@ -911,7 +938,7 @@ async fn run_housekeeping(service: Arc<Service>, clock: Arc<SystemClock>) {
     }
 }
 
-/// Provides readiness and metrics to the HTTP listener.
+/// Provides readiness and metrics to [`Probes`] once the node has started.
 struct Monitor {
     groups: Groups,
     leader_state: Arc<LeaderState>,
@@ -927,21 +954,15 @@ fn to_gauge(number: impl TryInto<i64>) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
 
-impl http::NodeMonitor for Monitor {
+impl Monitor {
     fn not_ready(&self) -> Option<String> {
         if let DiskState::Low(reason) | DiskState::Full(reason) = &*self.disk.borrow() {
             return Some(reason.clone());
         }
-        // A follower is ready too, because it forwards requests to the leader.
-        let leaderless = self.groups.all().into_iter().find(|group| !group.has_leader())?;
-        Some(format!("shard {} has no leader", leaderless.id))
+        health::not_ready(self.service.router().cluster())
     }
 
-    fn router(&self) -> &Router {
-        self.service.router()
-    }
-
-    fn metrics(&self) -> String {
+    fn refresh_metrics(&self) {
         let metrics = &self.metrics;
         let counts = self.leader_state.counts();
         metrics.tasks_pending.set(to_gauge(counts.pending));
@@ -977,6 +998,5 @@ impl http::NodeMonitor for Monitor {
         for (namespace, tasks, dead_letters) in self.service.namespace_usage() {
             metrics.set_namespace(namespace.as_str(), to_gauge(tasks), to_gauge(dead_letters));
         }
-        metrics.text()
     }
 }

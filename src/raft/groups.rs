@@ -44,6 +44,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::disk_space::DiskStatus;
+use crate::leadership_gate::{LeadershipGate, StallResponse};
 use crate::lease::{LeaseGrant, QuorumLease};
 use crate::log_retention::{LogRetention, LogSegments};
 use crate::log_store::LogStore;
@@ -104,9 +105,8 @@ pub struct Group {
     /// The term in which this replica started a leader transfer. The target may become leader
     /// before this replica learns of it.
     transfer_term: Arc<AtomicU64>,
-    /// Whether this node's clock is skewed. Shared by all groups on the node. While it is set, the
-    /// replica does not act as leader, even with a valid lease.
-    clock_skewed: Arc<AtomicBool>,
+    /// While it is closed, the replica does not act as leader, even with a valid lease.
+    pub(crate) gate: LeadershipGate,
     /// Until this time, a lease that the replica granted before it restarted may still be active.
     /// `None` for a new replica.
     pub(crate) prior_grant_until: Option<Instant>,
@@ -129,7 +129,7 @@ impl Group {
     /// the only voter or hold a lease from a quorum. The lease must stay valid for at least
     /// `margin`.
     pub fn leads(&self, margin: Duration) -> Option<u64> {
-        if self.core_has_panicked() || self.clock_skewed.load(Ordering::Acquire) {
+        if self.core_has_panicked() || !self.may_lead() {
             return None;
         }
         let receiver = self.raft.metrics();
@@ -192,7 +192,7 @@ impl Group {
             metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < LEADER_STALL_TIMEOUT);
         if metrics.state != ServerState::Leader
             || metrics.running_state.is_err()
-            || !is_making_progress
+            || !(is_making_progress || self.gate.stall_response_is(StallResponse::KeepTerm))
             || !self.may_lead()
         {
             return None;
@@ -208,9 +208,42 @@ impl Group {
         Some((term, others.collect()))
     }
 
-    /// Whether this replica may campaign or act as leader. False while the node's clock is skewed.
-    pub(crate) fn may_lead(&self) -> bool {
-        !self.clock_skewed.load(Ordering::Acquire)
+    /// Whether this replica may campaign or act as leader. See [`crate::leadership_gate`].
+    pub fn may_lead(&self) -> bool {
+        self.gate.check().is_ok()
+    }
+
+    pub fn set_stall_response(&self, response: StallResponse) {
+        self.gate.set_stall_response(response);
+    }
+
+    /// Whether this replica has given up leadership because its node is stalled.
+    pub fn has_stepped_down(&self) -> bool {
+        self.gate.stall_response_is(StallResponse::StepDown)
+    }
+
+    /// Whether this replica was elected, knows of no later term, and may lead. Unlike
+    /// [`Group::leads`], this stays true while the lease has lapsed.
+    pub fn holds_term(&self) -> bool {
+        let receiver = self.raft.metrics();
+        let metrics = receiver.borrow_watched();
+        metrics.state == ServerState::Leader
+            && self.grant.term() <= metrics.current_term
+            && self.may_lead()
+    }
+
+    /// Whether the other voters for which `counts` returns true form a quorum without this replica.
+    /// `counts` is called with a replica ID and its node ID.
+    pub fn others_form_quorum(&self, counts: impl Fn(ReplicaId, u64) -> bool) -> bool {
+        let config = self.raft.metrics().borrow_watched().membership_config.clone();
+        let membership = config.membership();
+        let is_counted = |voter: ReplicaId| {
+            voter != self.replica
+                && membership.get_node(&voter).is_some_and(|member| counts(voter, member.node_id))
+        };
+        membership.get_joint_config().iter().all(|voters| {
+            2 * voters.iter().filter(|voter| is_counted(**voter)).count() > voters.len()
+        })
     }
 
     /// Whether an entry of `term` or later has been applied. If so, everything committed in earlier
@@ -715,6 +748,10 @@ impl Groups {
         self.inner.clock_skewed.store(skewed, Ordering::Release);
     }
 
+    pub fn is_clock_skewed(&self) -> bool {
+        self.inner.clock_skewed.load(Ordering::Acquire)
+    }
+
     /// The age of this node's oldest unexpired leader lease (see [`crate::lease`]). A lease's age
     /// is the time since its last renewal. A high value is a sign of overload. Updated on every
     /// tick of [`crate::ticker`].
@@ -799,7 +836,7 @@ impl Groups {
             static NEXT_INCARNATION: AtomicU64 = AtomicU64::new(0);
             let incarnation = NEXT_INCARNATION.fetch_add(1, Ordering::Relaxed);
             let prior_grant_until = is_initialized.then(|| Instant::now() + LEASE);
-            let clock_skewed = self.inner.clock_skewed.clone();
+            let gate = LeadershipGate::new(self.inner.clock_skewed.clone());
             let (quorum_lease, transfer_term, backlogged) =
                 (QuorumLease::default(), Arc::default(), Arc::default());
             let group = Group {
@@ -810,7 +847,7 @@ impl Groups {
                 grant,
                 quorum_lease,
                 transfer_term,
-                clock_skewed,
+                gate,
                 prior_grant_until,
                 segments: log_segments,
                 backlogged,

@@ -27,6 +27,7 @@ pub mod gate;
 pub mod groups;
 mod heartbeats;
 pub mod inspect;
+mod leadership_gate;
 mod lease;
 pub mod log_retention;
 pub mod log_store;
@@ -51,6 +52,7 @@ pub mod test_util;
 mod tests;
 
 pub use groups::{Group, Groups, ReplicaInit};
+pub use leadership_gate::StallResponse;
 pub use network::PeerNetwork;
 pub use peer_service::PeerService;
 pub use state_machine::Observer;

@@ -5,10 +5,10 @@
 //! kind of traffic, to avoid head-of-line blocking:
 //!
 //! ```text
-//!   control     votes, lease requests, heartbeats, transfers   small and latency-critical
+//!   control     votes, leases, heartbeats, transfers, status   small and latency-critical
 //!   appends     pipelined log entries                          one long-lived stream per group
 //!   snapshots   the rows of whole shards, backup pages         limited only by bandwidth
-//!   requests    non-Raft traffic: forwarded requests, status
+//!   requests    non-Raft traffic: forwarded requests
 //! ```
 //!
 //! Heartbeats to one node are batched (see [`crate::heartbeats`]). Log entries are sent on an
@@ -235,6 +235,11 @@ impl PeerNetwork {
         assert!(self.inner.runtimes.set(runtimes).is_ok(), "the urgent runtime is already set");
     }
 
+    /// The runtime for latency-critical work. Its threads never wait for the disk.
+    pub fn urgent_runtime(&self) -> Handle {
+        self.inner.runtimes.get().map_or_else(Handle::current, |runtimes| runtimes.urgent.clone())
+    }
+
     /// Spawns latency-critical work that leases and elections depend on.
     pub(crate) fn spawn_urgent(&self, future: impl Future<Output = ()> + Send + 'static) {
         match self.inner.runtimes.get() {
@@ -311,6 +316,12 @@ impl PeerNetwork {
     pub fn snapshots_to(&self, node_id: u64) -> Result<Channel, String> {
         let remote = self.remote(node_id).map_err(|error| error.to_string())?;
         Ok(remote.connections().map_err(|error| error.to_string())?.snapshots.clone())
+    }
+
+    /// Returns the control connection, which keeps working while the main runtime is blocked.
+    pub fn control_to(&self, node_id: u64) -> Result<Channel, String> {
+        let remote = self.remote(node_id).map_err(|error| error.to_string())?;
+        Ok(remote.connections().map_err(|error| error.to_string())?.control.clone())
     }
 
     pub fn cluster(&self) -> &str {

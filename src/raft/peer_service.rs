@@ -368,10 +368,9 @@ impl Peer for PeerService {
         let group = self.find(request.to.as_ref())?;
         let request = from_transfer(request)?;
         reject_own_vote(&group, request.from_leader())?;
-        if !group.may_lead() {
-            return Err(Status::failed_precondition(
-                "this node cannot become leader because its clock is skewed",
-            ));
+        if let Err(reason) = group.gate.check() {
+            let message = format!("this node cannot become leader because {reason}");
+            return Err(Status::failed_precondition(message));
         }
         // Spawned so that it completes even if the caller disconnects.
         let transfer_task = tokio::spawn(async move {

@@ -1,8 +1,8 @@
 //! The HTTP listener. Serves the [`rest`] and gRPC APIs, and these operational endpoints:
 //!
-//! - `/healthz`: succeeds while the process is responsive.
-//! - `/readyz`: succeeds if the node can store and dispatch tasks, either itself or through leaders
-//!   that it knows. Otherwise it reports the reason. Intended for load balancers.
+//! - `/healthz`: fails only if a restart would help. Intended for liveness probes.
+//! - `/readyz`: succeeds if this node can serve requests, itself or by forwarding them. Otherwise
+//!   it reports the reason. Intended for load balancers.
 //! - `/metrics`: metrics in the Prometheus or OpenMetrics text format.
 //! - `/v1/shards`: the leader of each shard.
 //! - `/v1/shards/{n}/leader`: served by the shard's leader. Other nodes redirect to it with `307`.
@@ -12,6 +12,7 @@
 //! control the node through CSRF or DNS rebinding.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +36,7 @@ use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{SetOnce, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -67,13 +68,19 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of `/metrics` responses that are buffered until their clients read them.
 const UNSENT_METRICS_MAX: usize = 64;
+/// How long `/metrics` waits for current values. After that, it responds with the previous ones.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The node state that the operational endpoints expose.
+/// The node state that the operational endpoints expose. Only [`NodeMonitor::refresh_metrics`] may
+/// block.
 pub trait NodeMonitor: Send + Sync + 'static {
     /// Returns why the node is not ready, or `None` if it is ready.
     fn not_ready(&self) -> Option<String>;
+    /// Returns the problem that a restart would fix, if there is one.
+    fn needs_restart(&self) -> Option<String>;
+    /// Updates the metrics that are computed on demand.
+    fn refresh_metrics(&self);
     fn metrics(&self) -> String;
-    fn router(&self) -> &Router;
 }
 
 #[derive(Debug, Clone)]
@@ -82,46 +89,81 @@ pub struct HttpSettings {
     pub rest: RestSettings,
 }
 
-/// Serves connections until `stop` is cancelled.
+/// Serves connections until `stop` is cancelled. Health checks and metrics are served at once. All
+/// other requests wait until `service` is set.
 pub async fn serve(
     listener: TcpListener,
     node: Arc<dyn NodeMonitor>,
-    service: Arc<Service>,
+    service: Arc<SetOnce<Arc<Service>>>,
     HttpSettings { connections: limits, rest }: HttpSettings,
     tls: Tls,
     stop: CancellationToken,
 ) {
     let open = rest.open;
-    let router = axum::Router::new()
-        .route("/healthz", get(|| async { "ok\n" }))
+    let probes = axum::Router::new()
+        .route("/healthz", get(healthy))
         .route("/readyz", get(ready))
-        .route(
-            "/metrics",
-            get(metrics).with_state((node.clone(), Arc::new(UnsentMetrics::default()))),
-        )
-        .route("/v1/shards", get(shards))
-        .route("/v1/shards/{shard}/leader", get(leader))
+        .route("/metrics", get(metrics).with_state((node.clone(), Arc::new(Scrapes::default()))))
         .with_state(node.clone())
-        .merge(health::routes(node))
-        .merge(rest::routes(service, rest))
-        .fallback(rest::not_found);
-    let router = rest::middleware::with_request_ids(router);
-    let router = if open { router.layer(middleware::from_fn(require_loopback)) } else { router };
+        .merge(health::routes(node));
+    let routers = Arc::new(Routers {
+        starting: with_middleware(probes.clone(), open),
+        started: SetOnce::new(),
+    });
+    let add_api = async {
+        let service = service.wait().await.clone();
+        let router = axum::Router::new()
+            .route("/v1/shards", get(shards))
+            .route("/v1/shards/{shard}/leader", get(leader))
+            .with_state(service.clone())
+            .merge(probes)
+            .merge(rest::routes(service, rest))
+            .fallback(rest::not_found);
+        assert!(routers.started.set(with_middleware(router, open)).is_ok(), "only set here");
+    };
     let (limiter, connections) = (ConnectionLimiter::new(limits), TaskTracker::new());
-    while let Some((stream, peer, permit)) =
-        stop.run_until_cancelled(limiter.accept(&listener)).await
-    {
-        connections.spawn(serve_connection(
-            stream,
-            peer,
-            permit,
-            router.clone(),
-            tls.clone(),
-            stop.clone(),
-        ));
-    }
+    let accept = async {
+        while let Some((stream, peer, permit)) =
+            stop.run_until_cancelled(limiter.accept(&listener)).await
+        {
+            connections.spawn(serve_connection(
+                stream,
+                peer,
+                permit,
+                routers.clone(),
+                tls.clone(),
+                stop.clone(),
+            ));
+        }
+    };
+    futures::future::join(accept, stop.run_until_cancelled(add_api)).await;
     connections.close();
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, connections.wait()).await;
+}
+
+fn with_middleware(router: axum::Router, open: bool) -> axum::Router {
+    let router = rest::middleware::with_request_ids(router);
+    if open { router.layer(middleware::from_fn(require_loopback)) } else { router }
+}
+
+struct Routers {
+    /// Serves only the paths for which [`is_probe`] is true.
+    starting: axum::Router,
+    started: SetOnce<axum::Router>,
+}
+
+fn is_probe(path: &str) -> bool {
+    matches!(path, "/healthz" | "/readyz" | "/metrics") || path.starts_with(health::PATH_PREFIX)
+}
+
+async fn route(
+    routers: Arc<Routers>,
+    request: hyper::Request<hyper::body::Incoming>,
+) -> Result<Response, Infallible> {
+    let is_early_probe = !routers.started.initialized() && is_probe(request.uri().path());
+    let router = if is_early_probe { &routers.starting } else { routers.started.wait().await };
+    let response = TowerToHyperService::new(router.clone()).call(request);
+    response.await
 }
 
 /// The request's URL scheme: `http` or `https`.
@@ -159,7 +201,7 @@ async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
     mut permit: ConnectionPermit,
-    router: axum::Router,
+    routers: Arc<Routers>,
     tls: Tls,
     stop: CancellationToken,
 ) {
@@ -191,7 +233,7 @@ async fn serve_connection(
         )
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_INTERVAL);
-    let (inner, first_request) = (TowerToHyperService::new(router), CancellationToken::new());
+    let first_request = CancellationToken::new();
     let first_request_signal = first_request.clone();
     let scheme = Scheme(if stream.is_encrypted() { "https" } else { "http" });
     let (client_tx, mut client_rx) = watch::channel(None);
@@ -210,7 +252,7 @@ async fn serve_connection(
         request.extensions_mut().insert(scheme);
         request.extensions_mut().insert(connection_info.clone());
         request.extensions_mut().insert(disconnect.clone());
-        inner.call(request)
+        route(routers.clone(), request)
     });
     let connection = builder.serve_connection(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
@@ -312,6 +354,13 @@ fn is_loopback_host(authority: &str) -> bool {
         || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
+async fn healthy(State(node): State<Arc<dyn NodeMonitor>>) -> impl IntoResponse {
+    match node.needs_restart() {
+        None => (StatusCode::OK, "ok\n".to_owned()),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("needs a restart: {reason}\n")),
+    }
+}
+
 async fn ready(State(node): State<Arc<dyn NodeMonitor>>) -> impl IntoResponse {
     match node.not_ready() {
         None => (StatusCode::OK, "ready\n".to_owned()),
@@ -319,20 +368,45 @@ async fn ready(State(node): State<Arc<dyn NodeMonitor>>) -> impl IntoResponse {
     }
 }
 
+/// State shared by all `/metrics` requests.
+#[derive(Default)]
+struct Scrapes {
+    unsent: UnsentMetrics,
+    /// Held during a refresh, so that a hung disk blocks one thread and not one per request.
+    refreshing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Scrapes {
+    /// Calls [`NodeMonitor::refresh_metrics`], and waits for it up to [`REFRESH_TIMEOUT`].
+    async fn refresh(&self, node: Arc<dyn NodeMonitor>) {
+        let refreshing = self.refreshing.clone();
+        let refresh = async move {
+            let guard = refreshing.lock_owned().await;
+            let refreshed = tokio::task::spawn_blocking(move || {
+                node.refresh_metrics();
+                drop(guard);
+            });
+            let _ = refreshed.await;
+        };
+        let _ = tokio::time::timeout(REFRESH_TIMEOUT, refresh).await;
+    }
+}
+
 /// Uses the Prometheus text format if the client accepts plain text but not OpenMetrics. Otherwise
 /// uses OpenMetrics.
 async fn metrics(
-    State((node, unsent)): State<(Arc<dyn NodeMonitor>, Arc<UnsentMetrics>)>,
+    State((node, scrapes)): State<(Arc<dyn NodeMonitor>, Arc<Scrapes>)>,
     Extension(connection): Extension<Disconnect>,
     headers: HeaderMap,
 ) -> impl IntoResponse {
+    scrapes.refresh(node.clone()).await;
     let accept = header_text(&headers, header::ACCEPT).unwrap_or_default();
     let (format, body) = if accept.contains("text/plain") && !accept.contains("openmetrics") {
         ("text/plain; version=0.0.4; charset=utf-8", to_prometheus_text(&node.metrics()))
     } else {
         ("application/openmetrics-text; version=1.0.0; charset=utf-8", node.metrics())
     };
-    ([(header::CONTENT_TYPE, format)], unsent.track(body, connection))
+    ([(header::CONTENT_TYPE, format)], scrapes.unsent.track(body, connection))
 }
 
 /// Converts OpenMetrics text to the Prometheus text format, in which a counter's name includes the
@@ -360,8 +434,8 @@ fn to_prometheus_text(metrics: &str) -> String {
     out
 }
 
-async fn shards(State(node): State<Arc<dyn NodeMonitor>>) -> Response {
-    json(&node.router().map_view())
+async fn shards(State(service): State<Arc<Service>>) -> Response {
+    json(&service.router().map_view())
 }
 
 fn json(value: &impl Serialize) -> Response {
@@ -370,12 +444,12 @@ fn json(value: &impl Serialize) -> Response {
 }
 
 async fn leader(
-    State(node): State<Arc<dyn NodeMonitor>>,
+    State(service): State<Arc<Service>>,
     Path(shard): Path<u16>,
     uri: Uri,
     Extension(Scheme(scheme)): Extension<Scheme>,
 ) -> Response {
-    let router = node.router();
+    let router = service.router();
     let Some(group) = router.all_shards().find(|group| *group == GroupId::of_shard(ShardId(shard)))
     else {
         return (StatusCode::NOT_FOUND, format!("shard {shard} does not exist\n")).into_response();
@@ -413,6 +487,9 @@ pub fn redirect_to_leader(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::mpsc;
+
     use super::*;
 
     #[test]
@@ -438,6 +515,37 @@ mod tests {
         stalled.push(scrape());
         assert!(oldest.is_cancelled());
         assert!(stalled.iter().all(|(_, evicted)| !evicted.is_cancelled()));
+    }
+
+    #[tokio::test]
+    async fn hung_refresh_does_not_block_scrapes() {
+        /// Counts refreshes, each of which blocks until the sender is dropped.
+        struct HungNode(AtomicUsize, Mutex<mpsc::Receiver<()>>);
+
+        impl NodeMonitor for HungNode {
+            fn not_ready(&self) -> Option<String> {
+                None
+            }
+
+            fn needs_restart(&self) -> Option<String> {
+                None
+            }
+
+            fn refresh_metrics(&self) {
+                self.0.fetch_add(1, Ordering::Relaxed);
+                let _ = self.1.lock().recv();
+            }
+
+            fn metrics(&self) -> String {
+                String::new()
+            }
+        }
+
+        let (_hang, released) = mpsc::channel();
+        let node = Arc::new(HungNode(AtomicUsize::new(0), Mutex::new(released)));
+        let scrapes = Scrapes::default();
+        futures::future::join(scrapes.refresh(node.clone()), scrapes.refresh(node.clone())).await;
+        assert!(node.0.load(Ordering::Relaxed) <= 1, "only one thread should be blocked");
     }
 
     #[test]

@@ -153,6 +153,8 @@ pub enum ScriptedResponse {
     NotLeader,
     /// Fails the call, so the outcome is unknown.
     Lost,
+    /// Never responds.
+    Hang,
 }
 
 impl ScriptedResponse {
@@ -200,6 +202,7 @@ impl Requests for FakePeer {
                 forward_response::Result::NotLeader(peer::NotLeader::default())
             }
             ScriptedResponse::Lost => return Err(tonic::Status::internal("connection lost")),
+            ScriptedResponse::Hang => std::future::pending().await,
         };
         Ok(tonic::Response::new(peer::ForwardResponse { result: Some(result) }))
     }

@@ -185,6 +185,12 @@ pub trait Engine: Send + Sync {
         false
     }
 
+    /// Whether the engine is slowing or stopping writes, so that flushes or compactions can catch
+    /// up.
+    fn writes_throttled(&self) -> bool {
+        false
+    }
+
     /// Compacts the whole state, so that tests can observe the result.
     #[cfg(any(test, feature = "test-util"))]
     fn compact_state(&self) {}

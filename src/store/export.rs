@@ -24,6 +24,7 @@ use boomerang_schema::{StoreError, codec};
 use boomerang_task::GroupId;
 
 use crate::Store;
+use crate::activity::StoreActivity;
 use crate::engine::StagedRows;
 pub use crate::engine::{Chunk, Chunks, Export};
 use crate::owner_index::OwnerIndex;
@@ -38,6 +39,7 @@ pub async fn export(store: Store, group: GroupId, head: Vec<Key>) -> Result<Expo
 /// An import in progress. It has no effect until [`Staged::ingest`], and dropping it discards the
 /// rows received so far.
 pub struct Staging {
+    activity: Arc<StoreActivity>,
     owner_index: Arc<OwnerIndex>,
     row_cache: Arc<RowCache>,
     group: GroupId,
@@ -48,6 +50,7 @@ pub struct Staging {
 
 /// A complete import that is ready to be ingested.
 pub struct Staged {
+    activity: Arc<StoreActivity>,
     owner_index: Arc<OwnerIndex>,
     row_cache: Arc<RowCache>,
     group: GroupId,
@@ -60,7 +63,8 @@ impl Staging {
     pub fn start(store: &Store, group: GroupId, dir: PathBuf) -> Result<Self, StoreError> {
         let rows = store.engine.stage(group, dir)?;
         let (owner_index, row_cache) = (store.owner_index.clone(), store.row_cache.clone());
-        Ok(Self { owner_index, row_cache, group, rows, last: None, applied: None })
+        let activity = store.activity.clone();
+        Ok(Self { activity, owner_index, row_cache, group, rows, last: None, applied: None })
     }
 
     pub fn add<B: AsRef<[u8]>>(&mut self, rows: &[(B, B)]) -> Result<(), StoreError> {
@@ -87,9 +91,9 @@ impl Staging {
     }
 
     pub fn finish(self) -> Result<Staged, StoreError> {
-        let Self { owner_index, row_cache, group, mut rows, applied, last: _ } = self;
+        let Self { activity, owner_index, row_cache, group, mut rows, applied, last: _ } = self;
         rows.finish()?;
-        Ok(Staged { owner_index, row_cache, group, rows, applied })
+        Ok(Staged { activity, owner_index, row_cache, group, rows, applied })
     }
 }
 
@@ -103,6 +107,7 @@ impl Staged {
     /// state or the new one.
     pub fn ingest(self) -> Result<(), StoreError> {
         tracing::info!(shard = %self.group, "ingesting snapshot");
+        let _running = self.activity.ingests.begin();
         let mut guard = self.row_cache.start_write();
         guard.invalidate_all();
         let ingested = self.rows.ingest();

@@ -14,6 +14,7 @@
 //! [`engine`] is the contract that RocksDB and the simulated disk implement. All groups share one
 //! [`writer`] and one fsync ([`syncer`]). Keys and rows are defined in [`boomerang_schema`].
 
+pub mod activity;
 pub mod data_dir;
 pub mod engine;
 pub mod export;
@@ -40,6 +41,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use activity::StoreActivity;
 use boomerang_base::blocking;
 use boomerang_faults::Fault;
 use boomerang_rocksdb_build as _;
@@ -94,6 +96,7 @@ pub struct Store {
     row_cache: Arc<row_cache::RowCache>,
     formats: Arc<Formats>,
     sync_marker: Option<Arc<SyncMarker>>,
+    activity: Arc<StoreActivity>,
 }
 
 impl Store {
@@ -125,8 +128,15 @@ impl Store {
     }
 
     fn with_engine(engine: impl Engine + 'static) -> Self {
-        let (owner_index, row_cache, formats) = Default::default();
-        Self { engine: Arc::new(engine), owner_index, row_cache, formats, sync_marker: None }
+        let (owner_index, row_cache, formats, activity) = Default::default();
+        Self {
+            engine: Arc::new(engine),
+            owner_index,
+            row_cache,
+            formats,
+            sync_marker: None,
+            activity,
+        }
     }
 
     /// Sets the formats that the store reads and writes.
@@ -152,6 +162,7 @@ impl Store {
         &self,
         writes: impl IntoIterator<Item = (Key, Write)>,
     ) -> Result<(), StoreError> {
+        let _running = self.activity.writes.begin();
         let mut guard = self.row_cache.start_write();
         self.owner_index.write(
             self.engine.as_ref(),
@@ -160,11 +171,15 @@ impl Store {
     }
 
     pub fn get_state(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
-        self.row_cache.get(key, || self.engine.get(ColumnFamily::State, key))
+        self.row_cache.get(key, || {
+            let _running = self.activity.reads.begin();
+            self.engine.get(ColumnFamily::State, key)
+        })
     }
 
     /// Returns the values of `keys` in the same order.
     pub fn get_state_many(&self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
+        let _running = self.activity.batch_reads.begin();
         self.engine.get_state_many(keys)
     }
 
@@ -213,6 +228,7 @@ impl Store {
     /// Writes to the log without syncing. The writes are readable immediately, and durable after
     /// the next [`Store::sync_log`].
     pub fn write_log(&self, mut changes: Vec<LogWrite>) -> Result<(), StoreError> {
+        let _running = self.activity.writes.begin();
         let Some(sync_marker) = &self.sync_marker else { return self.engine.write_log(changes) };
         sync_marker.with_next_sequence(|counter_write| {
             changes.push(counter_write);

@@ -618,6 +618,12 @@ impl Engine for RocksEngine {
         self.db.property_int_value("rocksdb.is-write-stopped").ok().flatten().unwrap_or(0) != 0
     }
 
+    fn writes_throttled(&self) -> bool {
+        // The rate is 0 unless writes are delayed.
+        let rate = self.db.property_int_value("rocksdb.actual-delayed-write-rate");
+        rate.ok().flatten().unwrap_or(0) != 0 || self.writes_stopped()
+    }
+
     #[cfg(any(test, feature = "test-util"))]
     fn compact_state(&self) {
         self.db.compact_range_cf(&self.family(ColumnFamily::State), None::<&[u8]>, None::<&[u8]>);
@@ -1191,6 +1197,7 @@ mod tests {
         let engine = RocksEngine::open(temp.path(), StoreLimits::default()).unwrap();
         engine.flush_state(true).unwrap();
         write(&engine, 1, 1);
+        assert!(!engine.writes_throttled());
         engine
             .db
             .set_options_cf(
@@ -1198,7 +1205,7 @@ mod tests {
                 &[("level0_stop_writes_trigger", "1")],
             )
             .unwrap();
-        assert!(engine.writes_stopped());
+        assert!(engine.writes_stopped() && engine.writes_throttled());
         engine.flush_state(false).unwrap();
     }
 

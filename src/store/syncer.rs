@@ -38,6 +38,8 @@ struct Shared {
     arrived_async: Notify,
     syncs: AtomicU64,
     requests: AtomicU64,
+    /// Number of `requests` whose sync has finished.
+    completed: AtomicU64,
 }
 
 /// A handle to the syncer; cheap to clone.
@@ -64,6 +66,7 @@ impl Syncer {
         if queue.exited {
             // Fail the callbacks, or their callers would wait forever.
             drop(queue);
+            self.shared.completed.fetch_add(callbacks.len() as u64, Ordering::Relaxed);
             let error = Arc::new(StoreError::Closed);
             return callbacks.into_iter().for_each(|callback| callback(Err(error.clone())));
         }
@@ -85,6 +88,12 @@ impl Syncer {
     /// Returns the number of syncs and the number of callbacks queued since the syncer started.
     pub fn counts(&self) -> (u64, u64) {
         (self.shared.syncs.load(Ordering::Relaxed), self.shared.requests.load(Ordering::Relaxed))
+    }
+
+    /// See [`Writer::pending_sync`](crate::writer::Writer::pending_sync).
+    pub(crate) fn pending_sync(&self) -> Option<u64> {
+        let completed = self.shared.completed.load(Ordering::Relaxed);
+        (self.shared.requests.load(Ordering::Relaxed) > completed).then_some(completed)
     }
 }
 
@@ -125,6 +134,7 @@ fn run(store: &Store, shared: &Shared) {
 fn sync_round(store: &Store, shared: &Shared, round: Vec<Callback>) {
     let result = store.sync_log().map_err(Arc::new);
     shared.syncs.fetch_add(1, Ordering::Relaxed);
+    shared.completed.fetch_add(round.len() as u64, Ordering::Relaxed);
     if let Err(error) = &result {
         tracing::error!(%error, "WAL sync failed");
     }

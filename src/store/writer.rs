@@ -261,6 +261,28 @@ impl Writer {
     pub fn counts(&self) -> (u64, u64) {
         self.syncer.counts()
     }
+
+    /// A number that identifies the sync that callers are waiting for, or `None` if no caller is
+    /// waiting. Takes no lock.
+    pub fn pending_sync(&self) -> Option<u64> {
+        self.syncer.pending_sync()
+    }
+
+    /// Makes the threads write to the log and sync it, so that a hung disk becomes visible even if
+    /// the node has nothing to store. Never blocks on the disk. Does nothing in manual mode.
+    pub fn probe_disk(&self) {
+        let Some(shared) = &self.shared else { return };
+        let ignore_result: Callback = Box::new(|_| {});
+        let mut queue = shared.lock();
+        if queue.busy {
+            // The engine may be throttling the current write. A sync does not wait for that.
+            drop(queue);
+            self.syncer.after_sync(vec![ignore_result]);
+        } else if queue.closed.is_none() {
+            queue.callbacks.push(ignore_result);
+            shared.wake(&mut queue);
+        }
+    }
 }
 
 /// Owns the writer and syncer threads, which hold database handles. Dropping this completes all
@@ -445,6 +467,22 @@ mod tests {
         );
         drop((writer, store));
         Store::open(temp.path()).expect("the threads should have released the database");
+    }
+
+    #[test]
+    fn probe_syncs_even_while_a_write_is_in_progress() {
+        for is_busy in [false, true] {
+            let temp = tempfile::tempdir().unwrap();
+            let (writer, threads) = Writer::start(Store::open(temp.path()).unwrap());
+            let permit = is_busy.then(|| writer.shared.as_ref().unwrap().try_acquire().unwrap());
+            writer.probe_disk();
+            if is_busy {
+                assert_eq!(writer.counts().1, 1, "the sync should not wait for the write");
+            }
+            drop(permit);
+            drop(threads);
+            assert_eq!((writer.counts(), writer.pending_sync()), ((1, 1), None), "busy: {is_busy}");
+        }
     }
 
     #[test]

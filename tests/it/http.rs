@@ -8,7 +8,7 @@ use crate::common::receiver::Receiver;
 use crate::common::{self, http_get};
 
 /// Names and types of the metrics that dashboards and alerts depend on. Removing one breaks them.
-const METRICS: [(&str, &str); 25] = [
+const METRICS: &[(&str, &str)] = &[
     ("boomerang_lateness_seconds", "histogram"),
     ("boomerang_registration_latency_seconds", "histogram"),
     ("boomerang_registrations", "counter"),
@@ -34,6 +34,9 @@ const METRICS: [(&str, &str); 25] = [
     ("boomerang_disk_free_bytes", "gauge"),
     ("boomerang_clock_offset_seconds", "gauge"),
     ("boomerang_store_corrupt", "gauge"),
+    ("boomerang_stalled", "gauge"),
+    ("boomerang_disk_write_age_seconds", "gauge"),
+    ("boomerang_disk_sync_age_seconds", "gauge"),
     ("boomerang_leader_lease_age_seconds", "gauge"),
 ];
 

@@ -23,6 +23,7 @@ mod etcd_access;
 mod faktory;
 mod full_disk;
 mod guides;
+mod health;
 mod http;
 mod job_commands;
 mod job_logs;

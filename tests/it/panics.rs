@@ -23,7 +23,7 @@ const ALWAYS: [&str; 22] = [
     "shard leadership watcher",
     "shard discovery",
     "proposer",
-    "HTTP listener",
+    "watchdog",
     "Raft ticker",
     "shard creation",
     "clock guard",
@@ -60,7 +60,8 @@ const WITH_FAKTORY: &str = "Faktory listener";
 const WITH_BACKUPS: &str = "backup scheduler";
 /// Components guarded by `boomerang_base::critical`: a panic in one aborts the process. All of them
 /// run on a single node that accepts JWTs.
-const CRITICAL: [&str; 6] = [
+const CRITICAL: [&str; 7] = [
+    "HTTP listener",
     "idle connection reaper",
     "file deleter",
     "tombstone compactor",

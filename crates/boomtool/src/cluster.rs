@@ -32,6 +32,14 @@ pub(super) async fn run(command: ClusterCommand, context: &Context) -> Result<()
         ClusterCommand::Verify => verify(&client, context).await,
         ClusterCommand::Move(args) => move_replica(&client, args, context).await,
         ClusterCommand::Drain { node, no_wait } => drain(&client, node, no_wait, context).await,
+        ClusterCommand::OkToStop { node } => ok_to_stop(&client, node, context).await,
+        ClusterCommand::TransferLeaders { node, undo: true, .. } => {
+            client.transfer_leaders(node, true).await?;
+            print_node_result(context, node, "may lead again")
+        }
+        ClusterCommand::TransferLeaders { node, undo: false, no_wait } => {
+            transfer_leaders(&client, node, no_wait, context).await
+        }
         ClusterCommand::Rebalance { shards, no_wait } => {
             rebalance(&client, shards, no_wait, context).await
         }
@@ -93,10 +101,12 @@ async fn status(client: &Client, context: &Context) -> Result<(), ToolError> {
 fn node_state(node: &ClusterNode) -> &'static str {
     match node {
         _ if !node.answers => "unreachable",
+        _ if !node.stall.is_empty() => "stalled",
         _ if node.stopping => "not ready",
         _ if node.draining => "draining",
         _ if node.disk_low => "disk low",
         _ if node.unusable_replicas > 0 => "under-replicated",
+        _ if node.avoids_leadership => "avoids leadership",
         _ => "ok",
     }
 }
@@ -106,6 +116,9 @@ fn node_row(node: &ClusterNode) -> Vec<String> {
     let mut state = node_state(node).to_owned();
     if !node.answers && node.away_since_ms > 0 {
         state = format!("unreachable since {}", due_text(node.away_since_ms));
+    }
+    if !node.stall.is_empty() {
+        state = format!("{state}: {}", node.stall);
     }
     if !node.answers && node.draining {
         state.push_str(", draining");
@@ -350,6 +363,54 @@ async fn drain(
     print_node_result(context, node, "drained")
 }
 
+async fn ok_to_stop(client: &Client, node: u64, context: &Context) -> Result<(), ToolError> {
+    let check = client.ok_to_stop(node).await?;
+    let text = || {
+        let lines = check
+            .blockers
+            .iter()
+            .map(|blocker| format!("shard {}  {}", shard_name(blocker.group), blocker.reason));
+        match check.blockers.is_empty() {
+            true => format!("node {node}  ok to stop"),
+            false => lines.collect::<Vec<_>>().join("\n"),
+        }
+    };
+    let printed = context.output.line(text, || model::StopCheck::from(check.clone()));
+    // The result takes precedence, because a closed output pipe would count as success.
+    match check.blockers.len() as u64 {
+        0 => printed,
+        shards => Err(ToolError::Failed(format!(
+            "do not stop node {node}: it is needed by {}",
+            pluralize(shards, "shard")
+        ))),
+    }
+}
+
+async fn transfer_leaders(
+    client: &Client,
+    node: u64,
+    no_wait: bool,
+    context: &Context,
+) -> Result<(), ToolError> {
+    client.transfer_leaders(node, false).await?;
+    if no_wait {
+        return print_node_result(context, node, "transferring leadership");
+    }
+    poll_until_done(context, async || {
+        let nodes = client.cluster_nodes().await?.nodes;
+        Ok(match nodes.into_iter().find(|status| status.node_id == node && status.answers) {
+            None => Some(format!("node {node} is unreachable")),
+            Some(status) if status.leaders == 0 => None,
+            Some(status) => {
+                let shards = pluralize(status.leaders.into(), "shard");
+                Some(format!("node {node} still leads {shards}"))
+            }
+        })
+    })
+    .await?;
+    print_node_result(context, node, "leads no shard")
+}
+
 async fn rebalance(
     client: &Client,
     shards: u16,
@@ -476,6 +537,12 @@ mod tests {
     }
 
     #[test]
+    fn state_column_gives_the_cause_of_a_stall() {
+        let stalled = ClusterNode { stall: "a disk sync hung".into(), ..node(1, 5) };
+        assert_eq!(node_row(&stalled)[1], "stalled: a disk sync hung");
+    }
+
+    #[test]
     fn shard_column_matches_the_api() {
         for (number, name, shard) in [(0, "system", None), (4, "3", Some(3))] {
             let group = ClusterGroup { group: number, ..group() };
@@ -545,7 +612,12 @@ mod tests {
                 }
                 Ask::Drain(args) if args.node_id == 2 => response(None),
                 Ask::Drain(_) => rejection("node 9 not found"),
-                Ask::Undrain(_) => response(None),
+                Ask::Undrain(_) | Ask::TransferLeaders(_) => response(None),
+                Ask::OkToStop(proto::OkToStop { node_id }) => {
+                    let blocker = proto::StopBlocker { group: 4, reason: "no quorum".into() };
+                    let blockers = if node_id == 1 { vec![blocker] } else { Vec::new() };
+                    response(Some(Answer::StopCheck(proto::StopCheck { node_id, blockers })))
+                }
                 Ask::Forget(_) => rejection("node 2 is still running; stop it first"),
                 Ask::Rebalance(args) if args.shards >= 2 => response(None),
                 Ask::Rebalance(_) => {
@@ -602,6 +674,16 @@ mod tests {
             "format 7  already the newest format that all nodes support\n"
         );
         assert_eq!(run("undrain 2").await.0, "node 2  undrained\n");
+        assert_eq!(
+            run("transfer-leaders 1 --no-wait").await.0,
+            "node 1  transferring leadership\n"
+        );
+        assert_eq!(run("transfer-leaders 1 --undo").await.0, "node 1  may lead again\n");
+        let (printed, result) = run("ok-to-stop 2 --json").await;
+        assert_eq!(printed, "{\"node\":2,\"ok\":true,\"blockers\":[]}\n");
+        result.unwrap();
+        let (printed, result) = run("ok-to-stop 1").await;
+        assert_eq!((&*printed, result.unwrap_err().exit_code()), ("shard 3  no quorum\n", 1));
         assert_eq!(run("repair-clock --dry-run").await.0, "shard 3  3600.050 s ahead\n");
         let printed = run("repair-clock").await.0;
         assert_eq!(

@@ -44,7 +44,7 @@ Type any boomtool command without the leading 'boomtool':
   namespace    add, list
   quota        set, show
   cluster      status, shards, slots, verify, move, drain, undrain, forget, rebalance, upgrade,
-               repair-clock, resume
+               repair-clock, resume, ok-to-stop, transfer-leaders
   backup       create, list, verify
   profile      add, list, use, remove
   audit        show administrative changes and rejected logins

@@ -9,8 +9,9 @@ use boomerang_wire::proto::cluster_response::Answer;
 use boomerang_wire::proto::{
     ClockRepair, ClusterGroups, ClusterGroupsRequest, ClusterNodes, ClusterNodesRequest,
     ClusterRequest, ClusterVerdict, ClusterVerifyRequest, CountOverdue, DeliveryResumed, DrainNode,
-    MoveReplica, OverdueCounts, OverduePosition, Rebalance, RepairClock, ResumeDelivery,
-    UpgradeRequest, boomerang_envelope::Payload, resume_delivery::Overdue,
+    MoveReplica, OkToStop, OverdueCounts, OverduePosition, Rebalance, RepairClock, ResumeDelivery,
+    StopCheck, TransferLeaders, UpgradeRequest, boomerang_envelope::Payload,
+    resume_delivery::Overdue,
 };
 
 impl Client {
@@ -106,6 +107,22 @@ impl Client {
     /// is reachable or still has replicas assigned to it.
     pub async fn forget_node(&self, node_id: u64) -> Result<(), ClientError> {
         self.cluster_request(Ask::Forget(DrainNode { node_id })).await.map(drop)
+    }
+
+    /// Lists the shards that would not keep a quorum of healthy, caught-up voters without a node.
+    pub async fn ok_to_stop(&self, node_id: u64) -> Result<StopCheck, ClientError> {
+        match self.cluster_request(Ask::OkToStop(OkToStop { node_id })).await? {
+            Some(Answer::StopCheck(check)) => Ok(check),
+            _ => Err(unexpected("wrong response type for an ok-to-stop request")),
+        }
+    }
+
+    /// Makes a node transfer its leaderships away until it restarts, or with `undo`, lets it lead
+    /// again. Returns before leadership has moved.
+    pub async fn transfer_leaders(&self, node_id: u64, undo: bool) -> Result<(), ClientError> {
+        self.cluster_request(Ask::TransferLeaders(TransferLeaders { node_id, undo }))
+            .await
+            .map(drop)
     }
 
     /// Sets the number of shards and starts redistributing the slots (the hash buckets of the data)

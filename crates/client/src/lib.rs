@@ -91,7 +91,7 @@ pub use boomerang_wire::proto::{
 };
 pub use boomerang_wire::proto::{
     ClusterGroup, ClusterGroups, ClusterNode, ClusterNodes, ClusterReplica, ClusterVerdict,
-    ReplicaDigest,
+    ReplicaDigest, StopBlocker, StopCheck,
 };
 pub use boomerang_wire::proto::{
     Event, LabelCount, TaskState, event::What, occurrence::Outcome, occurrence::Reason,

@@ -204,7 +204,8 @@ fn mismatches(world: &World) -> Vec<String> {
     let drained =
         world.placement.drained().into_iter().map(|node| format!("node {node} is still drained"));
     let reused = world.lost_replicas().into_iter().filter_map(|(node, group, replica)| {
-        (world.incarnation(node)?.groups.stored_replica(group) == Some(replica)).then(|| {
+        let stored = world.incarnation(node)?.groups.stored_replica(group)?;
+        (stored == replica).then(|| {
             format!("node {node} lost state, but still has replica {replica} of shard {group}")
         })
     });

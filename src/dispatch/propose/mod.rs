@@ -80,6 +80,8 @@ const BYTES_PER_ENTRY_MAX: usize = 1024 * 1024;
 /// How long to wait for an entry to be applied. After a timeout the outcome is unknown, because the
 /// entry may still be applied later.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a proposer that waits for its entry checks whether the node has stalled.
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Estimated size of one backfilled occurrence.
 const BACKFILLED_BYTES: usize = 256;
 /// Estimated size of a request in the Raft log, excluding its payload.
@@ -696,9 +698,9 @@ async fn propose(
     drop(barrier_guard);
     let result = match submitted {
         Err(_fatal) => Err(ProposeError::Unknown),
-        Ok(()) => match tokio::time::timeout(APPLY_TIMEOUT, &mut reply).await {
-            Err(_) => {
-                // The wait timed out, so the entry's tasks stay on hold (see
+        Ok(()) => match wait_for_apply(replica, &mut reply).await {
+            None => {
+                // The outcome is unknown, so the entry's tasks stay on hold (see
                 // `DispatchTracker::hold`). Release them in the background if the entry is applied
                 // later.
                 let held_tasks = entry.held();
@@ -713,12 +715,25 @@ async fn propose(
                 });
                 Err(ProposeError::Unknown)
             }
-            Ok(Err(_)) => Err(ProposeError::Unknown),
-            Ok(Ok(Err(error))) => Err(from_write_error(replica.id, &error)),
-            Ok(Ok(Ok(response))) => Ok(response.data.0),
+            Some(Err(_)) => Err(ProposeError::Unknown),
+            Some(Ok(Err(error))) => Err(from_write_error(replica.id, &error)),
+            Some(Ok(Ok(response))) => Ok(response.data.0),
         },
     };
     entry.complete(result, &**tracker)
+}
+
+/// Returns `None` after [`APPLY_TIMEOUT`], or earlier if the replica steps down because its node
+/// has stalled. The proposals that are queued behind this entry can then go to the next leader.
+async fn wait_for_apply<F: Future + Unpin>(replica: &Group, reply: &mut F) -> Option<F::Output> {
+    let deadline = Instant::now() + APPLY_TIMEOUT;
+    loop {
+        match tokio::time::timeout(STALL_POLL_INTERVAL, &mut *reply).await {
+            Ok(result) => return Some(result),
+            Err(_) if Instant::now() >= deadline || replica.has_stepped_down() => return None,
+            Err(_) => {}
+        }
+    }
 }
 
 fn from_write_error(

@@ -89,6 +89,17 @@ impl TestNode {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn proposer_stops_waiting_when_a_stalled_replica_steps_down() {
+    let node = TestNode::start(DiskState::Normal).await;
+    let group = node.replica.groups.get(GROUP).unwrap();
+    group.set_stall_response(boomerang_raft::StallResponse::StepDown);
+    let mut reply = std::future::pending::<()>();
+    let waited = timeout(super::APPLY_TIMEOUT / 2, super::wait_for_apply(&group, &mut reply)).await;
+    assert_eq!(waited, Ok(None));
+    node.stop().await;
+}
+
 /// Later than any watermark that the proposer sets by itself.
 const FAR_FUTURE_MS: InstantMs = 9_000_000_000_000;
 /// A no-op proposal that does not count as new work.

@@ -16,6 +16,7 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use crate::http::NodeMonitor;
 use crate::rest::auth::caller::ConnectionInfo;
 
+pub(crate) const PATH_PREFIX: &str = "/grpc.health.v1.Health/";
 /// Service names that can be checked. The empty name means the whole node.
 const SERVICE_NAMES: [&str; 4] =
     ["", "boomerang.v1.Boomerang", "boomerang.v1.Workers", "boomerang.v1.Workflows"];
@@ -97,6 +98,6 @@ async fn read_request(request: extract::Request, next: middleware::Next) -> Http
 pub(crate) fn routes(node: Arc<dyn NodeMonitor>) -> Router {
     let service = HealthServer::new(Health(node)).max_decoding_message_size(NAME_BYTES_MAX);
     Router::new()
-        .route_service("/grpc.health.v1.Health/{method}", service)
+        .route_service(&format!("{PATH_PREFIX}{{method}}"), service)
         .route_layer(middleware::from_fn(read_request))
 }

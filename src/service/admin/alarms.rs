@@ -38,6 +38,7 @@ pub enum AlarmKind {
     Paused,
     QuorumLost,
     NodeDown,
+    NodeStalled,
     DiskLow,
     ClockSkew,
     Relaying,
@@ -122,6 +123,9 @@ impl AlarmCollector {
             AlarmKind::NoLeader => (Critical, "If this persists, restore a quorum of nodes."),
             AlarmKind::Paused => (Critical, "An administrator must run 'boomtool cluster resume'."),
             AlarmKind::NodeDown => (Critical, "Restart it, or drain it if it is permanently lost."),
+            AlarmKind::NodeStalled => {
+                (Critical, "Check its disk. If the disk is not the cause, restart the node.")
+            }
             AlarmKind::DiskLow => (Critical, "Free up space on its disk."),
             AlarmKind::ClockSkew => (Warning, "Check time synchronization on both machines."),
             AlarmKind::Relaying => (Warning, "Check its log, then its routes, firewall and DNS."),
@@ -144,6 +148,9 @@ impl AlarmCollector {
         let is_drained = node.draining && node.replicas == 0;
         if !node.answers && !is_drained {
             raise(AlarmKind::NodeDown, format!("Node {id} is not responding."));
+        }
+        if !node.stall.is_empty() {
+            raise(AlarmKind::NodeStalled, format!("Node {id} is stalled: {}.", node.stall));
         }
         if node.disk_low {
             raise(

@@ -2,21 +2,26 @@
 //!
 //! Any node serves status requests from local state: the placement table and the statuses that its
 //! peers reported in the last few seconds. It contacts no other node to do so, so status is
-//! available even without a quorum.
+//! available even without a quorum. Only the check of whether a node may be stopped polls the peers
+//! first, because an outdated answer would be unsafe.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_cluster::agent::has_converged;
+use boomerang_cluster::health::{StopBlocker, stop_blockers};
 use boomerang_cluster::lost::is_lost;
-use boomerang_cluster::nodes::{local_status, supported_format};
+use boomerang_cluster::nodes::{
+    AvoidLeadershipError, avoid_leadership, current_statuses, local_status, supported_format,
+};
 use boomerang_cluster::verify::{VerifyResult, verify};
 use boomerang_cluster::{ControlError, PlacementControl, PlacementRow};
 use boomerang_raft::inspect::Digest;
 use boomerang_shard::AdminAction;
 use boomerang_task::{GroupId, Invalid, SHARDS_MAX, ShardId};
 use boomerang_wire::peer::{GroupStatus, NodeStatus};
+use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::cluster_group::State;
 use boomerang_wire::proto::cluster_nodes::Placement;
@@ -118,6 +123,13 @@ async fn handle(
             .await;
             Ok(None)
         }
+        Some(Ask::OkToStop(params)) => {
+            Ok(Some(Answer::StopCheck(ok_to_stop(&service.node, params.node_id).await?)))
+        }
+        Some(Ask::TransferLeaders(params)) => {
+            transfer_leaders(service, session, params).await?;
+            Ok(None)
+        }
         Some(Ask::Rebalance(params)) => {
             rebalance(&service.node, session, params.shards).await?;
             Ok(None)
@@ -150,6 +162,39 @@ async fn handle(
             Ok(None)
         }
     }
+}
+
+fn require_node(node: &Node, node_id: u64) -> Result<(), Problem> {
+    match node.cluster.node(node_id) {
+        Some(_) => Ok(()),
+        None => Err(Problem::new(Code::NotFound, format!("there is no node {node_id}"))),
+    }
+}
+
+async fn ok_to_stop(node: &Node, node_id: u64) -> Result<proto::StopCheck, Problem> {
+    require_node(node, node_id)?;
+    let statuses = current_statuses(&node.cluster, &*node.clock).await;
+    let table = node.cluster.table().borrow().clone();
+    let blockers = stop_blockers(node_id, &table, &statuses)
+        .into_iter()
+        .map(|StopBlocker { group, reason }| proto::StopBlocker { group: group.0.into(), reason });
+    Ok(proto::StopCheck { node_id, blockers: blockers.collect() })
+}
+
+async fn transfer_leaders(
+    service: &AdminService,
+    session: &Session,
+    proto::TransferLeaders { node_id, undo }: proto::TransferLeaders,
+) -> Result<(), Problem> {
+    require_node(&service.node, node_id)?;
+    let result = avoid_leadership(&service.node.cluster, node_id, !undo).await;
+    result.map_err(|error| match error {
+        AvoidLeadershipError::Rejected(reason) => Problem::invalid(reason),
+        AvoidLeadershipError::Unreachable(_) => Problem::maybe_done(error.to_string()),
+    })?;
+    let action = if undo { "node.undo_transfer_leaders" } else { "node.transfer_leaders" };
+    record(&service.login.audit, caller_entry(&session.caller, action, node_id, "")).await;
+    Ok(())
 }
 
 fn settings(service: &AdminService) -> proto::ClusterSettings {
@@ -297,6 +342,8 @@ fn nodes(service: &AdminService) -> proto::ClusterNodes {
             disk_low: status.is_some_and(|status| status.disk_low),
             paused_shards: status.map_or(0, |status| status.paused_shards),
             unusable_replicas: saturating_u32(unusable_replicas),
+            stall: status.map(|status| status.stall.clone()).unwrap_or_default(),
+            avoids_leadership: status.is_some_and(|status| status.avoids_leadership),
         }
     });
     proto::ClusterNodes {
@@ -388,7 +435,8 @@ fn group_to_proto(
     }
     replicas.sort_by_key(|replica| (!replica.voter, replica.replica));
     let voters = || row.voters().map(|assignment| assignment.node_id);
-    let live_voters = voters().filter(|node| statuses.contains_key(node)).count();
+    let is_live = |node: &u64| statuses.get(node).is_some_and(|status| status.stall.is_empty());
+    let live_voters = voters().filter(is_live).count();
     let state = match leader {
         None => State::NoLeader,
         Some(_) if replicas.iter().any(|replica| replica.voter && is_unusable(replica)) => {
@@ -419,11 +467,10 @@ fn saturating_u32(number: usize) -> u32 {
 mod tests {
     use boomerang_cluster::ReplicaAssignment;
     use boomerang_wire::peer::{GroupMember, LogId, StoreLineage};
-    use boomerang_wire::problems::Code;
     use openraft::rt::WatchReceiver as _;
 
     use super::*;
-    use crate::test_util::{LOCAL_SHARD, TestNode, assert_problem};
+    use crate::test_util::{LOCAL_SHARD, TestNode, assert_problem, local_task};
 
     fn row() -> PlacementRow {
         let replica_at = |replica, node_id| ReplicaAssignment {
@@ -487,6 +534,11 @@ mod tests {
             group_view(&[status(1, true, &members), status(2, false, &members)], 3).state(),
             State::UnderReplicated
         );
+        let stalled = NodeStatus { stall: "hung".into(), ..status(2, false, &members) };
+        assert_eq!(
+            group_view(&[status(1, true, &members), stalled], 2).state(),
+            State::UnderReplicated
+        );
         let moving = group_view(&[status(1, true, &[(1, 1), (3, 3)]), status(2, false, &[])], 2);
         assert_eq!(moving.state(), State::Moving);
         let replicas: Vec<_> = moving
@@ -545,6 +597,41 @@ mod tests {
             Code::Conflict,
             "shard 0 is being moved",
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sole_voter_can_neither_stop_nor_transfer_leaders() {
+        let fixture = TestNode::start().await;
+        let admin = fixture.admin();
+        let request = |operation| ClusterRequest { ask: Some(operation) };
+        let ok_to_stop = |node_id| request(Ask::OkToStop(proto::OkToStop { node_id }));
+        let transfer =
+            |node_id, undo| request(Ask::TransferLeaders(proto::TransferLeaders { node_id, undo }));
+        let Some(Answer::StopCheck(check)) =
+            fixture.call(&admin, ok_to_stop(1)).await.unwrap().answer
+        else {
+            panic!("expected a stop check")
+        };
+        assert_eq!(Vec::from_iter(check.blockers.iter().map(|blocker| blocker.group)), [0, 1]);
+        for (request, code, text) in [
+            (ok_to_stop(9), Code::NotFound, "there is no node 9"),
+            (transfer(9, false), Code::NotFound, "there is no node 9"),
+            (transfer(1, false), Code::InvalidRequest, "the only voter of shard system"),
+        ] {
+            assert_problem(text, &fixture.expect_rejection(&admin, request).await, code, text);
+        }
+        assert!(!fixture.node.cluster.avoids_leadership());
+        fixture.call(&admin, transfer(1, true)).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sole_voter_reports_a_hung_disk_and_keeps_leading() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        fixture.hang_disk();
+        fixture.expect_rejection(&fixture.client(), local_task()).await;
+        let alarms = fixture.service.alarms(&fixture.admin()).await.unwrap();
+        assert_eq!(alarms[0].text, "Node 1 is stalled: a disk sync hung.", "{alarms:?}");
+        assert!(fixture.node.router.leads(GroupId::of_shard(LOCAL_SHARD)).is_some());
     }
 
     #[tokio::test(start_paused = true)]

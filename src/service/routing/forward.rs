@@ -25,7 +25,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -42,6 +42,8 @@ use crate::scan::Part;
 /// Timeout for a forwarded request. A leader takes at most ten seconds to commit an entry or to
 /// report an unknown outcome, so this must be longer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
+/// How often a pending forwarded request checks whether the other node has stalled.
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for another node's part of a list. That node normally reads its part within
 /// milliseconds. If it is overloaded, it rejects the read within a few hundred milliseconds.
 const PART_TIMEOUT: Duration = Duration::from_secs(3);
@@ -113,6 +115,9 @@ pub(crate) fn classify_error<T>(status: &Status) -> Forwarded<T> {
 }
 
 pub(crate) fn client(node: &Node, node_id: u64) -> Result<RequestsClient<Channel>, String> {
+    if node.cluster.is_stalled_follower(node_id) {
+        return Err(format!("node {node_id} is stalled"));
+    }
     let channel = node.router.cluster().network().requests_to(node_id)?;
     Ok(RequestsClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -145,7 +150,20 @@ pub(super) fn send<'a>(
             caller: encode_caller(node, session),
             envelope: encode_envelope(request.into_payload()),
         };
-        let response = match timeout(RESPONSE_TIMEOUT, client.forward(request)).await {
+        let stalled = async {
+            loop {
+                sleep(STALL_POLL_INTERVAL).await;
+                if node.cluster.is_stalled_follower(node_id) {
+                    break;
+                }
+            }
+        };
+        let response = tokio::select! {
+            biased;
+            response = timeout(RESPONSE_TIMEOUT, client.forward(request)) => response,
+            () = stalled => return Forwarded::Unknown(format!("node {node_id} is stalled")),
+        };
+        let response = match response {
             Err(_) => return Forwarded::Unknown(format!("node {node_id} timed out")),
             Ok(Err(status)) => return classify_error(&status),
             Ok(Ok(response)) => response.into_inner(),

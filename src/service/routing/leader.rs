@@ -194,6 +194,11 @@ pub(super) fn lost_response(node_id: u64, reason: &str) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use boomerang_cluster::state::PeerStatus;
+    use boomerang_wire::peer::NodeStatus;
     use boomerang_wire::problems::Code;
     use boomerang_wire::proto::boomerang_envelope::Payload;
     use boomerang_wire::proto::{
@@ -203,6 +208,7 @@ mod tests {
     use boomerang_wire::responses::ResponseMessage;
 
     use crate::problem::Problem;
+    use crate::routing::forward;
     use crate::test_util::{
         REMOTE_SHARD, ScriptedResponse, TestNode, assert_problem, remote_task, unknown_id,
     };
@@ -276,6 +282,33 @@ mod tests {
             2,
             "a request that got a not-leader error should be resent"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_does_not_wait_for_a_stalled_node() {
+        let (fixture, _peer) =
+            TestNode::start().await.with_scripted_leader([ScriptedResponse::Hang]);
+        let client = fixture.client_without_redirects();
+        let request = CancellationRequest { task_id: unknown_id(REMOTE_SHARD) };
+        let report_stall = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let status = NodeStatus {
+                node_id: 2,
+                stall: "hung".into(),
+                blocked_ms: 3_000,
+                ..Default::default()
+            };
+            fixture.node.cluster.record_status(PeerStatus {
+                status: Arc::new(status),
+                received_at: tokio::time::Instant::now(),
+                clock_ahead_us: 0,
+                wall_ahead_us: 0,
+                round_trip: Duration::ZERO,
+            });
+        };
+        let (problem, ()) = tokio::join!(fixture.expect_rejection(&client, request), report_stall);
+        assert_problem("stalled", &problem, Code::MaybeDone, "node 2 is stalled");
+        assert!(forward::client(&fixture.node, 2).is_err(), "no further request should be sent");
     }
 
     #[tokio::test(start_paused = true)]

@@ -9,11 +9,12 @@ pub enum ClusterCommand {
     /// Show each node's address, state, replicas and leaderships
     #[command(
         long_about = "Show each node's address, state, replicas and leaderships.\n\nSTATE is \
-                      'ok', 'unreachable' (since the time shown), 'draining' (its replicas \
-                      move to other nodes), 'disk low' (it accepts no new work), \
-                      'under-replicated' (some of its replicas are stuck or lost) or 'not ready' \
-                      (starting or stopping). CLOCK is how far the node's clock is ahead of the \
-                      responding node's. You can connect to any node.",
+                      'ok', 'unreachable' (since the time shown), 'stalled' (with the cause, \
+                      such as a hung disk), 'draining' (its replicas move to other nodes), 'disk \
+                      low' (it accepts no new work), 'avoids leadership' (see 'transfer-leaders'), \
+                      'under-replicated' (some of its replicas are stuck or lost) or 'not \
+                      ready' (starting or stopping). CLOCK is how far the node's clock is \
+                      ahead of the responding node's. You can connect to any node.",
         after_help = "\
 Examples:
   boomtool cluster status
@@ -26,9 +27,9 @@ Examples:
                       shown as its node ID, with its lag in log entries if it has any. '*' marks \
                       the leader, '?' a learner, '+' a replica being added and '-' a replica \
                       being removed. STATE is 'ok', 'moving', 'under-replicated' (too few voters, \
-                      or some are unreachable, stuck or lost) or 'no leader'. A stuck replica has \
-                      stopped catching up. A lost one is on a node that came back with an empty \
-                      disk or an old snapshot. The shard 'system' holds \
+                      or some are unreachable, stalled, stuck or lost) or 'no leader'. A stuck \
+                      replica has stopped catching up. A lost one is on a node that came back \
+                      with an empty disk or an old snapshot. The shard 'system' holds \
                       cluster-wide data, such as clients and their credentials.",
         after_help = "\
 Examples:
@@ -88,6 +89,44 @@ Examples:
         #[arg(value_name = "NODE")]
         node: u64,
         /// Return without waiting for the drain to finish
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Check that stopping a node would leave every shard with a quorum
+    #[command(
+        long_about = "Check that stopping a node would leave every shard with a quorum.\n\nOnly \
+                      voters that are healthy and caught up count. If a shard needs the node, the \
+                      command prints the reason and exits with code 1. It does not reserve \
+                      anything, so check and stop one node at a time.",
+        after_help = "\
+Examples:
+  boomtool cluster ok-to-stop 3
+  boomtool cluster ok-to-stop 3 --json | jq '.blockers[]'"
+    )]
+    OkToStop {
+        /// Node ID
+        #[arg(value_name = "NODE")]
+        node: u64,
+    },
+    /// Move leadership, but no replicas, off a node
+    #[command(
+        long_about = "Move leadership, but no replicas, off a node.\n\nShows progress until the \
+                      node leads no shard. Ctrl-C stops waiting, but the transfers continue. \
+                      Leadership does not move back until you pass --undo or the node restarts. \
+                      The node can still be elected if no other node can.",
+        after_help = "\
+Examples:
+  boomtool cluster transfer-leaders 3
+  boomtool cluster transfer-leaders 3 --undo"
+    )]
+    TransferLeaders {
+        /// Node ID
+        #[arg(value_name = "NODE")]
+        node: u64,
+        /// Let the node lead again
+        #[arg(long)]
+        undo: bool,
+        /// Return without waiting for the transfers to finish
         #[arg(long)]
         no_wait: bool,
     },

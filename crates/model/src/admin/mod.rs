@@ -49,6 +49,11 @@ pub struct Node {
     pub stopping: bool,
     /// Whether the node is low on disk space and accepts no new work
     pub disk_low: bool,
+    /// Why the node is stalled, for example by a hung disk; absent if it is not stalled
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub stall: String,
+    /// Whether the node transfers its leaderships away; see `POST /v1/nodes/{id}/transfer-leaders`
+    pub avoids_leadership: bool,
     /// Number of replicas that the node hosts or that are assigned to it
     pub replicas: u32,
     /// Number of the node's replicas that are stuck or lost; absent if there are none
@@ -83,6 +88,8 @@ impl From<ClusterNode> for Node {
             draining: node.draining,
             stopping: node.stopping,
             disk_low: node.disk_low,
+            stall: node.stall,
+            avoids_leadership: node.avoids_leadership,
             replicas: node.replicas,
             unusable_replicas: (node.unusable_replicas > 0).then_some(node.unusable_replicas),
             leads: node.leaders,
@@ -94,6 +101,36 @@ impl From<ClusterNode> for Node {
             peer: node.peer,
             format_known: (node.format_known > 0).then_some(node.format_known),
         }
+    }
+}
+
+/// Whether a node can be stopped without making a shard unavailable
+#[derive(Debug, Serialize, ToSchema)]
+pub struct StopCheck {
+    pub node: u64,
+    /// Whether every shard would keep a quorum of healthy, caught-up voters without the node
+    pub ok: bool,
+    /// The shards that need the node
+    pub blockers: Vec<StopBlocker>,
+}
+
+/// A shard that might have no quorum if the node stopped
+#[derive(Debug, Serialize, ToSchema)]
+pub struct StopBlocker {
+    pub group: u32,
+    /// The shard that the group holds; absent for group 0
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shard: Option<u32>,
+    pub reason: String,
+}
+
+impl From<proto::StopCheck> for StopCheck {
+    fn from(check: proto::StopCheck) -> Self {
+        let ok = check.blockers.is_empty();
+        let blockers = check.blockers.into_iter().map(|proto::StopBlocker { group, reason }| {
+            StopBlocker { group, shard: group.checked_sub(1), reason }
+        });
+        Self { node: check.node_id, ok, blockers: blockers.collect() }
     }
 }
 

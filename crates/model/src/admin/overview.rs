@@ -165,6 +165,7 @@ pub struct Alarm {
 /// - `paused`: delivery is paused after a restore, until `boomtool cluster resume` is run
 /// - `quorum_lost`: so many replicas of a shard have lost their data that it cannot elect a leader
 /// - `node_down`: a node is not responding
+/// - `node_stalled`: a node's disk is hung or its dispatcher is stuck
 /// - `disk_low`: a node is low on disk space and rejects new tasks
 /// - `clock_skew`: a node's clock differs from the responding node's by 500 ms or more
 /// - `relaying`: a node cannot connect to some receivers, and calls them through another node
@@ -181,6 +182,7 @@ pub enum AlarmKind {
     Paused,
     QuorumLost,
     NodeDown,
+    NodeStalled,
     DiskLow,
     ClockSkew,
     Relaying,

@@ -306,7 +306,7 @@ pub struct NodeStatus {
     /// The node is shutting down: it is transferring its leaderships and accepts no new ones.
     #[prost(bool, tag = "8")]
     pub stopping: bool,
-    /// The replicas that the node hosts.
+    /// The replicas that the node hosts, sorted by group.
     #[prost(message, repeated, tag = "9")]
     pub groups: ::prost::alloc::vec::Vec<GroupStatus>,
     /// Random ID of the data directory.
@@ -333,6 +333,20 @@ pub struct NodeStatus {
     /// this format.
     #[prost(uint32, tag = "16")]
     pub written_format: u32,
+    /// Why the node is stalled, for example by a hung disk. It stays set for a while after the node
+    /// has resumed. Empty if the node is not stalled.
+    #[prost(string, tag = "30")]
+    pub stall: ::prost::alloc::string::String,
+    /// The longest time for which a disk operation or a dispatcher has currently been without
+    /// progress. It warns of a stall before `stall` is set.
+    #[prost(uint64, tag = "31")]
+    pub blocked_ms: u64,
+    /// The node does not trust its clock, so it leads no shard.
+    #[prost(bool, tag = "32")]
+    pub clock_skewed: bool,
+    /// An operator has asked the node to transfer its leaderships away. See `AvoidLeadership`.
+    #[prost(bool, tag = "33")]
+    pub avoids_leadership: bool,
     /// Number of callback destinations that the node reaches only through another node.
     #[prost(uint32, tag = "35")]
     pub destinations_relayed: u32,
@@ -528,6 +542,20 @@ pub struct OutcomeRequest {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OutcomeResponse {}
+/// Makes the receiver start or stop avoiding leadership.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AvoidLeadershipRequest {
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub avoid: bool,
+}
+/// Acknowledges an `AvoidLeadershipRequest`. A rejection is returned as the gRPC status
+/// `FAILED_PRECONDITION`, with the reason.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AvoidLeadershipResponse {}
 /// Asks whether a node can connect to a callback destination. The node sends no data to it.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1971,6 +1999,32 @@ pub mod nodes_client {
                 .insert(GrpcMethod::new("boomerang.peer.Nodes", "Status"));
             self.inner.unary(req, path, codec).await
         }
+        /// While a node avoids leadership, it transfers its leaderships away, and other nodes transfer
+        /// none to it. A restart ends this.
+        pub async fn avoid_leadership(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AvoidLeadershipRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AvoidLeadershipResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/boomerang.peer.Nodes/AvoidLeadership",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("boomerang.peer.Nodes", "AvoidLeadership"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Appends a digest marker. Fails unless this node leads the group.
         pub async fn propose_marker(
             &mut self,
@@ -2064,6 +2118,15 @@ pub mod nodes_server {
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::NodeStatus>, tonic::Status>;
+        /// While a node avoids leadership, it transfers its leaderships away, and other nodes transfer
+        /// none to it. A restart ends this.
+        async fn avoid_leadership(
+            &self,
+            request: tonic::Request<super::AvoidLeadershipRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AvoidLeadershipResponse>,
+            tonic::Status,
+        >;
         /// Appends a digest marker. Fails unless this node leads the group.
         async fn propose_marker(
             &self,
@@ -2188,6 +2251,51 @@ pub mod nodes_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StatusSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/boomerang.peer.Nodes/AvoidLeadership" => {
+                    #[allow(non_camel_case_types)]
+                    struct AvoidLeadershipSvc<T: Nodes>(pub Arc<T>);
+                    impl<
+                        T: Nodes,
+                    > tonic::server::UnaryService<super::AvoidLeadershipRequest>
+                    for AvoidLeadershipSvc<T> {
+                        type Response = super::AvoidLeadershipResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AvoidLeadershipRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Nodes>::avoid_leadership(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AvoidLeadershipSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

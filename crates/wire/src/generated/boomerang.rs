@@ -4135,7 +4135,7 @@ pub struct ClusterRequest {
     /// The operation to perform.
     #[prost(
         oneof = "cluster_request::Ask",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51, 30, 31"
     )]
     pub ask: ::core::option::Option<cluster_request::Ask>,
 }
@@ -4173,7 +4173,52 @@ pub mod cluster_request {
         ResumeDelivery(super::ResumeDelivery),
         #[prost(message, tag = "51")]
         CountOverdue(super::CountOverdue),
+        #[prost(message, tag = "30")]
+        OkToStop(super::OkToStop),
+        #[prost(message, tag = "31")]
+        TransferLeaders(super::TransferLeaders),
     }
+}
+/// Checks whether every shard that has a voter on a node would keep a quorum of healthy, caught-up
+/// voters without that node.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OkToStop {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+}
+/// The result of an `OkToStop` request.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StopCheck {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// The shards that need the node. Empty if it is safe to stop the node.
+    #[prost(message, repeated, tag = "2")]
+    pub blockers: ::prost::alloc::vec::Vec<StopBlocker>,
+}
+/// A shard that might have no quorum if a node stopped.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StopBlocker {
+    /// The shard's Raft group. See `ClusterGroup.group`.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+/// Moves leadership, but no replicas, off a node, and keeps it from moving back until this is undone
+/// or the node restarts. The node can still be elected if no other can. The response is sent once
+/// the node has accepted the request. Use `ClusterNodesRequest` to see how many shards it still
+/// leads.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TransferLeaders {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Lets the node lead again.
+    #[prost(bool, tag = "2")]
+    pub undo: bool,
 }
 /// Requests the settings of the responding node.
 #[allow(clippy::all)]
@@ -4476,13 +4521,13 @@ pub struct ClusterResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
-    /// Absent for `move`, `drain`, `undrain`, `forget` and `rebalance`.
-    #[prost(oneof = "cluster_response::Answer", tags = "3, 4, 5, 6, 7, 50, 51")]
+    /// Absent for `move`, `drain`, `undrain`, `forget`, `rebalance` and `transfer_leaders`.
+    #[prost(oneof = "cluster_response::Answer", tags = "3, 4, 5, 6, 7, 50, 51, 30")]
     pub answer: ::core::option::Option<cluster_response::Answer>,
 }
 /// Nested message and enum types in `ClusterResponse`.
 pub mod cluster_response {
-    /// Absent for `move`, `drain`, `undrain`, `forget` and `rebalance`.
+    /// Absent for `move`, `drain`, `undrain`, `forget`, `rebalance` and `transfer_leaders`.
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Answer {
@@ -4500,6 +4545,8 @@ pub mod cluster_response {
         DeliveryResumed(super::DeliveryResumed),
         #[prost(message, tag = "51")]
         OverdueCounts(super::OverdueCounts),
+        #[prost(message, tag = "30")]
+        StopCheck(super::StopCheck),
     }
 }
 /// The cluster's nodes, as seen by the responding node.
@@ -4624,6 +4671,12 @@ pub struct ClusterNode {
     /// Number of the node's replicas that are stuck or lost. See `ClusterReplica`.
     #[prost(uint32, tag = "40")]
     pub unusable_replicas: u32,
+    /// Why the node is stalled, for example by a hung disk. Empty if it is not stalled.
+    #[prost(string, tag = "30")]
+    pub stall: ::prost::alloc::string::String,
+    /// The node transfers its leaderships away because of a `TransferLeaders` request.
+    #[prost(bool, tag = "31")]
+    pub avoids_leadership: bool,
 }
 /// The cluster's Raft groups, as seen by the responding node.
 #[allow(clippy::all)]
@@ -4672,7 +4725,7 @@ pub mod cluster_group {
         Ok = 0,
         /// The membership is changing to match the placement.
         Moving = 1,
-        /// Some voters are unreachable, stuck or lost, or there are too few voters.
+        /// Some voters are unreachable, stalled, stuck or lost, or there are too few voters.
         UnderReplicated = 2,
         /// The shard accepts no writes and dispatches no tasks until a leader is elected.
         NoLeader = 3,

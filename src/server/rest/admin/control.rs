@@ -1,8 +1,8 @@
-//! Endpoints that change replica placement, add shards and verify replicas.
+//! Endpoints that move replicas and leadership, add shards and verify replicas.
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use boomerang_model::admin::{GroupPath, NodePath, Rebalance, ReplicaMove, Verdict};
+use boomerang_model::admin::{GroupPath, NodePath, Rebalance, ReplicaMove, StopCheck, Verdict};
 use boomerang_wire::proto;
 use boomerang_wire::proto::cluster_request::Ask;
 use boomerang_wire::proto::cluster_response::Answer;
@@ -60,6 +60,55 @@ pub(crate) async fn forget(
     Path(node): Path<NodePath>,
 ) -> Result<StatusCode, Failure> {
     change_cluster(&caller, Ask::Forget(DrainNode { node_id: node.id })).await
+}
+
+/// Check whether a node can be stopped
+///
+/// It can be stopped if every shard that has a voter on it would keep a quorum of healthy,
+/// caught-up voters.
+#[utoipa::path(
+    get, path = "/v1/nodes/{id}/ok-to-stop", tag = "cluster", operation_id = "check_node_stop", params(NodePath, NamespaceParam),
+    responses((status = 200, description = "The result, and the shards that need the node", body = StopCheck), ErrorResponses)
+)]
+pub(crate) async fn ok_to_stop(
+    caller: HttpCaller,
+    Path(node): Path<NodePath>,
+) -> Result<Response, Failure> {
+    let Answer::StopCheck(check) =
+        call_cluster(&caller, Ask::OkToStop(proto::OkToStop { node_id: node.id })).await?
+    else {
+        return Err(Failure::incomplete());
+    };
+    Ok(ok(&StopCheck::from(check)))
+}
+
+/// Move leadership off a node
+///
+/// The node keeps its replicas. It avoids leadership until this is undone or it restarts, but can
+/// still be elected if no other node can. `GET /v1/nodes` shows how many shards it still leads.
+#[utoipa::path(
+    post, path = "/v1/nodes/{id}/transfer-leaders", tag = "cluster", operation_id = "transfer_leaders", params(NodePath, NamespaceParam),
+    responses((status = 204, description = "The node has started to transfer its leaderships"), ErrorResponses)
+)]
+pub(crate) async fn transfer_leaders(
+    caller: HttpCaller,
+    Path(node): Path<NodePath>,
+) -> Result<StatusCode, Failure> {
+    let request = proto::TransferLeaders { node_id: node.id, undo: false };
+    change_cluster(&caller, Ask::TransferLeaders(request)).await
+}
+
+/// Let a node lead again
+#[utoipa::path(
+    post, path = "/v1/nodes/{id}/undo-transfer-leaders", tag = "cluster", operation_id = "undo_transfer_leaders", params(NodePath, NamespaceParam),
+    responses((status = 204, description = "The node no longer avoids leadership"), ErrorResponses)
+)]
+pub(crate) async fn undo_transfer_leaders(
+    caller: HttpCaller,
+    Path(node): Path<NodePath>,
+) -> Result<StatusCode, Failure> {
+    let request = proto::TransferLeaders { node_id: node.id, undo: true };
+    change_cluster(&caller, Ask::TransferLeaders(request)).await
 }
 
 /// Move a replica

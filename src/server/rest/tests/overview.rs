@@ -151,6 +151,7 @@ async fn cluster_control_requires_global_admin() {
         ("nodes/1/drain", Value::Null),
         ("nodes/1/undrain", Value::Null),
         ("nodes/1/forget", Value::Null),
+        ("nodes/1/transfer-leaders", Value::Null),
         ("groups/999/verify", Value::Null),
         ("groups/1/move", json!({"from": 1, "to": 2})),
         ("cluster/rebalance", json!({"shards": 1})),
@@ -164,6 +165,17 @@ async fn cluster_control_requires_global_admin() {
             assert_eq!(response.problem().0, status, "{client} at {path}: {}", response.body);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ok_to_stop_names_the_shards_that_need_the_node() {
+    let server = TestServer::start().await;
+    let check = server.as_admin("/v1/nodes/1/ok-to-stop", Value::Null).await;
+    assert_eq!(
+        (&check["ok"], &check["blockers"][1]["shard"]),
+        (&json!(false), &json!(0)),
+        "{check}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

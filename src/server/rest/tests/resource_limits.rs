@@ -4,8 +4,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_service::Service;
-use boomerang_service::node::router::Router;
 use futures::{StreamExt, stream};
 use http_body_util::BodyExt;
 use tokio::time::{Instant, sleep, timeout};
@@ -82,7 +80,7 @@ async fn grpc_reflection_requires_credentials() {
 
 #[tokio::test(start_paused = true)]
 async fn grpc_health_request_has_a_deadline() {
-    struct Ready(Arc<Service>);
+    struct Ready;
 
     impl NodeMonitor for Ready {
         fn not_ready(&self) -> Option<String> {
@@ -93,14 +91,15 @@ async fn grpc_health_request_has_a_deadline() {
             String::new()
         }
 
-        fn router(&self) -> &Router {
-            self.0.router()
+        fn needs_restart(&self) -> Option<String> {
+            None
         }
+
+        fn refresh_metrics(&self) {}
     }
 
     let mut server = TestServer::start().await;
-    server.routes =
-        TowerToHyperService::new(health::routes(Arc::new(Ready(server.node.service.clone()))));
+    server.routes = TowerToHyperService::new(health::routes(Arc::new(Ready)));
     let check = "/grpc.health.v1.Health/Check";
     assert_eq!(server.grpc("", check, prefixed(&[]).into()).await.code(), tonic::Code::Ok);
     for path in [check, "/grpc.health.v1.Health/Watch"] {

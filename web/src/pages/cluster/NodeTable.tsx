@@ -12,8 +12,11 @@ import { Card } from "../../ui/Page";
 import { Table } from "../../ui/Table";
 import { ActionButton, ConfirmButton } from "../../ui/buttons";
 
-const stateOf = (node: Api["Node"]) =>
-  node.answers ? ((["stopping", "disk_low", "draining"] as const).find((state) => node[state]) ?? "up") : "down";
+function stateOf(node: Api["Node"]) {
+  if (!node.answers) return "down";
+  if (node.stall) return "stalled";
+  return (["stopping", "disk_low", "draining"] as const).find((state) => node[state]) ?? "up";
+}
 
 export function NodeTable({ manageable }: { manageable?: boolean }) {
   const query = useApi("get /v1/nodes", {}, { pollMs: 2000 });

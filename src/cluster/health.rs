@@ -1,0 +1,258 @@
+//! Judges nodes by the statuses that they report: whether a node is healthy, whether it is safe to
+//! stop one, and whether this node should receive requests.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use boomerang_task::GroupId;
+use boomerang_wire::peer::{GroupMember, GroupStatus, NodeStatus};
+
+use crate::converge::VOTER_LAG_MAX;
+use crate::{Cluster, PlacementTable};
+
+/// A node counts as unreachable if its last status is older than this.
+pub(crate) const STATUS_AGE_MAX: Duration = Duration::from_secs(3);
+/// A node is not ready if it has heard from no peer for this long, and from no leader either.
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a node is unhealthy. Displayed after the node's name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NodeProblem {
+    #[error("is unreachable")]
+    Unreachable,
+    #[error("is stalled")]
+    Stalled,
+    #[error("is starting or stopping")]
+    NotRunning,
+    #[error("has a skewed clock")]
+    ClockSkewed,
+    #[error("is low on disk space")]
+    DiskLow,
+}
+
+impl NodeProblem {
+    /// The node's most serious problem. `status` is `None` if the node has not reported recently.
+    pub fn of(status: Option<&NodeStatus>) -> Option<Self> {
+        match status {
+            None => Some(Self::Unreachable),
+            Some(status) if !status.stall.is_empty() => Some(Self::Stalled),
+            Some(status) if status.stopping => Some(Self::NotRunning),
+            Some(status) if status.clock_skewed => Some(Self::ClockSkewed),
+            Some(status) if status.disk_low => Some(Self::DiskLow),
+            Some(_) => None,
+        }
+    }
+}
+
+/// The status of the node's replica of `group`.
+pub(crate) fn replica_status(status: &NodeStatus, group: GroupId) -> Option<&GroupStatus> {
+    let found = status.groups.binary_search_by_key(&u32::from(group.0), |replica| replica.group);
+    found.ok().map(|index| &status.groups[index])
+}
+
+/// A shard that might have no quorum if a node stopped.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StopBlocker {
+    pub group: GroupId,
+    pub reason: String,
+}
+
+/// Returns the shards that have a voter on `node_id`, and would not keep a quorum of healthy,
+/// caught-up voters without it. The node is safe to stop if there are none.
+///
+/// `statuses` must hold only current statuses, such as those from
+/// [`current_statuses`](crate::nodes::current_statuses). A node without one counts as unreachable.
+/// `table` reveals the shards of which no replica is reachable.
+pub fn stop_blockers(
+    node_id: u64,
+    table: &PlacementTable,
+    statuses: &BTreeMap<u64, NodeStatus>,
+) -> Vec<StopBlocker> {
+    let reported = statuses.values().flat_map(|status| &status.groups);
+    let reported = reported.filter_map(|replica| u16::try_from(replica.group).ok().map(GroupId));
+    let groups: BTreeSet<GroupId> = reported.chain(table.keys().copied()).collect();
+    let blocker = |group| {
+        let reason = reason_to_keep(node_id, group, table, statuses)?;
+        Some(StopBlocker { group, reason })
+    };
+    groups.into_iter().filter_map(blocker).collect()
+}
+
+/// Why `group` needs the node, if it does.
+fn reason_to_keep(
+    node_id: u64,
+    group: GroupId,
+    table: &PlacementTable,
+    statuses: &BTreeMap<u64, NodeStatus>,
+) -> Option<String> {
+    let replicas = || statuses.values().filter_map(|status| replica_status(status, group));
+    let has_vote = |replica: &GroupStatus| {
+        replica.members.iter().any(|member| member.voter && member.node_id == node_id)
+    };
+    let leader = replicas().filter(|replica| replica.is_leader).max_by_key(|leader| leader.term);
+    let Some(leader) = leader else {
+        let assigned = table.get(&group).and_then(|row| row.replica_on(node_id));
+        let may_vote = assigned.is_some_and(|assigned| assigned.voter) || replicas().any(has_vote);
+        return may_vote.then(|| "the shard has no leader".to_owned());
+    };
+    if leader.joint && leader.members.iter().any(|member| member.node_id == node_id) {
+        // The status does not tell the old set of voters from the new one.
+        return Some("the shard's voters are changing".to_owned());
+    }
+    if !has_vote(leader) {
+        return None;
+    }
+    let voters = || leader.members.iter().filter(|member| member.voter);
+    let others = || voters().filter(|voter| voter.node_id != node_id);
+    let problems: Vec<String> = others()
+        .filter_map(|voter| {
+            let problem = voter_problem(voter, group, leader, statuses.get(&voter.node_id))?;
+            Some(format!("; node {} {problem}", voter.node_id))
+        })
+        .collect();
+    let (total, healthy) = (voters().count(), others().count() - problems.len());
+    let (quorum, problems) = (total / 2 + 1, problems.concat());
+    (healthy < quorum).then(|| {
+        format!("{healthy} of {total} voters would remain, and a quorum is {quorum}{problems}")
+    })
+}
+
+/// Why a voter does not count toward a quorum, if it does not. `status` is that of its node.
+fn voter_problem(
+    voter: &GroupMember,
+    group: GroupId,
+    leader: &GroupStatus,
+    status: Option<&NodeStatus>,
+) -> Option<String> {
+    if let Some(problem) = NodeProblem::of(status) {
+        return Some(problem.to_string());
+    }
+    let hosted = status.and_then(|status| replica_status(status, group));
+    if hosted.is_none_or(|hosted| hosted.replica != voter.replica) {
+        return Some("does not host its replica".to_owned());
+    }
+    match voter.matching.map(|matching| leader.last_index.saturating_sub(matching.index)) {
+        _ if voter.replica == leader.replica => None,
+        _ if voter.stuck => Some("has stopped catching up".to_owned()),
+        None => Some("has not responded to the leader".to_owned()),
+        Some(lag) => (lag > VOTER_LAG_MAX).then(|| format!("is {lag} entries behind")),
+    }
+}
+
+/// Why this node, which has finished starting, should not be sent requests. Never blocks.
+///
+/// A shard without a leader is no reason, because no other node could serve that shard either.
+pub fn not_ready(cluster: &Cluster) -> Option<String> {
+    if cluster.stopping() {
+        return Some("the node is stopping".to_owned());
+    }
+    if let Some(stall) = cluster.progress().stall {
+        return Some(format!("the node is stalled: {stall}"));
+    }
+    // A new replica has no members until its leader has sent it the group's state.
+    if cluster.groups().get(GroupId::SYSTEM).is_none_or(|system| system.members().is_empty()) {
+        let reason = "the node has no copy of the system shard, so it cannot authenticate \
+                      clients; it may be drained";
+        return Some(reason.to_owned());
+    }
+    let hears_peer =
+        || cluster.statuses().values().any(|peer| peer.received_at.elapsed() < ISOLATION_TIMEOUT);
+    let hears_leader = || cluster.groups().all().iter().any(|group| group.has_leader());
+    let is_isolated = !cluster.is_alone() && !hears_peer() && !hears_leader();
+    is_isolated.then(|| "the node cannot reach any other node".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use boomerang_wire::peer::LogId;
+
+    use super::*;
+    use crate::fixed;
+
+    type Statuses = BTreeMap<u64, NodeStatus>;
+
+    /// Nodes 1 to `voters` are healthy voters of the system shard, which node 1 leads. Node 9 is a
+    /// learner.
+    fn healthy(voters: u64) -> Statuses {
+        let nodes = || (1..=voters).chain([9]);
+        let member = |node_id| GroupMember {
+            replica: node_id,
+            node_id,
+            voter: node_id != 9,
+            matching: Some(LogId { term: 1, index: 1_000 }),
+            stuck: false,
+        };
+        let status = |node_id| {
+            let replica = GroupStatus {
+                replica: node_id,
+                is_leader: node_id == 1,
+                last_index: 1_000,
+                members: nodes().map(member).collect(),
+                ..Default::default()
+            };
+            (node_id, NodeStatus { node_id, groups: vec![replica], ..Default::default() })
+        };
+        nodes().map(status).collect()
+    }
+
+    fn node(statuses: &mut Statuses, node_id: u64) -> &mut NodeStatus {
+        statuses.get_mut(&node_id).unwrap()
+    }
+
+    /// The leader's view of node 2.
+    fn second_voter(statuses: &mut Statuses) -> &mut GroupMember {
+        &mut node(statuses, 1).groups[0].members[1]
+    }
+
+    fn reasons(node_id: u64, statuses: &Statuses) -> String {
+        let blockers = stop_blockers(node_id, &PlacementTable::new(), statuses);
+        blockers.into_iter().map(|blocker| blocker.reason).collect()
+    }
+
+    #[test]
+    fn node_may_stop_only_if_a_healthy_quorum_remains() {
+        type Change = fn(&mut Statuses);
+        let cases: [(Change, &str); 9] = [
+            (|all| all.retain(|node_id, _| *node_id != 2), "is unreachable"),
+            (|all| node(all, 2).stall = "hung".into(), "is stalled"),
+            (|all| node(all, 2).stopping = true, "is starting or stopping"),
+            (|all| node(all, 2).clock_skewed = true, "has a skewed clock"),
+            (|all| node(all, 2).disk_low = true, "is low on disk space"),
+            (|all| node(all, 2).groups[0].replica = 7, "does not host its replica"),
+            (|all| second_voter(all).stuck = true, "has stopped catching up"),
+            (|all| second_voter(all).matching = None, "has not responded to the leader"),
+            (
+                |all| second_voter(all).matching = Some(LogId { term: 1, index: 900 }),
+                "is 100 entries behind",
+            ),
+        ];
+        for (change, problem) in cases {
+            let (mut three, mut five) = (healthy(3), healthy(5));
+            assert_eq!(reasons(1, &three) + &reasons(3, &three), "");
+            change(&mut three);
+            change(&mut five);
+            let expected =
+                format!("1 of 3 voters would remain, and a quorum is 2; node 2 {problem}");
+            assert_eq!([reasons(1, &three), reasons(3, &three)], [expected.as_str(); 2]);
+            assert_eq!(reasons(2, &three), "", "the node that {problem} may stop");
+            assert_eq!(reasons(9, &three), "", "a learner may stop");
+            assert_eq!(reasons(3, &five), "", "three of five voters are enough");
+        }
+    }
+
+    #[test]
+    fn node_may_not_stop_if_the_quorum_is_unknown_or_needs_everyone() {
+        assert_eq!(reasons(1, &healthy(1)), "0 of 1 voters would remain, and a quorum is 1");
+        assert_eq!(reasons(1, &healthy(2)), "1 of 2 voters would remain, and a quorum is 2");
+        let mut statuses = healthy(3);
+        node(&mut statuses, 1).groups[0].joint = true;
+        assert_eq!(reasons(3, &statuses), "the shard's voters are changing");
+        node(&mut statuses, 1).groups[0].is_leader = false;
+        assert_eq!(reasons(3, &statuses), "the shard has no leader");
+        assert_eq!(reasons(9, &statuses), "");
+        // No node reports shard 0.
+        let blockers = stop_blockers(3, &fixed::table(1, &[1, 2, 3], 3), &healthy(3));
+        let reason = "the shard has no leader".to_owned();
+        assert_eq!(blockers, [StopBlocker { group: GroupId(1), reason }]);
+    }
+}

@@ -1,0 +1,62 @@
+//! The reasons for which a replica must not lead, whatever Raft would allow.
+//!
+//! While its gate is closed, a replica does not act as leader, sends no heartbeats or lease
+//! requests, does not campaign, and rejects leader transfers. The other voters therefore elect a
+//! new leader once their lease grants expire. None of this needs the disk or openraft's Tokio task.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+
+/// Why a replica must not lead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum MustNotLead {
+    #[error("its clock is skewed")]
+    ClockSkewed,
+    #[error("it is stalled")]
+    Stalled,
+}
+
+/// How a replica responds to a stall, that is, a hung disk or a stuck dispatcher, on any of its
+/// group's nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StallResponse {
+    Normal,
+    /// This node is stalled and the other voters can take over, so the replica must not lead.
+    StepDown,
+    /// The other voters are stalled, so an election could not succeed. A leader keeps requesting
+    /// lease grants although its entries are not acknowledged, which keeps them from campaigning.
+    KeepTerm,
+}
+
+/// Clones share the same state.
+#[derive(Clone)]
+pub(crate) struct LeadershipGate {
+    /// Shared by all groups on the node.
+    clock_skewed: Arc<AtomicBool>,
+    stall_response: Arc<AtomicU8>,
+}
+
+impl LeadershipGate {
+    pub fn new(clock_skewed: Arc<AtomicBool>) -> Self {
+        let stall_response = Arc::new(AtomicU8::new(StallResponse::Normal as u8));
+        Self { clock_skewed, stall_response }
+    }
+
+    pub fn check(&self) -> Result<(), MustNotLead> {
+        if self.clock_skewed.load(Ordering::Acquire) {
+            Err(MustNotLead::ClockSkewed)
+        } else if self.stall_response_is(StallResponse::StepDown) {
+            Err(MustNotLead::Stalled)
+        } else {
+            Ok(())
+        }
+    }
+
+    pub fn set_stall_response(&self, response: StallResponse) {
+        self.stall_response.store(response as u8, Ordering::Release);
+    }
+
+    pub fn stall_response_is(&self, response: StallResponse) -> bool {
+        self.stall_response.load(Ordering::Acquire) == response as u8
+    }
+}
