@@ -397,10 +397,14 @@ impl Peer for PeerService {
         request: Request<Streaming<peer::SnapshotRequest>>,
     ) -> Result<Response<peer::SnapshotResponse>, Status> {
         let service = self.clone();
-        let receive_task = self
-            .inner
-            .snapshot_runtime
-            .spawn(async move { service.receive_snapshot(request.into_inner()).await });
+        let receive_task = self.inner.snapshot_runtime.spawn(async move {
+            let response = service.receive_snapshot(request.into_inner()).await?;
+            // The response acknowledges every entry that the snapshot covers. If those entries are
+            // already committed here, openraft responds without waiting for them to be synced.
+            let writer = &service.inner.groups.deps().writer;
+            writer.write_log(Vec::new()).await.map_err(|error| store_error_status(&error))?;
+            Ok::<peer::SnapshotResponse, Status>(response)
+        });
         tokio::select! {
             biased;
             response = AbortOnDropHandle::new(receive_task) => {

@@ -114,6 +114,7 @@ impl Node {
 
     async fn start_in(dir: Arc<TempDir>, id: u64, shards: u16, init: ReplicaInit) -> Self {
         let store = Store::open(&dir.path().join("db")).unwrap();
+        let (store, _) = store.with_sync_marker(&dir.path().join("synced")).unwrap();
         let (writer, writer_threads) = Writer::start(store.clone());
         let network = PeerNetwork::new(CLUSTER, id, Arc::new(credentials(id)));
         let apply_blocker = Arc::new(ApplyBlocker::default());
@@ -832,6 +833,26 @@ async fn send_snapshot(node: &Node, parts: Vec<Part>) -> Result<peer::SnapshotRe
     let parts = parts.into_iter().map(|part| peer::SnapshotRequest { part: Some(part) });
     let response = node.client().await.snapshot(futures::stream::iter(parts)).await;
     response.map(Response::into_inner)
+}
+
+/// Otherwise a power loss could erase acknowledged entries, and the node would count as lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redundant_snapshot_is_acknowledged_only_after_log_sync() {
+    with_timeout(async {
+        let nodes = cluster(2, 1).await;
+        write_many(&nodes[0].raft(GROUP), 5, 100).await;
+        for group in [GroupId::SYSTEM, GROUP] {
+            assert_converged(&nodes.iter().collect::<Vec<_>>(), group).await;
+        }
+        let (follower, header) = (&nodes[1], ForgedSnapshot::new(&nodes[0], 2).header());
+        follower.store.sync_log().unwrap();
+        let synced = follower.store.synced_writes();
+        // Stands in for an entry that is committed, but not yet synced on this replica.
+        follower.store.write_log(Vec::new()).unwrap();
+        send_snapshot(follower, vec![header]).await.unwrap();
+        assert!(follower.store.synced_writes() > synced, "the log should have been synced");
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
