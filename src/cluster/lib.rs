@@ -408,7 +408,7 @@ async fn start_etcd(
         shards: deps.slots.initial_shards(),
         replicas: options.replicas,
         stored,
-        is_empty: !has_replicas && cached.is_none(),
+        cached: cached.as_ref().map(|cached| cached.table.clone()),
         cluster: cluster.clone(),
         clock: deps.clock.clone(),
     };

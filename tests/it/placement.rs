@@ -482,6 +482,46 @@ fn node_with_old_snapshot_or_empty_disk_rejoins_under_same_id() {
     workload.verify();
 }
 
+/// etcd binds a node ID to another directory if it is restored from before a disk replacement, or
+/// if the node was started on an empty directory by mistake.
+#[test]
+#[ignore = "ci: cluster"]
+fn directory_with_current_replicas_takes_its_node_id_back() {
+    let etcd = Etcd::start();
+    let mut cluster = TestCluster::start(&[1, 2, 3].map(|id| etcd_flags(&etcd, id, &[])));
+    cluster.wait_for_placement(1, &[1, 2, 3], 3);
+    let connecting = etcd_client::Client::connect([etcd.url()], None);
+    let mut client = cluster.runtime.block_on(connecting).unwrap();
+    let (id_key, node_key) = ("/boomerang/boomerang/ids/3", "/boomerang/boomerang/nodes/3");
+    let read_id_row = |cluster: &TestCluster, client: &mut etcd_client::Client| {
+        let response = cluster.runtime.block_on(client.get(id_key, None)).unwrap();
+        serde_json::from_slice::<serde_json::Value>(response.kvs()[0].value()).unwrap()
+    };
+    let own_row = read_id_row(&cluster, &mut client);
+    let mut other_row = own_row.clone();
+    other_row["dir_id"] = "another".into();
+    for is_restarted in [false, true] {
+        let lease = wait_for("node 3 has a lease", || {
+            let response = cluster.runtime.block_on(client.get(node_key, None)).unwrap();
+            response.kvs().first().map(etcd_client::KeyValue::lease).ok_or("not registered")
+        });
+        if is_restarted {
+            cluster.node(3).kill();
+        }
+        cluster.runtime.block_on(client.put(id_key, other_row.to_string(), None)).unwrap();
+        // A running node registers again. The lease of a killed one may have expired already.
+        let _ = cluster.runtime.block_on(client.lease_revoke(lease));
+        if is_restarted {
+            cluster.node(3).restart();
+        }
+        wait_for("node 3 holds its ID again", || {
+            let row = read_id_row(&cluster, &mut client);
+            if row["dir_id"] == own_row["dir_id"] { Ok(()) } else { Err(row) }
+        });
+        cluster.wait_for_placement(3, &[1, 2, 3], 3);
+    }
+}
+
 #[test]
 fn outdated_release_exits_without_receiving_replicas() {
     let etcd = Etcd::start();

@@ -2,9 +2,14 @@
 //! etcd lease that marks the node as up.
 //!
 //! A node ID is bound to one data directory, which gets a random ID before the node first contacts
-//! etcd. Only an empty directory may take the node ID over, and only when the previous holder is
-//! gone: it has no etcd lease, and no peer hears from it. The previous directory is rejected from
-//! then on, and a node that still runs on it stops.
+//! etcd. Another directory may take the node ID over only when the holder is gone: it has no etcd
+//! lease, and no peer hears from it. The directory must also be one of these:
+//!
+//! - It is empty.
+//! - It has a replica that has not been replaced. The holder was then an empty directory that was
+//!   used by mistake, or the binding comes from an old etcd backup.
+//!
+//! Any other directory is rejected, and a node that still runs on it stops.
 //!
 //! These rules keep two processes from competing for one node ID. Raft's safety does not depend on
 //! them, because the new directory never creates the old one's replicas (see [`crate::lost`]).
@@ -24,13 +29,13 @@ use tokio::time::{Instant, sleep};
 use super::view::{Config, FORMAT, IdRow};
 use super::{EtcdConnector, EtcdError, absent, backoff, sleep_backoff, to_json, with_timeout};
 use crate::nodes::fetch_status;
-use crate::{Cluster, NodeInfo, PlacementRow};
+use crate::{Cluster, NodeInfo, PlacementRow, PlacementTable};
 
 /// Lifetime of the etcd lease. A node that does not renew its lease for this long counts as down.
 const LEASE_SECONDS: i64 = 5;
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// How long an empty data directory waits for the previous holder of its node ID to be gone. Twice
-/// the time that the lease of a killed node takes to expire.
+/// How long a data directory waits for the previous holder of its node ID to be gone. Twice the
+/// time that the lease of a killed node takes to expire.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
 const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -43,8 +48,8 @@ pub struct Registrant {
     pub replicas: u16,
     /// The replicas found in the store at startup, including lost ones.
     pub stored: BTreeMap<GroupId, ReplicaId>,
-    /// Whether the data directory had neither replicas nor a placement table at startup.
-    pub is_empty: bool,
+    /// The placement table found in the data directory at startup.
+    pub cached: Option<PlacementTable>,
     pub cluster: Cluster,
     pub clock: Arc<dyn Clock>,
 }
@@ -78,7 +83,7 @@ pub async fn stay_registered(registrant: Registrant, registration: watch::Sender
                 tracing::error!(%error, "the cluster rejected this node");
                 // The node may already be running. It keeps serving after other rejections, which
                 // a misconfigured node can cause by writing to an empty etcd.
-                if matches!(error, EtcdError::NodeIdTaken(_)) {
+                if matches!(error, EtcdError::NodeIdTaken(_) | EtcdError::NodeIdInUse(_)) {
                     registrant.cluster.groups().fail(&error.to_string());
                 }
                 registration.send_replace(Registration::Rejected(error));
@@ -196,12 +201,12 @@ impl Registrant {
             .map_err(|error| EtcdError::Failed(format!("cannot parse key {key}: {error}")))?;
         let mut conditions = vec![Compare::value(key, CompareOp::Equal, current_row)];
         if holder.dir_id != self.dir_id {
-            if !(is_first && self.is_empty) {
+            if !self.may_take_over(client, is_first).await? {
                 return Err(EtcdError::NodeIdTaken(node_id));
             }
             tracing::warn!(
                 node = node_id,
-                "this data directory is empty, taking over the node ID once its holder is gone"
+                "another data directory holds the node ID, taking it over once that one is gone"
             );
             let deadline = Instant::now() + TAKEOVER_TIMEOUT;
             while self.is_running(client, &holder.dir_id).await? {
@@ -213,6 +218,20 @@ impl Registrant {
             conditions.push(absent(self.link.keys.node(node_id)));
         }
         Ok(conditions)
+    }
+
+    /// Whether this data directory may take the node ID over from one that is gone.
+    async fn may_take_over(&self, client: &mut Client, is_first: bool) -> Result<bool, EtcdError> {
+        let (node_id, rows) = (self.local_node.node_id, self.read_rows(client).await?);
+        if !is_first {
+            let table = self.cluster.table().borrow().clone();
+            let stored = self.cluster.groups().stored_replicas();
+            return Ok(has_current_replica(node_id, &stored, &table, &rows, true));
+        }
+        Ok(match &self.cached {
+            Some(cached) => has_current_replica(node_id, &self.stored, cached, &rows, false),
+            None => self.stored.is_empty(),
+        })
     }
 
     /// Whether the holder of this node's ID, whose data directory is `dir_id`, has an etcd lease or
@@ -230,7 +249,10 @@ impl Registrant {
                 && node.node_id != node_id
             {
                 requests.push(fetch_status(&self.cluster, &*self.clock, node.node_id));
-                self.cluster.set_node(node);
+                // A node that follows etcd may already know a newer address.
+                if self.cluster.node(node.node_id).is_none() {
+                    self.cluster.set_node(node);
+                }
             }
         }
         let peers = join_all(requests).await;
@@ -244,6 +266,18 @@ impl Registrant {
     /// data. In that case, etcd either has no placement rows yet, or has rebuilt rows that list one
     /// of the local replicas. The check fails in any other case.
     async fn check_replicas_belong(&self, client: &mut Client) -> Result<(), EtcdError> {
+        let (node_id, rows) = (self.local_node.node_id, self.read_rows(client).await?);
+        let lists_our_replica = |(group, row): (&GroupId, &PlacementRow)| {
+            row.replica_on(node_id)
+                .is_some_and(|assigned| self.stored.get(group) == Some(&assigned.replica))
+        };
+        if !rows.is_empty() && !rows.iter().any(lists_our_replica) {
+            return Err(EtcdError::ForeignReplicas(node_id));
+        }
+        Ok(())
+    }
+
+    async fn read_rows(&self, client: &mut Client) -> Result<PlacementTable, EtcdError> {
         let prefix = self.link.keys.groups_prefix();
         let response =
             with_timeout(client.get(prefix.as_str(), Some(GetOptions::new().with_prefix())))
@@ -257,15 +291,7 @@ impl Registrant {
                 .map(GroupId)?;
             Some((group, serde_json::from_slice::<PlacementRow>(kv.value()).ok()?))
         });
-        let node_id = self.local_node.node_id;
-        let lists_our_replica = |(group, row): (GroupId, PlacementRow)| {
-            row.replica_on(node_id)
-                .is_some_and(|assigned| self.stored.get(&group) == Some(&assigned.replica))
-        };
-        if !response.kvs().is_empty() && !rows.into_iter().any(lists_our_replica) {
-            return Err(EtcdError::ForeignReplicas(node_id));
-        }
-        Ok(())
+        Ok(rows.collect())
     }
 
     /// Writes the key unless it exists. Returns the existing value, if any.
@@ -296,6 +322,28 @@ impl Registrant {
     }
 }
 
+/// Whether one of the `stored` replicas is assigned to the node by a row of `local_rows` that etcd
+/// has not superseded.
+///
+/// A row that is older in etcd counts only if the process `has_registered` before. Otherwise the
+/// data directory could be from another cluster, whose epochs are unrelated.
+fn has_current_replica(
+    node_id: u64,
+    stored: &BTreeMap<GroupId, ReplicaId>,
+    local_rows: &PlacementTable,
+    etcd_rows: &PlacementTable,
+    has_registered: bool,
+) -> bool {
+    local_rows.iter().any(|(group, row)| {
+        let is_stored = row
+            .replica_on(node_id)
+            .is_some_and(|assigned| stored.get(group) == Some(&assigned.replica));
+        let etcd_row = etcd_rows.get(group);
+        let is_rolled_back = etcd_row.is_none_or(|etcd_row| etcd_row.epoch < row.epoch);
+        is_stored && (etcd_row == Some(row) || (has_registered && is_rolled_back))
+    })
+}
+
 /// Waits until the node is registered and returns its lease ID. Returns `None` if the registration
 /// task has ended.
 pub async fn wait_for_lease(registration: &mut watch::Receiver<Registration>) -> Option<i64> {
@@ -315,5 +363,37 @@ pub async fn wait_for_result(
     match result.map(|state| state.clone()) {
         Ok(Registration::Rejected(error)) => Err(error),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ReplicaAssignment;
+
+    fn table(epoch: u64, replica: ReplicaId, store_id: u64) -> PlacementTable {
+        let assigned =
+            ReplicaAssignment { replica, node_id: 3, voter: true, store_id: Some(store_id) };
+        let row = PlacementRow { epoch, replicas: vec![assigned], next_replica: replica + 1 };
+        [(GroupId(1), row)].into()
+    }
+
+    #[test]
+    fn only_replica_that_was_not_replaced_is_current() {
+        let (local_rows, stored) = (table(2, 4, 40), BTreeMap::from([(GroupId(1), 4)]));
+        // The expected results before and after the first registration.
+        for (case, etcd_rows, expected) in [
+            ("unchanged", table(2, 4, 40), [true, true]),
+            ("replaced", table(3, 5, 50), [false, false]),
+            ("another cluster", table(2, 4, 99), [false, false]),
+            ("etcd restored", table(1, 3, 30), [false, true]),
+            ("etcd erased", PlacementTable::new(), [false, true]),
+        ] {
+            let is_current = |has_registered: bool| {
+                has_current_replica(3, &stored, &local_rows, &etcd_rows, has_registered)
+            };
+            assert_eq!([false, true].map(is_current), expected, "{case}");
+        }
+        assert!(!has_current_replica(3, &BTreeMap::new(), &local_rows, &local_rows, true));
     }
 }
