@@ -147,6 +147,13 @@ fn has_leader(statuses: &Statuses, group: GroupId) -> bool {
     statuses.values().any(|status| find_group(status, group).is_some_and(|found| found.is_leader))
 }
 
+/// Whether the group has a member that `row` has not allocated yet. The row is then out of date,
+/// for example because etcd was restored from a backup.
+fn is_row_stale(statuses: &Statuses, group: GroupId, row: &PlacementRow) -> bool {
+    let replicas = statuses.values().filter_map(|status| find_group(status, group));
+    replicas.flat_map(|found| &found.members).any(|member| member.replica >= row.next_replica)
+}
+
 /// Whether the node that reported `status` can never run the replica that is `assigned` to it.
 pub fn is_lost(status: &NodeStatus, group: GroupId, assigned: &ReplicaAssignment) -> bool {
     let is_foreign =
@@ -214,6 +221,10 @@ pub fn plan_replacements(
 fn replacements(table: &PlacementTable, nodes: &Nodes, statuses: &Statuses) -> Vec<RowChange> {
     let mut changes = Vec::new();
     for (&group, before) in table.iter().filter(|(group, _)| has_leader(statuses, **group)) {
+        // The next ID of a stale row could be that of the very voter that was lost.
+        if is_row_stale(statuses, group, before) {
+            continue;
+        }
         let mut row = before.clone();
         for (position, assigned) in before.replicas.iter().enumerate() {
             let (Some(node), Some(status)) =
@@ -240,7 +251,7 @@ fn replacements(table: &PlacementTable, nodes: &Nodes, statuses: &Statuses) -> V
 
 #[cfg(test)]
 mod tests {
-    use boomerang_wire::peer::{GroupStatus, LostReplica, StoreLineage};
+    use boomerang_wire::peer::{GroupMember, GroupStatus, LostReplica, StoreLineage};
 
     use super::*;
     use crate::lineage::NO_STORE;
@@ -315,6 +326,15 @@ mod tests {
             replacements(&table(), &nodes, &statuses).is_empty(),
             "a node should get no replica before it has taken over its ID"
         );
+    }
+
+    #[test]
+    fn stale_row_does_not_give_new_store_id_of_existing_voter() {
+        let mut leader = intact(1, true);
+        leader.groups[0].members =
+            vec![GroupMember { replica: 4, node_id: 3, voter: true, ..Default::default() }];
+        let (nodes, statuses) = cluster([leader, intact(2, false), empty(3, 31)]);
+        assert!(replacements(&table(), &nodes, &statuses).is_empty());
     }
 
     #[test]
