@@ -212,9 +212,9 @@ impl Lineage {
         state.has_unsaved_marks = true;
     }
 
-    /// Writes the marks if they have changed. The write is not synced, because losing it only loses
-    /// evidence. It is not counted either, or the nodes of an idle cluster would keep changing each
-    /// other's marks.
+    /// Writes the marks if they have changed. They do about once a second even in an idle cluster,
+    /// because the watchdog's disk probes count as writes. The write is not synced, because losing
+    /// it only loses evidence.
     pub(crate) async fn save_marks(&self) -> Result<(), StoreError> {
         let value = {
             let mut state = self.state.lock();
