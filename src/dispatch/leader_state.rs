@@ -26,7 +26,7 @@
 //! dispatched.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -391,6 +391,8 @@ pub struct LeaderState {
     initial_shards: u16,
     /// Number of shards that this node leads.
     led: AtomicUsize,
+    /// Number of those shards whose delivery is paused after a restore.
+    paused: AtomicU32,
     /// Number of attempts that count against the in-flight limit. The attempts of a suspended shard
     /// do not count, because a suspension can last for hours and would block the other shards.
     in_flight: AtomicUsize,
@@ -426,6 +428,7 @@ impl LeaderState {
             shards_end: AtomicUsize::new(0),
             initial_shards,
             led: AtomicUsize::new(0),
+            paused: AtomicU32::new(0),
             in_flight: AtomicUsize::new(0),
             timers: AtomicUsize::new(0),
             first_group: AtomicUsize::new(0),
@@ -540,6 +543,7 @@ impl LeaderState {
     fn drop_leading(&self, shard: &mut Shard) -> Option<Box<LedShard>> {
         let previous = shard.leading.take()?;
         self.led.fetch_sub(1, Ordering::Relaxed);
+        self.paused.fetch_sub(previous.is_paused().into(), Ordering::Relaxed);
         self.remove_timers(previous.timers());
         self.activity.backlog.fetch_sub(previous.dispatcher_backlog, Ordering::Relaxed);
         self.release_capacity(previous.capacity_used_by(previous.in_flight.len()));
@@ -621,6 +625,7 @@ impl LeaderState {
             history_limit_percent: 0,
         }));
         self.led.fetch_add(1, Ordering::Relaxed);
+        self.paused.fetch_add(meta.is_paused().into(), Ordering::Relaxed);
         drop(shard);
         drop(previous);
         Ok((messages, signals))
@@ -816,15 +821,9 @@ impl LeaderState {
     }
 
     /// The number of shards that this node leads and whose delivery is paused after a restore.
+    /// Takes no lock, because the urgent threads call it even while a dispatcher is stuck.
     pub fn paused_shards(&self) -> u32 {
-        let is_paused = |shard: &Mutex<Shard>| {
-            shard.lock_ignoring_poison().leading.as_deref().is_some_and(LedShard::is_paused)
-        };
-        self.shards()
-            .iter()
-            .filter_map(OnceLock::get)
-            .map(|shard| u32::from(is_paused(shard)))
-            .sum()
+        self.paused.load(Ordering::Relaxed)
     }
 
     /// Warns that delivery is paused, at most once a minute for all shards together.
@@ -1468,7 +1467,10 @@ impl Observer for LeaderState {
         let Some(leading) = leading else { return };
         let mut wake_ms = InstantMs::MAX;
         if leading.is_paused() && !meta.is_paused() {
+            self.paused.fetch_sub(1, Ordering::Relaxed);
             wake_ms = 0;
+        } else if !leading.is_paused() && meta.is_paused() {
+            self.paused.fetch_add(1, Ordering::Relaxed);
         }
         leading.restore = meta.restore;
         let is_rewound = effects.contains(&Effect::ClockRewound);

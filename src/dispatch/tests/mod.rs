@@ -240,11 +240,31 @@ fn paused_shard_dispatches_nothing_until_resumed() {
     fixture.schedule(2, 1_500);
     assert_eq!(fixture.advance_to(2_000), NOTHING);
     assert_eq!((fixture.take_watermark_requests(), fixture.leader_state.paused_shards()), (0, 1));
+    assert_eq!(fixture.leader_state.backlog_progress(), None, "a paused shard is not stuck");
     let resume = Some(Resume { at_ms: 2_000, overdue: OverdueAction::Fire });
     fixture.meta.restore = Some(RestoreState { resume, ..paused });
     fixture.raise_watermark(3_000);
     assert_eq!(fixture.advance_to(2_000), [1, 2]);
     assert_eq!(fixture.leader_state.paused_shards(), 0);
+}
+
+#[test]
+fn paused_shards_are_counted_across_terms_without_the_shard_lock() {
+    let mut fixture = Fixture::new(DispatchSettings::default(), 1_000);
+    let leader_state = fixture.leader_state.clone();
+    fixture.schedule(1, 1_200);
+    let counted = std::cell::Cell::new(None);
+    // The driver holds the shard lock while it requests a higher watermark.
+    leader_state.run_iteration(&|_, _, _| counted.set(Some(leader_state.paused_shards())));
+    assert_eq!(counted.get(), Some(0));
+
+    fixture.meta.restore =
+        Some(RestoreState { restored_ms: 1_000, backup_watermark_ms: 0, resume: None });
+    fixture.applied(&[]);
+    let _next_term = leader_state.become_leader(GROUP, TERM + 1).unwrap();
+    assert_eq!(leader_state.paused_shards(), 1);
+    leader_state.step_down(GROUP, TERM + 1);
+    assert_eq!(leader_state.paused_shards(), 0);
 }
 
 #[test]
