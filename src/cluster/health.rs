@@ -146,7 +146,9 @@ pub fn not_ready(cluster: &Cluster) -> Option<String> {
     if cluster.stopping() {
         return Some("the node is stopping".to_owned());
     }
-    if let Some(stall) = cluster.progress().stall {
+    // A recovering node can serve requests. After a stall of shared storage, every node is
+    // recovering for up to 40 seconds.
+    if let Some(stall) = cluster.progress().stall.filter(|stall| !stall.is_recovering) {
         return Some(format!("the node is stalled: {stall}"));
     }
     // A new replica has no members until its leader has sent it the group's state.

@@ -373,6 +373,11 @@ async fn stall_of_shared_storage_keeps_the_leaders() {
         cluster.node(node_id).sync_latency.send_replace(Some(Duration::ZERO));
         sleep(SECOND / 10).await;
     }
+    sleep(SECOND).await;
+    for node in cluster.nodes.values() {
+        assert!(node.stall().is_some_and(|stall| stall.is_recovering));
+        assert_eq!(health::not_ready(node.cluster()), None, "a recovering node should be ready");
+    }
     until("all nodes have recovered", SECOND * 10, || {
         cluster.nodes.values().all(|node| node.stall().is_none())
     })
