@@ -8,6 +8,7 @@ use boomerang_task::GroupId;
 use boomerang_wire::peer::{GroupMember, GroupStatus, NodeStatus};
 
 use crate::converge::VOTER_LAG_MAX;
+use crate::nodes::{find_group, hosts};
 use crate::{Cluster, PlacementTable};
 
 /// A node counts as unreachable if its last status is older than this.
@@ -42,12 +43,6 @@ impl NodeProblem {
             Some(_) => None,
         }
     }
-}
-
-/// The status of the node's replica of `group`.
-pub(crate) fn replica_status(status: &NodeStatus, group: GroupId) -> Option<&GroupStatus> {
-    let found = status.groups.binary_search_by_key(&u32::from(group.0), |replica| replica.group);
-    found.ok().map(|index| &status.groups[index])
 }
 
 /// A shard that might have no quorum if a node stopped.
@@ -85,7 +80,7 @@ fn reason_to_keep(
     table: &PlacementTable,
     statuses: &BTreeMap<u64, NodeStatus>,
 ) -> Option<String> {
-    let replicas = || statuses.values().filter_map(|status| replica_status(status, group));
+    let replicas = || statuses.values().filter_map(|status| find_group(status, group));
     let has_vote = |replica: &GroupStatus| {
         replica.members.iter().any(|member| member.voter && member.node_id == node_id)
     };
@@ -127,8 +122,7 @@ fn voter_problem(
     if let Some(problem) = NodeProblem::of(status) {
         return Some(problem.to_string());
     }
-    let hosted = status.and_then(|status| replica_status(status, group));
-    if hosted.is_none_or(|hosted| hosted.replica != voter.replica) {
+    if !status.is_some_and(|status| hosts(status, group, voter.replica)) {
         return Some("does not host its replica".to_owned());
     }
     match voter.matching.map(|matching| leader.last_index.saturating_sub(matching.index)) {

@@ -42,7 +42,8 @@ use boomerang_wire::peer::NodeStatus;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::Cluster;
-use crate::health::{NodeProblem, replica_status};
+use crate::health::NodeProblem;
+use crate::nodes::hosts;
 use crate::state::PeerStatus;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -237,7 +238,7 @@ fn stall_response(
         // A node that is low on disk space still delivers the tasks that are stored.
         matches!(NodeProblem::of(Some(status)), None | Some(NodeProblem::DiskLow))
             && !is_suspect(node_id)
-            && replica_status(status, group.id).is_some_and(|hosted| hosted.replica == replica)
+            && hosts(status, group.id, replica)
     };
     let should_step_down = stall.is_some_and(|stall| !stall.is_recovering || !group.holds_term());
     if should_step_down && group.others_form_quorum(can_take_over) {
