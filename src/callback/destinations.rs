@@ -304,12 +304,8 @@ impl Destination {
     }
 
     fn set_limit(&self, state: &mut State) {
-        state.limiter.set_limit(
-            self.kind
-                .limit(&self.shared.settings, state.pipelined)
-                .min(self.shared.available() / 4)
-                .min(self.route.in_flight_max()),
-        );
+        let limit = self.kind.limit(&self.shared.settings, state.pipelined);
+        state.limiter.set_limit(self.route.in_flight_max(limit.min(self.shared.available() / 4)));
     }
 
     fn is_unused(&self, idle_for: Duration) -> bool {

@@ -96,8 +96,13 @@ impl RouteState {
 }
 
 impl Route {
-    pub fn in_flight_max(&self) -> usize {
-        if self.is_reported.load(Ordering::Relaxed) { RELAYED_IN_FLIGHT_MAX } else { usize::MAX }
+    /// The destination's in-flight limit, given its limit for direct delivery.
+    pub fn in_flight_max(&self, direct_max: usize) -> usize {
+        if !self.is_reported.load(Ordering::Relaxed) {
+            return direct_max;
+        }
+        // Direct attempts that are waiting to time out must not hold back the relayed ones.
+        direct_max.min(RELAYED_IN_FLIGHT_MAX) + self.state.lock().direct_in_flight
     }
 
     fn set_connect_error(&self, failure: &Failure) {

@@ -250,6 +250,23 @@ async fn retry_of_attempt_lost_on_pooled_connection_is_relayed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn attempts_lost_on_pooled_connection_do_not_hold_back_relayed_ones() {
+    let (leader, _, peers) = cluster(Link::Dropping, [Link::Up; 2]);
+    let target = callback("grpc://h:1");
+    // More than the in-flight limit of a relayed destination.
+    for _ in 0..300 {
+        let (leader, target) = (leader.clone(), target.clone());
+        tokio::spawn(async move { deliver_once(&leader, &target).await });
+    }
+    sleep(8 * SECOND).await;
+    // The first response lowers the limit. The second attempt must still be admitted.
+    for _ in 0..2 {
+        deliver_once(&leader, &target).await.unwrap();
+    }
+    assert_eq!(peers.delivered().iter().sum::<usize>(), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn attempt_is_not_resent_after_lost_relay_response() {
     let (leader, network, peers) = cluster(Link::Refusing, [Link::Up; 2]);
     peers.loses_responses.store(true, Ordering::Relaxed);
