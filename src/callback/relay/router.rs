@@ -76,7 +76,7 @@ struct RouteState {
     reported: Option<u64>,
     /// When an attempt last asked for the relay.
     relay_used_at: Option<Instant>,
-    /// Relays that were found by a search, but then could not send an attempt.
+    /// Relays that were found by a search, but then could not send an attempt or did not respond.
     failed_relays: Vec<u64>,
     search_failed_at: Option<Instant>,
     /// Why this node last failed to connect.
@@ -249,6 +249,8 @@ impl Router {
                     return report(outcome);
                 }
                 RelayResult::Unknown(reason) => {
+                    // The relay may be stalled, although it still reports its status.
+                    destination.route.drop_relay(node);
                     let reason = format!("no response from relay node {node}: {reason}");
                     return failed(FailureClass::Broken, &reason);
                 }

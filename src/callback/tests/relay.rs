@@ -272,6 +272,10 @@ async fn attempt_is_not_resent_after_lost_relay_response() {
     peers.loses_responses.store(true, Ordering::Relaxed);
     assert_failed(send(&leader).await, FailureClass::Broken, &["no response from relay node"]);
     assert_eq!(peers.delivered().iter().sum::<usize>() + network.delivered(), 1);
+
+    peers.loses_responses.store(false, Ordering::Relaxed);
+    send(&leader).await.unwrap();
+    assert_eq!(peers.delivered(), [1, 1], "the retry should go through another relay");
 }
 
 #[tokio::test(start_paused = true)]
