@@ -64,6 +64,8 @@ pub struct Destination {
     idle: Mutex<Vec<(SequentialConnection, Instant)>>,
     /// Limits the sequential connections in use to `connections_max`.
     connection_permits: Arc<Semaphore>,
+    /// The latest failure to connect, and when it happened.
+    connect_failure: Mutex<Option<(Instant, Failure)>>,
     /// Requests in flight on sequential connections.
     in_flight: AtomicUsize,
     /// Counts the responses received on sequential connections. `return_to_pool` watches it to
@@ -108,6 +110,7 @@ impl Destination {
             next_request_id: AtomicU64::new(1),
             idle: Mutex::default(),
             connection_permits: Arc::new(Semaphore::new(settings.connections_max)),
+            connect_failure: Mutex::default(),
             in_flight: AtomicUsize::new(0),
             response_count: watch::Sender::new(0),
             serves_concurrently: AtomicBool::new(false),
@@ -152,6 +155,7 @@ impl Destination {
         request: Request,
         time_limit: Duration,
     ) -> Result<(), SendError> {
+        let waiting_since = Instant::now();
         let permit = timeout(time_limit, self.connection_permits.acquire()).await;
         let permit = permit.map_err(|_| failures::connect_timeout(self.target(), time_limit))?;
         let permit = permit.expect("the semaphore is never closed");
@@ -167,7 +171,7 @@ impl Destination {
         // sees the request in the count, or has already pooled its connection where this request
         // will find it.
         let in_flight = InFlightGuard::new(&self.in_flight);
-        let mut connection = Box::pin(self.get_connection()).await?;
+        let mut connection = Box::pin(self.get_connection(waiting_since)).await?;
         let result = timeout(time_limit, connection.call(request.frame, self.target())).await;
         drop(in_flight);
         let (echoed_id, response) = result.map_err(|_| {
@@ -295,14 +299,28 @@ impl Destination {
         }
     }
 
-    async fn get_connection(&self) -> Result<SequentialConnection, SendError> {
+    /// Does not try to connect if another request has failed to since `waiting_since`. After a
+    /// pipelined connection is lost, a thousand requests may be waiting, and most of them would
+    /// time out before their turn instead of being relayed.
+    async fn get_connection(
+        &self,
+        waiting_since: Instant,
+    ) -> Result<SequentialConnection, SendError> {
         while let Some((connection, _)) = self.pop_idle() {
             if connection.is_alive() {
                 return Ok(connection);
             }
         }
+        let last_failure = self.connect_failure.lock().clone();
+        if let Some((_, failure)) = last_failure.filter(|(at, _)| *at > waiting_since) {
+            return Err(SendError::NotConnected(failure));
+        }
         let stream = self.connector.connect_to(self.target()).await;
-        let stream = stream.map_err(|error| failures::connect_error(self.target(), &*error))?;
+        let stream = stream.map_err(|error| failures::connect_error(self.target(), &*error));
+        if let Err(SendError::NotConnected(failure)) = &stream {
+            *self.connect_failure.lock() = Some((Instant::now(), failure.clone()));
+        }
+        let stream = stream?;
         let (reader, writer, permit) = stream.into_split();
         Ok(SequentialConnection {
             reader: FramedRead::new(reader, frame_codec(FRAME_BYTES_MAX)),

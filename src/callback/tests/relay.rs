@@ -359,6 +359,29 @@ async fn connect_failures_of_every_protocol_are_relayed() {
 }
 
 #[tokio::test]
+async fn tcp_attempts_that_wait_for_a_connection_share_its_failure() {
+    // Once the backlog is full, the listener drops connection requests silently.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let listener = socket.listen(1).unwrap();
+    let (address, mut backlog) = (listener.local_addr().unwrap(), Vec::new());
+    while let Ok(stream) = std::net::TcpStream::connect_timeout(&address, SECOND / 2) {
+        backlog.push(stream);
+    }
+    let callbacks = loopback_callbacks(CallbackSettings {
+        connect_timeout: SHORT_TIMEOUT,
+        connections_max: 1,
+        ..settings()
+    });
+    let attempt = relayed_attempt(&format!("tcp://{address}"));
+    // Connecting one after another would take longer than the attempts' time limit.
+    let sends = (0..200).map(|_| callbacks.inner.transports.send(&attempt));
+    for report in futures::future::join_all(sends).await {
+        assert!(report.not_connected, "{:?}", report.outcome);
+    }
+}
+
+#[tokio::test]
 async fn blocked_address_bad_certificate_and_redirect_are_not_relayed() {
     let (_, other_roots) = serve_tls(axum::Router::new(), &[]).await;
     let leader = callbacks_with_trust(settings(), TrustStore::from_roots(other_roots));
