@@ -26,6 +26,8 @@ const RUN_BYTES: u64 = 128;
 /// Grace period before expiring a lease that another leader granted. Each leader's clock may be off
 /// by half a second, so the two clocks may differ by a second.
 const CLOCK_SKEW_GRACE_MS: u64 = 1_000;
+/// A task reads its job's outcome within this time after the job ends, unless delivery is paused.
+const OUTCOME_READ_MS_MAX: u64 = 10 * 60_000;
 const STALE: WorkReply = WorkReply::Rejected(WorkRejection::StaleLease);
 
 impl Lease {
@@ -210,10 +212,17 @@ impl Shard<'_, '_> {
         }) {
             return Ok(WorkReply::Changed(0));
         }
-        let restored_ms = self.meta.restore.map_or(0, |restore| restore.restored_ms);
-        if job.state.has_ended() && job.ended_ms >= restored_ms && self.meta.is_paused() {
-            // The job ended during the pause, so its task has not read the outcome, and would
-            // submit the job again if it were gone. Storing it again restarts its retention.
+        let (restored_ms, backup_ms) = self
+            .meta
+            .restore
+            .map_or((0, 0), |restore| (restore.restored_ms, restore.backup_watermark_ms));
+        if job.state.has_ended()
+            && self.meta.is_paused()
+            && job.ended_ms + OUTCOME_READ_MS_MAX >= backup_ms
+        {
+            // The job ended just before the backup or during the pause. Its task may not have read
+            // the outcome, and would submit the job again if it were gone. Storing it again
+            // restarts its retention.
             self.unindex_job(id, &job)?;
             return self.store_job(id, &mut job).map(|()| WorkReply::Changed(1));
         }

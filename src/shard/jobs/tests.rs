@@ -421,30 +421,36 @@ fn restored_job_keeps_its_attempt_and_is_not_leased_while_paused() {
 }
 
 #[test]
-fn job_that_ends_while_paused_is_kept_for_its_task() {
+fn finished_job_is_kept_while_paused_if_its_task_may_not_have_read_it() {
     const DAY_MS: u64 = 24 * 3_600_000;
-    let mut shard = TestShard::default();
-    shard.meta.restore =
-        Some(RestoreState { restored_ms: 1, backup_watermark_ms: 0, resume: None });
-    let spec = JobSpec { task: Some(TaskId::new(0, Slot(0), 1)), ..JobSpec::default() };
-    let submit = Submit {
-        owner: OWNER,
-        client: "c".parse().unwrap(),
-        queue: "q".parse().unwrap(),
-        version: 1,
-        partition: 0,
-        length_max: 0,
-        jobs: vec![NewJob { spec, ..NewJob::default() }],
-        until_ms: Vec::new(),
-    };
-    shard.request(1, WorkRequest::Submit(submit));
-    let id = shard.jobs().into_keys().next().unwrap();
-    shard.request(1, WorkRequest::Cancel(id, AccessScope::Own(OWNER)));
-    shard.request(DAY_MS, WorkRequest::Deadline(id));
-    assert_eq!(shard.jobs().len(), 1);
-    shard.meta.restore = None;
-    shard.request(DAY_MS, WorkRequest::Deadline(id));
-    assert_eq!(shard.jobs().len(), 0);
+    // The job ends at `DAY_MS`.
+    for (case, backup_watermark_ms, restored_ms, kept) in [
+        ("ended during the pause", 0, 1, 1),
+        ("ended just before the backup", DAY_MS + 1_000, 2 * DAY_MS, 1),
+        ("ended long before the backup", DAY_MS + DAY_MS / 2, 2 * DAY_MS, 0),
+    ] {
+        let mut shard = TestShard::default();
+        let spec = JobSpec { task: Some(TaskId::new(0, Slot(0), 1)), ..JobSpec::default() };
+        let submit = Submit {
+            owner: OWNER,
+            client: "c".parse().unwrap(),
+            queue: "q".parse().unwrap(),
+            version: 1,
+            partition: 0,
+            length_max: 0,
+            jobs: vec![NewJob { spec, ..NewJob::default() }],
+            until_ms: Vec::new(),
+        };
+        shard.request(DAY_MS, WorkRequest::Submit(submit));
+        let id = shard.jobs().into_keys().next().unwrap();
+        shard.request(0, WorkRequest::Cancel(id, AccessScope::Own(OWNER)));
+        shard.meta.restore = Some(RestoreState { restored_ms, backup_watermark_ms, resume: None });
+        shard.request(DAY_MS, WorkRequest::Deadline(id));
+        assert_eq!(shard.jobs().len(), kept, "{case}");
+        shard.meta.restore = None;
+        shard.request(DAY_MS, WorkRequest::Deadline(id));
+        assert_eq!(shard.jobs().len(), 0, "{case}");
+    }
 }
 
 #[test]
