@@ -99,8 +99,9 @@ impl BackupScheduler {
         // When this node's last successful backup started. It prevents a tight loop if that backup
         // is unreadable or wrongly dated.
         let mut started_ms = 0;
+        let up_since_ms = self.service.now_ms();
         loop {
-            let is_failing = match self.back_up_if_due(&mut started_ms).await {
+            let is_failing = match self.back_up_if_due(up_since_ms, &mut started_ms).await {
                 Ok(Some(wait)) => {
                     metrics.backup_failing.set(0);
                     (retry_delay, due_since) = (delay_min, None);
@@ -126,6 +127,7 @@ impl BackupScheduler {
     /// it.
     async fn back_up_if_due(
         &self,
+        up_since_ms: InstantMs,
         started_ms: &mut InstantMs,
     ) -> Result<Option<Duration>, BackupError> {
         let BackupSettings { repository, interval_ms, keep } = &self.settings;
@@ -136,13 +138,19 @@ impl BackupScheduler {
         repository.ensure_exists().await?;
         let entries = repository.list().await?;
         let now_ms = self.service.now_ms();
-        let last_ms = last_backup_ms(&entries, &self.cluster, &origin, now_ms).max(*started_ms);
+        let system_shard = self.groups.get(GroupId::SYSTEM);
+        let is_leader = system_shard.and_then(|group| group.leads(Duration::ZERO)).is_some();
+        // A predecessor has stopped taking backups. Later ones come from `boomtool` or from another
+        // cluster with this name, and could postpone this cluster's first backup forever. A drained
+        // node does not know the origin, so only the leader ignores them.
+        let others_until_ms = if is_leader { up_since_ms } else { InstantMs::MAX };
+        let last_ms = last_backup_ms(&entries, &self.cluster, &origin, now_ms, others_until_ms);
+        let last_ms = last_ms.max(*started_ms);
         record_success(last_ms);
         if now_ms < last_ms + interval_ms {
             return Ok(Some(Duration::from_millis(last_ms + interval_ms - now_ms)));
         }
-        let system_shard = self.groups.get(GroupId::SYSTEM);
-        if system_shard.and_then(|group| group.leads(Duration::ZERO)).is_none() {
+        if !is_leader {
             return Ok(None);
         }
         let report = |progress: Progress| tracing::debug!(%progress, "backup in progress");
@@ -187,16 +195,25 @@ impl Source for BackupScheduler {
     }
 }
 
-/// The time of the newest complete backup of `origin`, or else of any cluster named `cluster`. 0 if
-/// there is none.
-fn last_backup_ms(entries: &[Entry], cluster: &str, origin: &str, now_ms: InstantMs) -> InstantMs {
+/// The time of the newest complete backup of `origin`, or else of the newest that any cluster named
+/// `cluster` took up to `others_until_ms`. 0 if there is none.
+fn last_backup_ms(
+    entries: &[Entry],
+    cluster: &str,
+    origin: &str,
+    now_ms: InstantMs,
+    others_until_ms: InstantMs,
+) -> InstantMs {
     let candidates = entries.iter().filter_map(|entry| match &entry.state {
         State::Complete(summary) if summary.cluster == cluster => {
             Some((summary.origin == origin, entry.taken_ms))
         }
         _ => None,
     });
-    let newest = candidates.filter(|(_, taken_ms)| *taken_ms <= now_ms + CLOCK_SKEW_MS_MAX).max();
+    let newest = candidates
+        .filter(|(is_own, taken_ms)| *is_own || *taken_ms <= others_until_ms)
+        .filter(|(_, taken_ms)| *taken_ms <= now_ms + CLOCK_SKEW_MS_MAX)
+        .max();
     newest.map_or(0, |(_, taken_ms)| taken_ms)
 }
 
@@ -229,8 +246,19 @@ mod tests {
             Entry { state: State::Incomplete, ..complete("prod", "own", 40) },
             complete("prod", "own", 3_600_000),
         ];
-        assert_eq!(last_backup_ms(&entries, "prod", "own", 50), 10);
-        assert_eq!(last_backup_ms(&entries, "prod", "new", 50), 20);
-        assert_eq!(last_backup_ms(&entries, "other", "new", 50), 0);
+        assert_eq!(last_backup_ms(&entries, "prod", "own", 50, 50), 10);
+        assert_eq!(last_backup_ms(&entries, "prod", "new", 50, 50), 20);
+        assert_eq!(last_backup_ms(&entries, "other", "new", 50, 50), 0);
+    }
+
+    #[test]
+    fn later_backups_of_other_origins_do_not_postpone_the_first() {
+        let entries = [
+            complete("prod", "predecessor", 10),
+            complete("prod", "", 30),
+            complete("prod", "namesake", 40),
+        ];
+        assert_eq!(last_backup_ms(&entries, "prod", "new", 50, 20), 10);
+        assert_eq!(last_backup_ms(&entries, "prod", "namesake", 50, 20), 40);
     }
 }
