@@ -10,16 +10,19 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use boomerang_backup::{Backup, BackupError, Manifest, Repository, Rows, format_size};
 use boomerang_base::flags::{InvalidFlag, invalid_flag, range};
 use boomerang_raft::restore::adopt_groups;
-use boomerang_schema::StoreError;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
-use boomerang_service::auth::authenticator::random_bytes;
+use boomerang_schema::overlay::{self, get_row};
+use boomerang_schema::rows::ClientRow;
+use boomerang_schema::{StoreError, codec};
+use boomerang_service::auth::authenticator::{PASSWORD_BYTES_MAX, random_bytes};
+use boomerang_service::auth::hash_password;
 use boomerang_store::Store;
 use boomerang_store::data_dir::{DataDirError, Identity, RestoreDir};
 use boomerang_store::export::Staging;
 use boomerang_store::space::DiskSpace;
-use boomerang_task::InstantMs;
 use boomerang_task::time_format::{format_duration, format_instant};
+use boomerang_task::{ClientId, InstantMs};
 use tokio::runtime::Runtime;
 
 use crate::CLUSTER_SECRET_BYTES;
@@ -43,6 +46,10 @@ pub struct RestoreOptions {
     /// Name of the new cluster [default: the name in the backup]
     #[arg(long, value_name = "NAME", env = "BOOMERANG_CLUSTER")]
     cluster: Option<String>,
+    /// Replace the password of the `admin` client [default: the password in the backup]
+    #[arg(long, value_name = "PASSWORD", env = "BOOMERANG_NEW_ADMIN_PASSWORD")]
+    #[arg(hide_env_values = true)]
+    new_admin_password: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -74,6 +81,11 @@ pub enum RestoreError {
 /// Restores the backup and prints the next steps. After an error, the data directory is empty or
 /// unchanged.
 pub fn run(options: &RestoreOptions) -> Result<(), RestoreError> {
+    let password = options.new_admin_password.as_deref();
+    if password.is_some_and(|password| !(1..=PASSWORD_BYTES_MAX).contains(&password.len())) {
+        let reason = format!("must have 1 to {PASSWORD_BYTES_MAX} bytes");
+        return Err(invalid_flag("--new-admin-password", reason).into());
+    }
     let repository = Repository::open(&options.from)
         .map_err(|error| invalid_flag("--from", error.to_string()))?;
     let runtime = Runtime::new().map_err(RestoreError::Runtime)?;
@@ -96,6 +108,7 @@ pub fn run(options: &RestoreOptions) -> Result<(), RestoreError> {
     tracing::info!(backup = backup.url(), size = format_size(needed), "restoring");
     let store = Store::open(&dir.database())?;
     let result = import_rows(&runtime, &backup, &store, &dir)
+        .and_then(|()| set_admin_password(&store, identity.format, password))
         .and_then(|()| adopt(&store, manifest, options.node_id));
     store.stop();
     drop(store);
@@ -149,6 +162,24 @@ fn import_rows(
         }
         staging.finish()?.ingest()?;
     }
+    Ok(())
+}
+
+/// Only an administrator can resume delivery, and a generated password was lost with the old data
+/// directory.
+fn set_admin_password(
+    store: &Store,
+    format: Format,
+    password: Option<&str>,
+) -> Result<(), RestoreError> {
+    let Some(password) = password else { return Ok(()) };
+    let key = Key::client(ClientId::ADMIN);
+    let Some(admin) = get_row::<ClientRow>(store, &key)? else {
+        let reason = "the backup has no 'admin' client; use 'boomerang serve --admin-password'";
+        return Err(invalid_flag("--new-admin-password", reason).into());
+    };
+    let admin = ClientRow { password_hash: hash_password(password), ..admin };
+    store.write_state([(key, overlay::Write::Put(codec::encode(format, &admin)))])?;
     Ok(())
 }
 

@@ -160,6 +160,22 @@ fn failed_restore_leaves_nothing_to_start_from() {
     NodeProcess::start_in(&data_dir, &[]).admin();
 }
 
+#[test]
+fn restore_can_replace_a_lost_admin_password() {
+    let temp = tempfile::tempdir().unwrap();
+    let [repository, data_dir] = ["backups", "data"].map(|name| temp.path().join(name));
+    let old = single(NodeProcess::start(&["--shards", "1"]));
+    ok(&old, &format!("backup create --to {}", repository.display()));
+    drop(old);
+
+    assert_succeeds(&restore(&repository, &data_dir, &["--new-admin-password", "n3w"]), "Restored");
+    let new = single(NodeProcess::start_in(&data_dir, &[]));
+    let resume = format!("cluster resume --overdue fire --client admin --addr {}", new.addresses());
+    assert_succeeds(&run_tool(&format!("{resume} --password n3w")), "resumed 1 of 1");
+    let refused = run_tool(&format!("{resume} --password {ADMIN_PASSWORD}"));
+    assert_ne!(refused.code, Some(0), "the old password should be rejected: {refused:?}");
+}
+
 /// The URLs of the complete backups, oldest first.
 fn complete_backups(repository: &str) -> Vec<String> {
     let listed = run_tool(&format!("backup list {repository} --json"));

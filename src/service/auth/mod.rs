@@ -29,6 +29,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use boomerang_base::certs::contents::CertIdentity;
 
+pub use self::passwords::hash as hash_password;
 use crate::problem::Problem;
 
 /// The connection that a handshake arrived on.

@@ -119,7 +119,8 @@ impl PasswordPool {
 /// The hash of a random password, checked in place of an unknown client's hash.
 static DUMMY_HASH: LazyLock<String> = LazyLock::new(|| hash(&rand::random::<u128>().to_string()));
 
-fn hash(password: &str) -> String {
+/// The hash to store for a new password. Blocks, so a running node uses its password pool instead.
+pub fn hash(password: &str) -> String {
     let hash: PasswordHash = Argon2::default()
         .hash_password(password.as_bytes())
         .expect("the default parameters are valid");
