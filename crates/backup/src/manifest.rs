@@ -17,7 +17,7 @@ const VERSION: u64 = 1;
 pub(crate) const MANIFEST_BYTES_MAX: usize = 64 << 20;
 /// Limit on a chunk's decompressed size. A page is never split, so this is the size of the largest
 /// response that a client accepts.
-pub(crate) const CHUNK_BYTES_MAX: usize = 64 << 20;
+pub(crate) const CHUNK_BYTES_MAX: usize = 72 << 20;
 
 /// Describes a complete backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

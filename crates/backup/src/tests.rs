@@ -273,6 +273,14 @@ async fn hostile_manifest_with_valid_checksum_is_rejected() {
 }
 
 #[tokio::test]
+async fn chunk_may_hold_a_row_of_the_largest_frame_size() {
+    let fixture = Fixture::new();
+    let mut manifest = fixture.backup(NOW_MS).await.manifest;
+    manifest.shards[1].chunks[0].raw_bytes = (64 << 20) + 1_024;
+    assert_eq!(manifest.validate(), Ok(()));
+}
+
+#[tokio::test]
 async fn malformed_rows_with_valid_checksum_are_rejected() {
     let fixture = Fixture::new();
     let backup = fixture.backup(NOW_MS).await;
