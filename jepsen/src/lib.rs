@@ -21,7 +21,9 @@
 //! - [`sim`]: the deterministic simulation, which uses the same checkers
 //! - [`report`]: an HTML report of a history and its verdicts
 //! - [`run`]: a complete test run against a real cluster
+//! - [`backup`]: a test of backup and restore, which has its own history and checkers
 
+pub mod backup;
 pub mod check;
 pub mod cluster;
 pub mod effects;

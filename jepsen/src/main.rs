@@ -13,12 +13,13 @@ use boomerang_task::SHARDS_MAX;
 use boomerang_task::time_format::{format_duration, parse_duration};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand, value_parser};
+use jepsen::backup::{self, BackupSettings};
 use jepsen::check::{self, Limits, Verdict};
 use jepsen::cluster::{ClusterSettings, find_binaries, server_program};
 use jepsen::fault::FaultKind;
 use jepsen::history::{Meta, stored};
 use jepsen::report;
-use jepsen::run::{self, RunSettings};
+use jepsen::run::{self, Outcome, RunError, RunSettings};
 use jepsen::sim::{self, BatchSettings};
 use jepsen::workload::{self, WorkloadSettings};
 use tracing_subscriber::EnvFilter;
@@ -33,6 +34,7 @@ Examples:
   jepsen run --time 5m
   jepsen run --time 1h --seed 7 --faults kill,partition,clock
   jepsen sim --runs 10000 --seed 1
+  jepsen backup
   jepsen check jepsen-report/history.jsonl"
 )]
 struct Cli {
@@ -55,12 +57,28 @@ enum Command {
     #[command(after_help = "To reproduce a failed simulation, run `jepsen sim --runs 1 --seed N` \
                             with its seed and the same build.")]
     Sim(Sim),
+    /// Back up a three-node cluster under load, destroy it, and restore it into a new one
+    #[command(after_help = "Runs on loopback, and does not require root.")]
+    Backup(Backup),
     /// Check a recorded history
     #[command(after_help = "Uses the same limits as `jepsen run`. The `nodes` verdict is \
                             omitted, because it cannot be derived from a history. `jepsen sim` \
                             uses a stricter lateness limit, and skews clocks for odd seeds; \
                             check those histories with --early-tolerance 300ms.")]
     Check(Check),
+}
+
+#[derive(Args)]
+struct Backup {
+    /// Directory that contains boomerang and boomtool [default: this program's directory]
+    #[arg(long, value_name = "DIR")]
+    binaries: Option<PathBuf>,
+    /// Directory for the history, server logs and backup
+    #[arg(long, value_name = "DIR", default_value = "jepsen-report")]
+    out: PathBuf,
+    /// Deliberate bugs to inject into every node and into the restore, to test the checkers
+    #[arg(long, value_name = "NAME,NAME", value_delimiter = ',', value_parser = fault_parser())]
+    inject: Vec<Fault>,
 }
 
 #[derive(Args)]
@@ -169,6 +187,7 @@ fn main() -> ExitCode {
     match cli.command {
         Command::Run(run) => run_cluster(run),
         Command::Sim(sim) => simulate(sim),
+        Command::Backup(args) => test_backup(args),
         Command::Check(check) => check_history(check),
     }
 }
@@ -188,6 +207,22 @@ fn failed(error: &dyn std::fmt::Display) -> ExitCode {
     ExitCode::FAILURE
 }
 
+/// Returns the directory that contains the programs, or a usage error.
+fn checked_binaries(flag: Option<PathBuf>, inject: &[Fault]) -> Result<PathBuf, String> {
+    let binaries = flag.or_else(find_binaries).ok_or(
+        "--binaries: boomerang and boomtool not found next to this program; run `make build`",
+    )?;
+    for program in ["boomerang", "boomtool", server_program(inject)] {
+        if !binaries.join(program).is_file() {
+            return Err(format!(
+                "--binaries: {program} not found in {}; run `make build`",
+                binaries.display()
+            ));
+        }
+    }
+    Ok(binaries)
+}
+
 fn run_cluster(args: Run) -> ExitCode {
     let seed = args.seed.unwrap_or_else(|| rand::random_range(0..1 << 32));
     let is_selected =
@@ -196,19 +231,10 @@ fn run_cluster(args: Run) -> ExitCode {
     if args.time.is_zero() && !kinds.is_empty() {
         return usage_error("--time: must be greater than zero, unless you pass `--faults none`");
     }
-    let Some(binaries) = args.binaries.clone().or_else(find_binaries) else {
-        return usage_error(
-            "--binaries: boomerang and boomtool not found next to this program; run `make build`",
-        );
+    let binaries = match checked_binaries(args.binaries.clone(), &args.inject) {
+        Ok(binaries) => binaries,
+        Err(error) => return usage_error(&error),
     };
-    for program in ["boomerang", "boomtool", server_program(&args.inject)] {
-        if !binaries.join(program).is_file() {
-            return usage_error(&format!(
-                "--binaries: {program} not found in {}; run `make build`",
-                binaries.display()
-            ));
-        }
-    }
     let flag_values = [
         ("seed", seed.to_string()),
         ("time", duration_text(args.time)),
@@ -255,7 +281,24 @@ fn run_cluster(args: Run) -> ExitCode {
     let started = std::time::Instant::now();
     let progress =
         |text: &str| print_line(&format!("{:>6.1} s  {text}", started.elapsed().as_secs_f64()));
-    match runtime.block_on(run::run(settings, progress)) {
+    print_outcome(runtime.block_on(run::run(settings, progress)))
+}
+
+fn test_backup(args: Backup) -> ExitCode {
+    let binaries = match checked_binaries(args.binaries, &args.inject) {
+        Ok(binaries) => binaries,
+        Err(error) => return usage_error(&error),
+    };
+    let settings = BackupSettings { binaries, inject: args.inject, out: args.out };
+    let runtime = tokio::runtime::Runtime::new().expect("failed to create the tokio runtime");
+    let started = std::time::Instant::now();
+    let progress =
+        |text: &str| print_line(&format!("{:>6.1} s  {text}", started.elapsed().as_secs_f64()));
+    print_outcome(runtime.block_on(backup::run(settings, progress)))
+}
+
+fn print_outcome(result: Result<Outcome, RunError>) -> ExitCode {
+    match result {
         Err(error) => failed(&error),
         Ok(outcome) => {
             print_verdicts(&outcome.verdicts);

@@ -186,7 +186,7 @@ pub async fn run(settings: RunSettings, progress: impl Fn(&str)) -> Result<Outco
 }
 
 /// Builds the `nodes` verdict from problems that the test run observed outside the history.
-fn nodes_verdict(problems: Vec<String>) -> Verdict {
+pub(crate) fn nodes_verdict(problems: Vec<String>) -> Verdict {
     let violations: Vec<Violation> = problems
         .into_iter()
         .map(|message| Violation { what: message, events: Vec::new() })

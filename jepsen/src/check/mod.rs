@@ -11,6 +11,7 @@ use crate::fault;
 use crate::history::History;
 
 mod answers;
+pub mod backup;
 mod bounds;
 mod clocks;
 mod digests;

@@ -173,6 +173,9 @@ impl Cluster {
     }
 
     async fn start_all(&self) -> Result<(), ClusterError> {
+        if let Some(backup) = &self.inner.settings.restore_from {
+            self.restore_node(1, backup).await?;
+        }
         self.start_etcd().await?;
         // Start all nodes before waiting, because no node becomes ready without its peers.
         for host in self.node_hosts() {

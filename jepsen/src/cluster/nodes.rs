@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use boomerang_testkit::Process;
+use boomerang_testkit::{Process, run};
 use futures::future::join_all;
 
 use super::environment::Environment;
 use super::links::Host;
 use super::machine::{Addresses, Machine, Skew};
-use super::{Cluster, ClusterError, PASSWORD, machine_name};
+use super::{Cluster, ClusterError, PASSWORD, TOOL_TIMEOUT, machine_name};
 
 impl Cluster {
     /// Mounts a machine's disk and starts its node, unless it is already running. Use
@@ -88,10 +88,31 @@ impl Cluster {
             "--insecure-plaintext",
         ]);
         command.args(["--admin-password", PASSWORD, "--test-clock"]).arg(machine.clock_file());
+        self.inject_bugs(command);
+    }
+
+    fn inject_bugs(&self, command: &mut Command) {
+        let settings = &self.inner.settings;
         if !settings.inject.is_empty() {
             let names: Vec<&str> = settings.inject.iter().map(|fault| fault.name()).collect();
             command.env(boomerang_faults::FAULTS_VARIABLE, names.join(","));
         }
+    }
+
+    /// Creates the data directory of a node that has never started, with `boomerang restore`.
+    pub(super) async fn restore_node(&self, host: Host, backup: &Path) -> Result<(), ClusterError> {
+        let (machine, settings) = (self.machine(host)?, &self.inner.settings);
+        let mut command =
+            Command::new(settings.binaries.join(super::server_program(&settings.inject)));
+        self.tag_command(&mut command);
+        self.inject_bugs(&mut command);
+        command.args(["restore", "--node-id", &machine.node().to_string()]);
+        command.arg("--from").arg(backup).arg("--data-dir").arg(machine.data_dir());
+        let result = match run(&mut command, TOOL_TIMEOUT).await {
+            Ok(output) if output.code != Some(0) => Err(io::Error::other(output.stderr)),
+            result => result.map(drop),
+        };
+        result.map_err(ClusterError::io(format!("restore {}", backup.display())))
     }
 
     /// Whether the node is not running, or exits within `timeout`.

@@ -26,6 +26,8 @@ pub struct ClusterSettings {
     pub loopback: bool,
     /// Directory for logs. If `None`, the logs are deleted when the test run ends.
     pub logs: Option<PathBuf>,
+    /// A backup or repository to restore into the first node before the cluster starts.
+    pub restore_from: Option<PathBuf>,
 }
 
 impl ClusterSettings {
@@ -41,6 +43,7 @@ impl ClusterSettings {
             inject: Vec::new(),
             loopback: false,
             logs: None,
+            restore_from: None,
         }
     }
 }

@@ -21,6 +21,7 @@ use boomerang_task::{Fence, Missed};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+pub mod backup;
 pub mod flows;
 pub mod stored;
 pub mod work;

@@ -1,0 +1,63 @@
+//! End-to-end tests of `jepsen backup`. A correct system must pass, and each injected bug must be
+//! detected by its checker.
+
+use std::process::Command;
+
+use jepsen::cluster::find_binaries;
+
+/// Each bug, its checker, and part of the violation that the checker reports.
+const BUGS: [(&str, &str, &str); 4] = [
+    ("stale-backup", "restored", "was acknowledged before the backup, but is missing"),
+    ("skip-backup-barrier", "cut", "but not its predecessor"),
+    ("keep-restored-fence", "tokens", "which the old cluster issued"),
+    ("skip-restore-pause", "paused", "before the resume"),
+];
+
+/// Returns the exit code and the output.
+fn run(args: &[&str]) -> (Option<i32>, String) {
+    let binaries = find_binaries().expect("boomerang and boomtool are missing; run `make build`");
+    let out = tempfile::tempdir().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_jepsen"));
+    command.arg("backup").arg("--binaries").arg(binaries).arg("--out").arg(out.path()).args(args);
+    let output = command.output().unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    (output.status.code(), text)
+}
+
+fn assert_detected(bugs: &[(&str, &str, &str)]) {
+    let names: Vec<&str> = bugs.iter().map(|(name, ..)| *name).collect();
+    let (code, text) = run(&["--inject", &names.join(",")]);
+    assert_eq!(code, Some(1), "{text}");
+    for (name, checker, violation) in bugs {
+        assert!(
+            text.contains(&format!("BROKEN  {checker}")) && text.contains(violation),
+            "'{checker}' should detect {name}: {text}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "ci: cluster"]
+fn correct_backup_and_restore_pass() {
+    let (code, text) = run(&[]);
+    assert_eq!(code, Some(0), "{text}");
+    for checker in ["restored", "cut", "tokens", "paused", "finished", "nodes"] {
+        assert!(text.contains(&format!("holds   {checker}")), "{text}");
+    }
+}
+
+#[test]
+#[ignore = "ci: injected fault"]
+fn injected_backup_bugs_are_detected() {
+    assert_detected(&BUGS);
+}
+
+/// The bugs are not independent: together with `skip-backup-barrier`, `stale-backup` makes the cut
+/// much more inconsistent.
+#[test]
+#[ignore = "nightly: injected fault, and starts eight clusters"]
+fn nightly_each_backup_bug_is_detected_alone() {
+    for bug in BUGS {
+        assert_detected(&[bug]);
+    }
+}
