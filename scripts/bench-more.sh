@@ -3,9 +3,9 @@
 #
 # Single node: idle cost, memory, startup time, lateness by protocol, registration (pipelined, over
 # TLS, batched and with deduplication keys), dispatch of many tasks that are due at once (`drain`),
-# lists, fairness, jobs, workflows and cron. Three nodes: batches, lateness, namespace isolation,
-# ten failovers and idle cost. See bench-rest.sh for HTTP versus TCP, and bench-bullmq.sh for
-# BullMQ.
+# lists, fairness, jobs, workflows, cron and backups. Three nodes: batches, lateness, namespace
+# isolation, ten failovers and idle cost. See bench-rest.sh for HTTP versus TCP, and bench-bullmq.sh
+# for BullMQ.
 #
 # Each measurement starts its own nodes. Needs the release build (`make bench-build`) and an idle
 # machine. BIN overrides the directory of the binaries. RUNS (default 3) is the number of
@@ -92,6 +92,9 @@ echo "== workflows; 100,000 cron schedules, without and with a spread" >&2
 bench workflow --nodes 1 || FAILED=1
 bench cron --nodes 1 || FAILED=1
 bench cron --nodes 1 --spread 50s || FAILED=1
+
+echo "== backup and restore of 1,000,000 pending tasks" >&2
+bench backup || FAILED=1
 
 for inflight in 1 2; do
     echo "== three nodes: batches of 1,000, $inflight in flight on each of 2 connections" >&2

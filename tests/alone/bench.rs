@@ -169,6 +169,20 @@ fn workers_get_each_ready_job_once() {
 }
 
 #[test]
+#[ignore = "ci: load test"]
+fn backup_is_measured_and_restored() {
+    let _alone = alone();
+    let report = bench(
+        "backup --shards 2 --tasks 5000 --rate 100 --time 1s --ratio-max 100 --lateness-max 1h \
+         --memory-growth-max 1000",
+    );
+    for path in ["/backup/bytes", "/backup/ratio", "/restore/ratio", "/fired_during_backup"] {
+        assert!(number(&report, path) > 0.0, "{path}: {report}");
+    }
+    assert!(number(&report, "/restore/tasks") >= 5000.0, "{report}");
+}
+
+#[test]
 #[ignore = "nightly: benchmark"]
 fn nightly_list_measures_every_query_kind() {
     let _alone = alone();

@@ -251,6 +251,25 @@ Examples:
   boomerang-bench idle --tasks 1000000 --delay 20m"
     )]
     Idle(IdleBench),
+    /// Measure backup and restore times, and a backup's effect on a node (starts its own node)
+    ///
+    /// Registers --tasks tasks that are due in a day, like the 'bulk' row of 'table'. Then fires
+    /// --rate tasks per second: for --time without a backup, and for --time while 'boomtool backup
+    /// create' runs repeatedly. Finally replaces the node's data with 'boomerang restore'. The
+    /// backups are stored under $TMPDIR, and 'boomtool' must be in the server binary's directory.
+    ///
+    /// 'backup' gives the duration of the slowest backup, and the size of the last. 'restore' gives
+    /// the duration of the command and of the node's start. Each 'ratio' compares the total with
+    /// 'bulk_registration_ms'. 'during_backup_us' is the lateness of the tasks that were due while
+    /// a backup ran. 'memory_growth_mb' is the rise of the node's resident memory over all backups.
+    ///
+    /// Exit code 1: a limit was exceeded; the restored node has the wrong number of tasks; or a
+    /// task was lost, early or duplicated.
+    #[command(after_help = "\
+Examples:
+  boomerang-bench backup --json
+  boomerang-bench backup --tasks 10000000 --time 2m")]
+    Backup(BackupBench),
     /// Measure how long deliveries pause when a shard's leader is killed (starts its own nodes)
     #[command(
         long_about = "Measure how long deliveries pause when a shard's leader is \
@@ -343,6 +362,7 @@ impl BenchCommand {
             | BenchCommand::Isolation(_)
             | BenchCommand::List(_)
             | BenchCommand::Idle(_)
+            | BenchCommand::Backup(_)
             | BenchCommand::Failover(_)
             | BenchCommand::Overload(_)
             | BenchCommand::Logins(_)
@@ -821,6 +841,40 @@ pub struct IdleBench {
     pub server: ServerArgs,
     #[command(flatten)]
     pub load: LoadArgs,
+}
+
+/// `boomerang-bench backup`.
+#[derive(Debug, Args)]
+pub struct BackupBench {
+    /// Number of pending tasks
+    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = value_parser!(u64).range(1..))]
+    pub tasks: u64,
+    /// Tasks to fire per second
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = value_parser!(u64).range(10..=100_000))]
+    pub rate: u64,
+    /// How long to fire tasks without a backup; the same time is also measured with backups
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_timeout)]
+    pub time: Duration,
+    /// Limit for the duration of a backup or restore, as a multiple of the registration's
+    #[arg(long, value_name = "FACTOR", default_value_t = 2.0, value_parser = parse_factor)]
+    pub ratio_max: f64,
+    /// Limit for the p99 lateness during backups
+    #[arg(long, value_name = "DURATION", default_value = "10ms", value_parser = parse_timeout)]
+    pub lateness_max: Duration,
+    /// Limit for the growth of the node's resident memory, in millions of bytes
+    #[arg(long, value_name = "MB", default_value_t = 100)]
+    pub memory_growth_max: u32,
+    /// Size of each random payload
+    #[arg(long, value_name = "BYTES", default_value_t = 100)]
+    pub payload: usize,
+    /// Timeout for requests, and for deliveries after the last due time
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_timeout)]
+    pub wait: Duration,
+    /// Do not print progress
+    #[arg(long)]
+    pub quiet: bool,
+    #[command(flatten)]
+    pub server: ServerArgs,
 }
 
 /// `boomerang-bench failover`.

@@ -20,7 +20,9 @@ use super::progress;
 use super::soak::samples::Usage;
 use boomerang_client::{Credentials, Options, Tls};
 use boomerang_task::{ClientId, Invalid};
-use boomerang_testkit::{Certs, Process, ReservedAddress, Signal, http_get, wait_all_started};
+use boomerang_testkit::{
+    Certs, Process, ReservedAddress, Signal, clear_boomerang_env, http_get, wait_all_started,
+};
 use boomtool::{Global, ToolError, note};
 
 /// The admin password. It is not a secret: the nodes exist only for the benchmark.
@@ -32,6 +34,10 @@ const EXCLUDED_ENV_VARS: [&str; 3] = ["BOOMERANG_CONFIG", "BOOMERANG_ETCD", "BOO
 /// How long to wait for nodes to become ready. It is generous, to allow for a busy machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit for a backup or a restore.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// The backup repository, in the nodes' directory.
+const BACKUPS_DIR: &str = "backups";
 /// How long to wait for balanced leadership. The cluster transfers leadership one shard at a time,
 /// and only once the target node has been healthy for five seconds.
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -506,6 +512,34 @@ impl LocalCluster {
         self.wait_until_ready(self.nodes[node].process.as_ref()).await
     }
 
+    /// Takes a backup with the `boomtool` next to the server binary, and returns its JSON output.
+    pub async fn back_up(&self) -> Result<String, ToolError> {
+        let mut command = Command::new(self.binary.with_file_name("boomtool"));
+        clear_boomerang_env(&mut command);
+        command.envs([("BOOMERANG_PROFILES", "/nonexistent"), ("BOOMERANG_PASSWORD", PASSWORD)]);
+        command.args(["backup", "create", "--json", "--addr", &self.addresses().join(",")]);
+        run_checked(command.arg("--to").arg(self.dir.join(BACKUPS_DIR))).await
+    }
+
+    pub fn delete_backups(&self) {
+        let _ = std::fs::remove_dir_all(self.dir.join(BACKUPS_DIR));
+    }
+
+    /// Replaces the only node's data with the latest backup. Returns the duration of `boomerang
+    /// restore`, and the time from then until the node is ready.
+    pub async fn restore(&mut self) -> Result<(Duration, Duration), ToolError> {
+        self.kill(0);
+        let dir = self.dir.join(node_name(1));
+        std::fs::remove_dir_all(&dir).map_err(|error| io_error("delete", &dir, &error))?;
+        let mut command = Command::new(&self.binary);
+        clear_boomerang_env(&mut command);
+        command.arg("restore").arg("--from").arg(self.dir.join(BACKUPS_DIR));
+        let started_at = Instant::now();
+        run_checked(command.arg("--data-dir").arg(&dir)).await?;
+        let restore_time = started_at.elapsed();
+        Ok((restore_time, self.start_all().await?))
+    }
+
     fn spawn(&mut self, node: usize) -> Result<(), ToolError> {
         let number = node + 1;
         let dir = self.dir.join(format!("node-{number}"));
@@ -563,6 +597,20 @@ impl Drop for LocalCluster {
         if self.is_temporary {
             let _ = std::fs::remove_dir_all(&self.dir);
         }
+    }
+}
+
+/// Runs a command that must succeed, and returns its standard output.
+async fn run_checked(command: &mut Command) -> Result<String, ToolError> {
+    let program = PathBuf::from(command.get_program());
+    match boomerang_testkit::run(command, COMMAND_TIMEOUT).await {
+        Ok(output) if output.code == Some(0) => Ok(output.stdout),
+        Ok(output) => Err(ToolError::Failed(format!(
+            "{} failed: {}",
+            program.display(),
+            output.stderr.trim()
+        ))),
+        Err(error) => Err(io_error("run", &program, &error)),
     }
 }
 

@@ -14,6 +14,7 @@
 //! - [`report`], [`progress`]: output
 
 mod args;
+mod backup;
 mod cost;
 mod cron;
 mod deliveries;
@@ -94,6 +95,7 @@ async fn run(command: BenchCommand, global: &Global, output: &Output) -> Result<
             BenchCommand::Isolation(args) => Box::pin(isolation::run(args, global)).await,
             BenchCommand::List(args) => list::run(args, global).await,
             BenchCommand::Idle(args) => idle::run(args, global).await,
+            BenchCommand::Backup(args) => Box::pin(backup::run(args, global)).await,
             BenchCommand::Failover(args) => failover::run(args, global).await,
             BenchCommand::Overload(args) => overload::run(args, global).await,
             BenchCommand::Logins(args) => logins::run(args, global).await,
