@@ -82,6 +82,8 @@ pub struct Metrics {
     pub disk_free_bytes: Gauge,
     pub clock_offset_seconds: Gauge<f64, AtomicU64>,
     pub store_corrupt: Gauge,
+    pub scrubbed_bytes: Counter,
+    pub scrub_last_pass_timestamp_seconds: Gauge,
     pub stalled: Gauge,
     pub disk_write_age_seconds: Gauge<f64, AtomicU64>,
     pub disk_sync_age_seconds: Gauge<f64, AtomicU64>,
@@ -292,7 +294,14 @@ impl Metrics {
             store_corrupt: gauge(
                 r,
                 "store_corrupt",
-                "1 if stored data was missing or corrupt when the node started",
+                "1 if the node has found corrupt data, or if data was missing or corrupt when it \
+                 started",
+            ),
+            scrubbed_bytes: counter(r, "scrubbed_bytes", "Bytes that the scrub has verified"),
+            scrub_last_pass_timestamp_seconds: gauge(
+                r,
+                "scrub_last_pass_timestamp_seconds",
+                "When the scrub last finished reading all stored data, in Unix seconds, or 0",
             ),
             certificate_expires,
             namespace_tasks,

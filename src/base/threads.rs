@@ -15,8 +15,8 @@
 //!   nodes are also coordinated here.
 //! - `delivery`: sends due attempts and awaits their responses. Storing the outcomes, which is most
 //!   of the work, happens on other threads.
-//! - `readers`: reads list pages, verifies passwords and takes scheduled backups. This is slow and
-//!   not urgent, so it runs at a lower priority than the main runtime.
+//! - `readers`: reads list pages, verifies passwords, takes scheduled backups and scrubs the store.
+//!   This is slow and not urgent, so it runs at a lower priority than the main runtime.
 
 use std::io;
 use std::num::NonZeroUsize;

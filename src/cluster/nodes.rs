@@ -197,6 +197,7 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         blocked_ms: u64::try_from(progress.blocked.as_millis()).unwrap_or(u64::MAX),
         clock_skewed: cluster.groups().is_clock_skewed(),
         avoids_leadership: cluster.avoids_leadership(),
+        corruption: cluster.groups().latent_corruption().unwrap_or_default().to_owned(),
         ..Default::default()
     };
     if let Some(local_node) = local_node {

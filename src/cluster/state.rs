@@ -352,7 +352,7 @@ impl Cluster {
         self.inner.stopping.store(true, Ordering::Release);
     }
 
-    /// Whether an operator has asked this node to transfer its leaderships away.
+    /// Whether this node transfers its leaderships away, for an operator or for a repair.
     pub fn avoids_leadership(&self) -> bool {
         self.inner.avoids_leadership.load(Ordering::Acquire)
     }

@@ -14,13 +14,15 @@ use boomerang_base::flags::{InvalidFlag, SettingView};
 use boomerang_raft::inspect::{InspectOptions, inspect};
 use boomerang_server::rest::panel::flags::EmbeddedFiles;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use futures::FutureExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
 use crate::log_writer::LogWriter;
+use crate::repair::{Repair, restart_process};
 use crate::restore::{self, RestoreError, RestoreOptions};
 use crate::settings::{NodeFlags, Settings, flags_in_file, setting_views};
-use crate::shutdown::Shutdown;
+use crate::shutdown::{Shutdown, stop_signal};
 use crate::{Node, NodeError, file_limits};
 
 /// A durable, replicated scheduler for tasks, jobs and workflows.
@@ -177,7 +179,11 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
     let result = runtime.block_on(run(settings));
     log.finish();
     match result {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(Stopped::Exit) => ExitCode::SUCCESS,
+        Ok(Stopped::Restart) => {
+            let error = restart_process();
+            failure(&format!("cannot restart to repair the store: {error}; start the node again"))
+        }
         Err(error) => failure(&error.to_string()),
     }
 }
@@ -248,18 +254,26 @@ fn run_certs(options: &certs::CertsOptions) -> ExitCode {
     }
 }
 
-async fn run(settings: Settings) -> Result<(), NodeError> {
+/// What the process does after the node has stopped.
+enum Stopped {
+    Exit,
+    Restart,
+}
+
+async fn run(settings: Settings) -> Result<Stopped, NodeError> {
     // SIGHUP reloads certificates. Handle it here so that it cannot kill a node that has no
     // certificates or is still starting.
     let _hangup = signal(SignalKind::hangup()).expect("failed to install the SIGHUP handler");
     let scheme = if settings.server.tls.files.is_some() { "https" } else { "http" };
     let print_panel_url = settings.dev_mode && !settings.server.rest.panel.is_off;
     let shutdown = Shutdown::listen().map_err(NodeError::Threads)?;
+    let signalled = stop_signal().map_err(NodeError::Threads)?;
+    let repair = Repair::new(&settings);
     let node = tokio::select! {
         biased;
         () = shutdown.requested.cancelled() => {
             tracing::info!("stopping during startup");
-            return Ok(());
+            return Ok(Stopped::Exit);
         }
         node = Box::pin(Node::start(settings)) => node?,
     };
@@ -270,16 +284,27 @@ async fn run(settings: Settings) -> Result<(), NodeError> {
     if print_panel_url {
         let _ = writeln!(std::io::stderr(), "The panel is at {scheme}://{}/", node.start_line.http);
     }
-    tokio::select! {
-        () = shutdown.requested.cancelled() => {}
+    let corruption = tokio::select! {
+        () = shutdown.requested.cancelled() => None,
+        reason = Box::pin(repair.wait_until_due(&node)) => Some(reason),
         // Exit without flushing or responding. Everything acknowledged is already in the Raft log.
         error = node.failed() => {
             shutdown.requested.cancel();
             return Err(error);
         }
+    };
+    tracing::info!(for_repair = corruption.as_ref().map(|_| true), "stopping");
+    shutdown.requested.cancel();
+    let stopped = Box::pin(node.stop()).await;
+    // After a signal, the node may stay down for long. By then its store may be needed.
+    let Some(reason) = corruption.filter(|_| signalled.now_or_never().is_none()) else {
+        return stopped.map(|()| Stopped::Exit);
+    };
+    if let Err(error) = stopped {
+        tracing::warn!(%error, "shutdown failed; repairing the store anyway");
     }
-    tracing::info!("stopping");
-    node.stop().await
+    repair.discard_store(&reason)?;
+    Ok(Stopped::Restart)
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ mod internal_addresses;
 mod log_writer;
 mod probes;
 mod recovery;
+mod repair;
 mod restore;
 pub mod scheduled_backups;
 pub mod settings;
@@ -71,9 +72,9 @@ use boomerang_service::node::read_pool::ReadPool;
 use boomerang_service::quotas::Quotas;
 use boomerang_service::{Service, ServiceDeps, audit};
 use boomerang_shard::{AdminAction, Administer, PutClient, Reply, Request};
-use boomerang_store::Store;
 use boomerang_store::data_dir::{DataDir, DataDirError, Identity};
 use boomerang_store::writer::{Writer, WriterThreads};
+use boomerang_store::{Store, scrub};
 use boomerang_task::{ClientId, Grants, GroupId, InstantMs};
 use file_limits::FileBudget;
 use futures::StreamExt;
@@ -543,6 +544,12 @@ impl Node {
             let backups = groups.panic_guarded("backup scheduler", scheduler.run());
             background_tasks.spawn_on(backups, reader_threads.handle());
         }
+        if settings.store.scrub_bytes_per_second > 0 {
+            let rate = settings.store.scrub_bytes_per_second;
+            let scrub = scrub::run(store.clone(), data_dir.database(), rate, metrics.clone());
+            background_tasks
+                .spawn_on(groups.panic_guarded("scrub", scrub), reader_threads.handle());
+        }
         background_tasks
             .spawn(groups.panic_guarded("housekeeping", run_housekeeping(service, system_clock)));
         Ok(Self {
@@ -990,6 +997,9 @@ impl Monitor {
         // `fetch_max` keeps the counters monotonic when scrapes overlap.
         metrics.log_syncs.inner().fetch_max(syncs, Ordering::Relaxed);
         metrics.log_appends.inner().fetch_max(appends, Ordering::Relaxed);
+        if self.store.latent_corruption().reason().is_some() {
+            metrics.store_corrupt.set(1);
+        }
         metrics.cache_bytes.set(to_gauge(self.store.cache_bytes()));
         let messages = self.service.router().cluster().network().messages();
         metrics.peer_messages.inner().fetch_max(messages, Ordering::Relaxed);

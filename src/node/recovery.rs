@@ -22,6 +22,8 @@ use crate::settings::Settings;
 const PRESERVED_WAL_DIR: &str = "wal-original";
 /// Directory that holds the WAL while the database is opened and checked.
 const OPENING_WAL_DIR: &str = "wal-opening";
+/// A corrupt database is moved to a directory with this prefix and a number.
+pub(crate) const MOVED_STORE_PREFIX: &str = "corrupt-db-";
 
 pub struct OpenedStore {
     pub store: Store,
@@ -108,7 +110,7 @@ impl StoreOpener {
             }
             Placement::Etcd { .. } => {
                 let moved_to = (1..)
-                    .map(|number| self.path.join(format!("corrupt-db-{number}")))
+                    .map(|number| self.path.join(format!("{MOVED_STORE_PREFIX}{number}")))
                     .find(|path| !path.exists())
                     .expect("the sequence of names is infinite");
                 tracing::error!(

@@ -21,6 +21,19 @@ const STALLED_TIMEOUT: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Resolves once SIGTERM or SIGINT has arrived after this call. Must be called within a Tokio
+/// runtime.
+pub(crate) fn stop_signal() -> std::io::Result<impl Future<Output = ()> + Send> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}
+
 #[derive(Default)]
 pub(crate) struct Shutdown {
     /// Cancelled by a signal. Cancelling it directly starts the time limit too.
@@ -32,16 +45,14 @@ pub(crate) struct Shutdown {
 impl Shutdown {
     /// Installs the signal handlers. Must be called within a Tokio runtime.
     pub fn listen() -> std::io::Result<Arc<Self>> {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
+        let signalled = stop_signal()?;
         let shutdown = Arc::new(Self::default());
         let shared = shutdown.clone();
         std::thread::Builder::new().name("shutdown".into()).spawn(move || {
             // Any of the node's runtimes that is still running delivers the signal.
             futures::executor::block_on(async {
                 tokio::select! {
-                    _ = terminate.recv() => {}
-                    _ = interrupt.recv() => {}
+                    () = signalled => {}
                     () = shared.requested.cancelled() => {}
                 }
             });

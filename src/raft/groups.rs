@@ -743,6 +743,11 @@ impl Groups {
         self.inner.changes.subscribe()
     }
 
+    /// See [`boomerang_store::corruption`].
+    pub fn latent_corruption(&self) -> Option<&str> {
+        self.inner.deps.store.latent_corruption().reason()
+    }
+
     /// Sets whether this node's clock is too skewed for it to lead any group.
     pub fn set_clock_skewed(&self, skewed: bool) {
         self.inner.clock_skewed.store(skewed, Ordering::Release);

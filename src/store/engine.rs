@@ -4,6 +4,7 @@
 //! simulations. An engine handles only keys and values. Their meaning, such as which row holds the
 //! last applied index, is left to [`Store`](crate::Store).
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -155,6 +156,11 @@ pub trait Engine: Send + Sync {
     /// files puts them in `dir`. Do not use `dir` for anything else: it is deleted when the
     /// returned value is dropped.
     fn stage(&self, group: GroupId, dir: PathBuf) -> Result<Box<dyn StagedRows>, StoreError>;
+
+    /// The size in bytes of each live SST file, by file number.
+    fn sst_files(&self) -> BTreeMap<u64, u64> {
+        BTreeMap::new()
+    }
 
     /// Memory used by unflushed writes, in bytes.
     fn memtable_bytes(&self) -> u64 {

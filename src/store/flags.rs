@@ -34,6 +34,11 @@ pub struct StoreFlags {
     /// low for the load, new tasks are rejected until compaction catches up
     #[arg(long, value_name = "MIB", env = "BOOMERANG_COMPACTION_RATE_MAX", value_parser = range::<u64>(1, 1 << 20))]
     pub compaction_rate_max: Option<u64>,
+    /// Read rate of the background scrub, which checks all stored data for corruption, in MiB per
+    /// second; 0 disables it
+    #[arg(long, value_name = "MIB", env = "BOOMERANG_SCRUB_RATE")]
+    #[arg(default_value_t = 4, value_parser = range::<u64>(0, 1 << 20))]
+    pub scrub_rate: u64,
 }
 
 /// The values of [`StoreFlags`], with sizes converted to bytes.
@@ -43,6 +48,8 @@ pub struct StoreSettings {
     pub disk_free_min_bytes: u64,
     /// Space reserved for finishing accepted work when the disk is full.
     pub disk_reserve_bytes: u64,
+    /// 0 disables the scrub.
+    pub scrub_bytes_per_second: u64,
     pub limits: StoreLimits,
 }
 
@@ -51,6 +58,7 @@ impl StoreFlags {
         StoreSettings {
             disk_free_min_bytes: self.disk_free_min << 20,
             disk_reserve_bytes: self.disk_reserve << 20,
+            scrub_bytes_per_second: self.scrub_rate << 20,
             limits: StoreLimits {
                 cache_bytes_max: self.cache_max << 20,
                 write_buffers_bytes_max: self.write_buffers_max << 20,

@@ -15,6 +15,7 @@
 //! [`writer`] and one fsync ([`syncer`]). Keys and rows are defined in [`boomerang_schema`].
 
 pub mod activity;
+pub mod corruption;
 pub mod data_dir;
 pub mod engine;
 pub mod export;
@@ -27,8 +28,10 @@ mod multi_get;
 mod owner_index;
 mod rocks;
 mod row_cache;
+pub mod scrub;
 pub mod snapshot;
 pub mod space;
+mod sst;
 mod sync_marker;
 pub mod syncer;
 mod tombstones;
@@ -51,6 +54,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{Rows, Write};
 use boomerang_schema::rows::Applied;
 use boomerang_task::GroupId;
+use corruption::LatentCorruption;
 use engine::{BorrowedRow, ColumnFamily, Engine, PinnedRows};
 pub use engine::{LogWrite, Row};
 use formats::Formats;
@@ -97,6 +101,7 @@ pub struct Store {
     formats: Arc<Formats>,
     sync_marker: Option<Arc<SyncMarker>>,
     activity: Arc<StoreActivity>,
+    latent_corruption: Arc<LatentCorruption>,
 }
 
 impl Store {
@@ -106,7 +111,9 @@ impl Store {
     }
 
     pub fn open_with(path: &Path, limits: StoreLimits) -> Result<Self, StoreError> {
-        Ok(Self::with_engine(RocksEngine::open(path, limits)?))
+        let engine = RocksEngine::open(path, limits)?;
+        let latent_corruption = engine.latent_corruption.clone();
+        Ok(Self { latent_corruption, ..Self::with_engine(engine) })
     }
 
     /// Opens a read-only snapshot of the database at `path`, without modifying any files. Writes
@@ -120,6 +127,11 @@ impl Store {
     /// the database at `path`.
     pub fn recorded_corruption(path: &Path) -> Option<String> {
         rocks::recorded_corruption(path)
+    }
+
+    /// Writes the record that [`Store::recorded_corruption`] reads.
+    pub fn record_corruption(path: &Path, reason: &str) -> Result<(), StoreError> {
+        rocks::record_corruption(path, reason)
     }
 
     /// Deletes the record that [`Store::recorded_corruption`] reads.
@@ -136,6 +148,7 @@ impl Store {
             formats,
             sync_marker: None,
             activity,
+            latent_corruption: Arc::default(),
         }
     }
 

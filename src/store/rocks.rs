@@ -4,6 +4,7 @@
 //! [`Engine::sync_log`] syncs, and state writes bypass it. A state flush contains whole batches in
 //! order, and RocksDB syncs its closed WAL files before it commits a flush.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
@@ -24,6 +25,7 @@ use rocksdb::{
 };
 use tokio::sync::{mpsc, oneshot};
 
+use crate::corruption::LatentCorruption;
 use crate::engine::{
     BorrowedRow, Chunk, Chunks, ColumnFamily, Engine, Export, LogWrite, PinnedRows, Row,
     RowVisitor, StagedRows, StateSnapshot,
@@ -171,6 +173,7 @@ pub(crate) struct RocksEngine {
     tuning: Mutex<TuningState>,
     /// The file in which to record corruption. `None` if read-only.
     corruption_file: Option<PathBuf>,
+    pub latent_corruption: Arc<LatentCorruption>,
     /// `None` if read-only.
     _deleter: Option<FileDeleter>,
     /// Held only if read-only.
@@ -193,6 +196,11 @@ const CORRUPTION_FILE: &str = "corruption-detected";
 /// database at `path`.
 pub(crate) fn recorded_corruption(path: &Path) -> Option<String> {
     std::fs::read_to_string(path.join(CORRUPTION_FILE)).ok()
+}
+
+pub(crate) fn record_corruption(path: &Path, reason: &str) -> Result<(), StoreError> {
+    std::fs::write(path.join(CORRUPTION_FILE), reason)
+        .map_err(StoreError::file("write the corruption record in", path))
 }
 
 /// Deletes the record of a corruption error, once the caller has handled it.
@@ -264,6 +272,7 @@ impl RocksEngine {
             traffic: Traffic::default(),
             tuning: Mutex::default(),
             corruption_file: Some(path.join(CORRUPTION_FILE)),
+            latent_corruption: Arc::new(LatentCorruption::load(path)),
             _deleter: Some(deleter),
             _reader_lock: None,
         };
@@ -301,12 +310,13 @@ impl RocksEngine {
             traffic: Traffic::default(),
             tuning: Mutex::default(),
             corruption_file: None,
+            latent_corruption: Arc::default(),
             _deleter: None,
             _reader_lock: reader_lock,
         })
     }
 
-    /// Like [`engine_error`], but also records bit rot for the next startup.
+    /// Like [`Self::background_error`], but also records bit rot for the next startup.
     fn engine_error(
         &self,
         verb: &'static str,
@@ -316,6 +326,21 @@ impl RocksEngine {
             if let Some(path) = self.corruption_file.as_ref().filter(|_| is_bit_rot(&source)) {
                 // If this write fails, the corruption is detected again later.
                 let _ = std::fs::write(path, source.as_ref());
+            }
+            self.background_error(verb, object)(source)
+        }
+    }
+
+    /// Like [`engine_error`], but also records bit rot as latent corruption. For the reads that the
+    /// node can keep running without: digests, backups and exports.
+    fn background_error(
+        &self,
+        verb: &'static str,
+        object: &'static str,
+    ) -> impl FnOnce(rocksdb::Error) -> StoreError {
+        move |source| {
+            if is_bit_rot(&source) {
+                self.latent_corruption.record(source.as_ref());
             }
             engine_error(verb, object)(source)
         }
@@ -523,7 +548,8 @@ impl Engine for RocksEngine {
         options.fill_cache(false);
         // An iterator reads from an implicit snapshot taken at its creation.
         let iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(family, 1), options);
-        Box::new(PinnedIterator { engine: self, iterator, family, from: Some(from.clone()) })
+        let from = Some(from.clone());
+        Box::new(PinnedIterator { engine: self, iterator, family, from, is_background: true })
     }
 
     fn iter_state(&self, from: &Key, until: &Key) -> Box<dyn PinnedRows + '_> {
@@ -536,6 +562,7 @@ impl Engine for RocksEngine {
             iterator,
             family: ColumnFamily::State,
             from: Some(from.clone()),
+            is_background: false,
         })
     }
 
@@ -562,6 +589,15 @@ impl Engine for RocksEngine {
             files: Vec::new(),
             dir: StagingDir(dir),
         }))
+    }
+
+    fn sst_files(&self) -> BTreeMap<u64, u64> {
+        let files = self.db.live_files().unwrap_or_default();
+        let number_and_size = |file: rocksdb::LiveFile| {
+            let number = file.name.trim_start_matches('/').strip_suffix(".sst")?;
+            Some((number.parse::<u64>().ok()?, file.size as u64))
+        };
+        files.into_iter().filter_map(number_and_size).collect()
     }
 
     fn memtable_bytes(&self) -> u64 {
@@ -636,6 +672,8 @@ struct PinnedIterator<'a> {
     family: ColumnFamily,
     /// The key to seek to on the first call to `next`.
     from: Option<Key>,
+    /// See [`RocksEngine::background_error`].
+    is_background: bool,
 }
 
 impl PinnedRows for PinnedIterator<'_> {
@@ -644,8 +682,13 @@ impl PinnedRows for PinnedIterator<'_> {
             Some(from) => self.iterator.seek(from),
             None => self.iterator.next(),
         }
-        if !self.iterator.valid() {
-            self.iterator.status().map_err(self.engine.engine_error("scan", self.family.name()))?;
+        if !self.iterator.valid()
+            && let Err(error) = self.iterator.status()
+        {
+            return Err(match self.is_background {
+                true => self.engine.background_error("scan", self.family.name())(error),
+                false => self.engine.engine_error("scan", self.family.name())(error),
+            });
         }
         Ok(self.iterator.item())
     }
@@ -703,7 +746,8 @@ fn read_page(
     options.fill_cache(false);
     options.set_verify_checksums(true);
     let iterator = snapshot.raw_iterator_cf_opt(&engine.family(family), options);
-    let mut rows = PinnedIterator { engine, iterator, family, from: Some(from) };
+    let mut rows =
+        PinnedIterator { engine, iterator, family, from: Some(from), is_background: true };
     Page::read(&mut rows, bytes_max)
 }
 
@@ -737,7 +781,7 @@ fn read_pinned(
     let snapshot = engine.db.snapshot();
     let head = head
         .iter()
-        .map(|key| snapshot.get_cf(&state, key).map_err(engine.engine_error("read", "state")));
+        .map(|key| snapshot.get_cf(&state, key).map_err(engine.background_error("read", "state")));
     if head_sender.send(head.collect()).is_err() {
         return;
     }
@@ -758,7 +802,8 @@ fn read_pinned(
             iterator.next();
         }
         if let Err(error) = iterator.status() {
-            let _ = chunk_sender.blocking_send(Err(engine.engine_error("scan", "state")(error)));
+            let _ =
+                chunk_sender.blocking_send(Err(engine.background_error("scan", "state")(error)));
             return;
         }
         if rows.is_empty() || chunk_sender.blocking_send(Ok(rows)).is_err() {

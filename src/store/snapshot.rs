@@ -160,6 +160,7 @@ mod tests {
         bytes[offset] ^= 1;
         std::fs::write(&largest, bytes).unwrap();
         assert!(read_group(&snapshot, 1).is_err_and(|error| error.is_corruption()));
-        assert!(Store::recorded_corruption(temp.path()).is_some());
+        assert!(store.latent_corruption().reason().is_some_and(|reason| reason.contains(".sst")));
+        assert_eq!(Store::recorded_corruption(temp.path()), None, "the store should be kept");
     }
 }

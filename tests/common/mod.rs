@@ -27,6 +27,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum callback lateness. Use only in `assert_timing!`.
 pub const LATENESS_MAX_MS: u64 = 2_000;
+/// The end of the SST property `rocksdb.column.family.name`, followed by its value.
+const STATE_MARKER: &[u8] = b"namestate";
 
 /// Flips a bit in the middle of a stopped node's RocksDB WAL.
 pub fn corrupt_wal(data_dir: &Path) {
@@ -47,8 +49,6 @@ pub fn corrupt_wal(data_dir: &Path) {
 /// The Raft log's SST files and all SST metadata stay intact: opening the store reads them, and a
 /// node that found corruption that early would rebuild itself instead of exiting.
 pub fn corrupt_sst_files(data_dir: &Path) {
-    // The end of the table property `rocksdb.column.family.name`, followed by its value.
-    const STATE_MARKER: &[u8] = b"namestate";
     let files = std::fs::read_dir(data_dir.join("db")).unwrap().map(|entry| entry.unwrap().path());
     let mut corrupted = 0;
     for table in files.filter(|path| path.extension().is_some_and(|extension| extension == "sst")) {
@@ -60,6 +60,30 @@ pub fn corrupt_sst_files(data_dir: &Path) {
         }
     }
     assert!(corrupted > 0, "no state SST files in {}", data_dir.display());
+}
+
+/// Payloads that do not compress, and so large that each has an SST block to itself.
+pub fn random_payloads(count: usize) -> Vec<Vec<u8>> {
+    (0..count).map(|_| (0..8_000).map(|_| rand::random::<u8>()).collect()).collect()
+}
+
+/// Flips a bit in a task's payload in the `state` column family of a gracefully stopped node.
+/// Returns the name of the SST file.
+pub fn corrupt_payload(data_dir: &Path, payload: &[u8]) -> String {
+    let part = &payload[payload.len() / 2..][..32];
+    for entry in std::fs::read_dir(data_dir.join("db")).unwrap().map(Result::unwrap) {
+        let (name, path) = (entry.file_name().into_string().unwrap(), entry.path());
+        let mut bytes = std::fs::read(&path).unwrap();
+        if name.ends_with(".sst")
+            && bytes.windows(STATE_MARKER.len()).any(|window| window == STATE_MARKER)
+            && let Some(offset) = bytes.windows(part.len()).position(|window| window == part)
+        {
+            bytes[offset] ^= 1;
+            std::fs::write(path, bytes).unwrap();
+            return name;
+        }
+    }
+    panic!("the payload is in no state SST file in {}", data_dir.display());
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

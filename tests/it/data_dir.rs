@@ -14,14 +14,14 @@ use boomerang_store::{LogWrite, Store};
 use boomerang_task::GroupId;
 use boomerang_testkit::{assert_timing, blocking};
 
-use crate::common::corrupt_wal;
 use crate::common::legacy::{Client, ListTasksRequest, OK, UNAUTHORIZED, password_of};
 use crate::common::node::{
-    ADMIN_PASSWORD, CommandOutput, NodeProcess, run_boomerang, serve_until_exit,
+    ADMIN_PASSWORD, CommandOutput, NodeProcess, administer, run_boomerang, serve_until_exit,
 };
 use crate::common::raw::RawConnection;
 use crate::common::receiver::{Receiver, ReceiverAction, ServeMode};
 use crate::common::tasks::register_all;
+use crate::common::{corrupt_payload, corrupt_wal, eventually, random_payloads};
 
 /// Maximum time for a node with existing data to print its start line, which reports its listening
 /// addresses. A typical start takes a tenth of this.
@@ -186,6 +186,41 @@ fn single_node_with_corrupt_log_requires_accept_data_loss() {
         "only the first start after the corruption should report it"
     );
     assert!(dir.join("wal-original").exists(), "a copy of the corrupt log must be retained");
+}
+
+#[test]
+fn single_node_reports_latent_corruption_and_keeps_serving() {
+    const MONTHS_MS: u64 = 90 * 24 * 3_600_000;
+    let mut node = NodeProcess::start(&["--shards", "1"]);
+    node.admin().add_client("orders", "127.0.0.1:1", None);
+    let mut client = Client::login(node.started.tcp, "orders", &password_of("orders"));
+    let payloads = random_payloads(20);
+    for payload in &payloads {
+        client.register_once(payload, MONTHS_MS);
+    }
+    drop(client);
+    assert_eq!(node.terminate(), Some(0));
+    let file = corrupt_payload(&node.data_dir(), &payloads[10]);
+
+    node.restart();
+    node.wait_for_metric("boomerang_store_corrupt", 1.0);
+    eventually("the log names the file and gives advice", || {
+        let log = node.log();
+        (log.contains(&file) && log.contains("restore a backup")).then_some(())
+    });
+    let status = administer(node.started.tcp, &["cluster", "status"]).stdout;
+    assert!(status.contains("CORRUPT") && status.contains(&file), "{status}");
+    Client::login(node.started.tcp, "orders", &password_of("orders"))
+        .register_once(b"new", MONTHS_MS);
+
+    // Without the scrub, `cluster verify` finds it.
+    node.kill();
+    std::fs::remove_file(node.data_dir().join("db/latent-corruption")).unwrap();
+    node.restart_with_edited_flags(|flags| flags.push("--scrub-rate=0".into()));
+    assert_eq!(node.metric("boomerang_store_corrupt"), 0.0);
+    assert_eq!(administer(node.started.tcp, &["cluster", "verify"]).code, Some(1));
+    assert_eq!(node.metric("boomerang_store_corrupt"), 1.0);
+    assert!(!node.data_dir().join("db/corruption-detected").exists(), "it should stay latent");
 }
 
 #[test]

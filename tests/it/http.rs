@@ -34,6 +34,8 @@ const METRICS: &[(&str, &str)] = &[
     ("boomerang_disk_free_bytes", "gauge"),
     ("boomerang_clock_offset_seconds", "gauge"),
     ("boomerang_store_corrupt", "gauge"),
+    ("boomerang_scrubbed_bytes", "counter"),
+    ("boomerang_scrub_last_pass_timestamp_seconds", "gauge"),
     ("boomerang_stalled", "gauge"),
     ("boomerang_disk_write_age_seconds", "gauge"),
     ("boomerang_disk_sync_age_seconds", "gauge"),

@@ -18,7 +18,7 @@ use crate::common::node::{
 use crate::common::{TIMEOUT, eventually};
 
 /// Components that run on every node.
-const ALWAYS: [&str; 22] = [
+const ALWAYS: [&str; 23] = [
     "dispatcher",
     "shard leadership watcher",
     "shard discovery",
@@ -41,6 +41,7 @@ const ALWAYS: [&str; 22] = [
     "bulk runner",
     "node liveness",
     "disk monitor",
+    "scrub",
 ];
 /// Components that run only in a cluster.
 const IN_CLUSTERS: [&str; 5] = [

@@ -27,7 +27,9 @@ use crate::common::node::{
     ADMIN_PASSWORD, NodeProcess, Release, administer, free_address, serve_until_exit,
 };
 use crate::common::receiver::Receiver;
-use crate::common::{corrupt_sst_files, corrupt_wal, eventually_within};
+use crate::common::{
+    corrupt_payload, corrupt_sst_files, corrupt_wal, eventually_within, random_payloads,
+};
 
 const SHARDS: &str = "4";
 /// Generous, because a multi-process cluster is slow on a busy machine.
@@ -429,6 +431,62 @@ fn node_with_corrupt_wal_rebuilds_from_peers() {
     cluster.node(3).restart();
     assert_eq!(cluster.node(3).metric("boomerang_store_corrupt"), 1.0);
     cluster.wait_until_rebuilt(3, &after);
+}
+
+#[test]
+#[ignore = "ci: cluster"]
+fn scrub_finds_corruption_and_node_repairs_itself() {
+    const MONTHS_MS: u64 = 90 * 24 * 3_600_000;
+    let etcd = Etcd::start();
+    let mut cluster = TestCluster::start(&[1, 2, 3].map(|id| etcd_flags(&etcd, id, &[])));
+    let before = cluster.wait_for_placement(1, &[1, 2, 3], 3);
+    let (address, payloads) = (cluster.nodes[&1].started.tcp, random_payloads(60));
+    let client = wait_for("a client connects", || {
+        cluster.runtime.block_on(connect(address)).ok_or("no response")
+    });
+    let callback = Callback::new(Protocol::Tcp, "127.0.0.1:1").unwrap();
+    for payload in &payloads {
+        let registration = Registration {
+            payload: payload.clone().into(),
+            due: Due::In(MONTHS_MS),
+            settings: TaskSettings { callback: Some(callback.clone()), ..TaskSettings::default() },
+            ..Registration::default()
+        };
+        wait_for("a task is registered", || {
+            cluster.runtime.block_on(client.register(registration.clone()))
+        });
+    }
+    let wait_until_replicas_agree = || {
+        wait_for("the replicas agree", || {
+            let output = administer(address, &["cluster", "verify"]);
+            if output.code == Some(0) { Ok(()) } else { Err(output.stdout + &output.stderr) }
+        });
+    };
+    wait_until_replicas_agree();
+
+    assert_eq!(cluster.node(3).terminate(), Some(0));
+    let data_dir = cluster.node(3).data_dir();
+    let file = corrupt_payload(&data_dir, &payloads[30]);
+    // A recent repair postpones the next one, which leaves time to see the report.
+    let recent_repair = data_dir.join("corrupt-db-7");
+    std::fs::create_dir(&recent_repair).unwrap();
+    cluster.node(3).restart();
+    wait_for("node 1 shows the corruption, and node 3 waits", || {
+        let nodes = cluster.node_list(1).ok_or("no response")?.nodes;
+        let is_shown =
+            nodes.iter().any(|node| node.node_id == 3 && node.corruption.contains(&file));
+        let is_waiting = cluster.nodes[&3].log().contains("corrupt-db-7");
+        if is_shown && is_waiting { Ok(()) } else { Err("not yet") }
+    });
+    assert_eq!(cluster.node(3).metric("boomerang_store_corrupt"), 1.0);
+
+    std::fs::remove_dir(&recent_repair).unwrap();
+    cluster.wait_until_rebuilt(3, &before);
+    wait_until_replicas_agree();
+    assert_eq!(cluster.node(3).exit_code(), None, "the node should restart by itself");
+    assert!(data_dir.join("corrupt-db-1").join(&file).exists(), "the old store should be kept");
+    let nodes = cluster.node_list(1).unwrap().nodes;
+    assert!(nodes.iter().all(|node| node.corruption.is_empty()), "{nodes:?}");
 }
 
 /// Copies the data directory of a stopped node, and returns the path of the copy.

@@ -79,6 +79,12 @@ async fn status(client: &Client, context: &Context) -> Result<(), ToolError> {
     let rows: Vec<Vec<String>> =
         std::iter::once(header).chain(status.nodes.iter().map(node_row)).collect();
     table(&rows).into_iter().try_for_each(|line| context.output.raw(&format!("{line}\n")))?;
+    for node in status.nodes.iter().filter(|node| !node.corruption.is_empty()) {
+        let (id, corruption) = (node.node_id, &node.corruption);
+        context
+            .output
+            .raw(&format!("node {id} has a CORRUPT store; see its log: {corruption}\n"))?;
+    }
     let paused: u32 = status.nodes.iter().map(|node| node.paused_shards).sum();
     if paused > 0 {
         context.output.raw(&format!(
@@ -102,6 +108,7 @@ fn node_state(node: &ClusterNode) -> &'static str {
     match node {
         _ if !node.answers => "unreachable",
         _ if !node.stall.is_empty() => "stalled",
+        _ if !node.corruption.is_empty() => "corrupt",
         _ if node.stopping => "not ready",
         _ if node.draining => "draining",
         _ if node.disk_low => "disk low",

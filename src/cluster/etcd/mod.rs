@@ -20,6 +20,7 @@
 pub mod access;
 pub mod controller;
 pub mod register;
+pub mod repair;
 pub mod view;
 
 use std::collections::BTreeMap;

@@ -8,6 +8,7 @@
 //!     drains/<node>   the node is draining                 written by an operator
 //!     groups/<n>      the group's placement row            written by the controller
 //!     controller      the controller's node ID             tied to that node's etcd lease
+//!     repair          the last node to start a repair      written by that node
 //! ```
 //!
 //! Values are JSON, so that they are readable with `etcdctl`. Unknown keys and unparsable values
@@ -76,6 +77,10 @@ impl Keys {
 
     pub fn controller(&self) -> String {
         format!("{}controller", self.prefix)
+    }
+
+    pub fn repair(&self) -> String {
+        format!("{}repair", self.prefix)
     }
 
     pub fn id(&self, node_id: u64) -> String {
@@ -147,6 +152,7 @@ impl View {
         match rest.split_once('/') {
             None if rest == "config" => self.config = parse_value(change),
             None if rest == "controller" => self.controller = parse_versioned(change),
+            None if rest == "repair" => {}
             Some(("ids", node)) => {
                 put_or_remove(&mut self.ids, node.parse().ok(), parse_value(change))
             }

@@ -39,6 +39,7 @@ pub enum AlarmKind {
     QuorumLost,
     NodeDown,
     NodeStalled,
+    StoreCorrupt,
     DiskLow,
     ClockSkew,
     Relaying,
@@ -126,6 +127,9 @@ impl AlarmCollector {
             AlarmKind::NodeStalled => {
                 (Critical, "Check its disk. If the disk is not the cause, restart the node.")
             }
+            AlarmKind::StoreCorrupt => {
+                (Critical, "Its log says whether it can repair itself. If not, restore a backup.")
+            }
             AlarmKind::DiskLow => (Critical, "Free up space on its disk."),
             AlarmKind::ClockSkew => (Warning, "Check time synchronization on both machines."),
             AlarmKind::Relaying => (Warning, "Check its log, then its routes, firewall and DNS."),
@@ -151,6 +155,10 @@ impl AlarmCollector {
         }
         if !node.stall.is_empty() {
             raise(AlarmKind::NodeStalled, format!("Node {id} is stalled: {}.", node.stall));
+        }
+        if !node.corruption.is_empty() {
+            let text = format!("Node {id} has a corrupt store: {}.", node.corruption);
+            raise(AlarmKind::StoreCorrupt, text);
         }
         if node.disk_low {
             raise(
@@ -283,6 +291,16 @@ impl AlarmCollector {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn corrupt_store_is_critical() {
+        let corruption = "9.sst: checksum mismatch".to_owned();
+        let node = proto::ClusterNode { answers: true, corruption, ..Default::default() };
+        let mut collector = AlarmCollector::default();
+        collector.check_node(&node);
+        let alarm = &collector.alarms[0];
+        assert!(alarm.severity == Severity::Critical && alarm.text.contains("9.sst"), "{alarm:?}");
+    }
 
     #[test]
     fn quorum_is_lost_only_if_too_few_voters_have_data() {

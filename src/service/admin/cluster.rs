@@ -344,6 +344,7 @@ fn nodes(service: &AdminService) -> proto::ClusterNodes {
             unusable_replicas: saturating_u32(unusable_replicas),
             stall: status.map(|status| status.stall.clone()).unwrap_or_default(),
             avoids_leadership: status.is_some_and(|status| status.avoids_leadership),
+            corruption: status.map(|status| status.corruption.clone()).unwrap_or_default(),
         }
     });
     proto::ClusterNodes {

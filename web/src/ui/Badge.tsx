@@ -4,7 +4,7 @@ const TONES = {
   good: ["ok", "up", "live", "active", "acknowledged", "succeeded", "done"],
   busy: ["out", "running", "moving", "dispatched"],
   warn: ["retrying", "retried", "paused", "draining", "stopping", "cancelling", "under_replicated", "missed", "merged"],
-  bad: ["dead", "failed", "down", "lost", "no_leader", "expired", "timed_out", "disk_low", "stalled"],
+  bad: ["dead", "failed", "down", "lost", "no_leader", "expired", "timed_out", "disk_low", "stalled", "corrupt"],
 };
 
 /** The CSS class that sets the color for a state. */

@@ -52,6 +52,9 @@ pub struct Node {
     /// Why the node is stalled, for example by a hung disk; absent if it is not stalled
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stall: String,
+    /// The corruption that the node has found and not repaired yet; absent if there is none
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub corruption: String,
     /// Whether the node transfers its leaderships away; see `POST /v1/nodes/{id}/transfer-leaders`
     pub avoids_leadership: bool,
     /// Number of replicas that the node hosts or that are assigned to it
@@ -89,6 +92,7 @@ impl From<ClusterNode> for Node {
             stopping: node.stopping,
             disk_low: node.disk_low,
             stall: node.stall,
+            corruption: node.corruption,
             avoids_leadership: node.avoids_leadership,
             replicas: node.replicas,
             unusable_replicas: (node.unusable_replicas > 0).then_some(node.unusable_replicas),

@@ -166,6 +166,7 @@ pub struct Alarm {
 /// - `quorum_lost`: so many replicas of a shard have lost their data that it cannot elect a leader
 /// - `node_down`: a node is not responding
 /// - `node_stalled`: a node's disk is hung or its dispatcher is stuck
+/// - `store_corrupt`: a node has found corrupt data on its disk and has not repaired it yet
 /// - `disk_low`: a node is low on disk space and rejects new tasks
 /// - `clock_skew`: a node's clock differs from the responding node's by 500 ms or more
 /// - `relaying`: a node cannot connect to some receivers, and calls them through another node
@@ -183,6 +184,7 @@ pub enum AlarmKind {
     QuorumLost,
     NodeDown,
     NodeStalled,
+    StoreCorrupt,
     DiskLow,
     ClockSkew,
     Relaying,

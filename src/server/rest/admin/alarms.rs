@@ -36,6 +36,7 @@ fn to_model(alarm: alarms::Alarm) -> Alarm {
         alarms::AlarmKind::QuorumLost => AlarmKind::QuorumLost,
         alarms::AlarmKind::NodeDown => AlarmKind::NodeDown,
         alarms::AlarmKind::NodeStalled => AlarmKind::NodeStalled,
+        alarms::AlarmKind::StoreCorrupt => AlarmKind::StoreCorrupt,
         alarms::AlarmKind::DiskLow => AlarmKind::DiskLow,
         alarms::AlarmKind::ClockSkew => AlarmKind::ClockSkew,
         alarms::AlarmKind::Relaying => AlarmKind::Relaying,

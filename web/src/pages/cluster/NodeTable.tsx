@@ -15,6 +15,7 @@ import { ActionButton, ConfirmButton } from "../../ui/buttons";
 function stateOf(node: Api["Node"]) {
   if (!node.answers) return "down";
   if (node.stall) return "stalled";
+  if (node.corruption) return "corrupt";
   return (["stopping", "disk_low", "draining"] as const).find((state) => node[state]) ?? "up";
 }
 
