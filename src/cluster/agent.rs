@@ -147,7 +147,10 @@ async fn try_remove(
     // would wrongly suggest that the replica has been removed.
     for node in candidates {
         let Ok(peer) = fetch_status(cluster, &**clock, node).await else { continue };
-        if find_group(&peer.status, id).is_some_and(|status| confirms_removal(status, replica)) {
+        // A recovery may have given the replica a new ID in the meantime.
+        if find_group(&peer.status, id).is_some_and(|status| confirms_removal(status, replica))
+            && cluster.groups().stored_replica(id) == Some(replica)
+        {
             cluster.groups().remove_replica(id).await?;
             // The row may assign a different replica of this group to this node.
             return Ok(row.replica_on(cluster.node_id()).is_none());

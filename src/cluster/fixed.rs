@@ -65,6 +65,8 @@ pub enum FixedError {
          empty --data-dir"
     )]
     NotBootstrapped,
+    #[error("--peers: the cluster was rebuilt by 'boomerang recover'; use --etcd instead")]
+    Recovered,
 }
 
 /// The configuration that the cluster was bootstrapped with.

@@ -6,7 +6,8 @@
 //! each leader moves its group's membership toward the table ([`converge`]). [`rebalance`] migrates
 //! slots between shards. [`relay`] sends attempts for a leader that cannot reach their receiver.
 //! [`lost`] replaces the replicas of a node that has lost state. The [`watchdog`] detects that this
-//! node has stalled, and [`health`] judges nodes by their statuses.
+//! node has stalled, and [`health`] judges nodes by their statuses. [`recover`] rebuilds the groups
+//! that have lost their quorum.
 //!
 //! etcd is not on the request path. While it is unavailable, replicas stay where they are and the
 //! cluster keeps serving.
@@ -28,6 +29,7 @@ pub mod nodes;
 pub mod outcomes;
 pub mod plan;
 pub mod rebalance;
+pub mod recover;
 pub mod relay;
 pub mod state;
 mod stuck;
@@ -163,6 +165,8 @@ pub enum PlacementError {
     Etcd(#[from] etcd::EtcdError),
     #[error(transparent)]
     Access(#[from] InvalidFlag),
+    #[error(transparent)]
+    Removed(#[from] recover::removed::StoreRemoved),
     #[error(
         "the data directory belongs to a cluster node; pass {0} as before, or use an empty \
          --data-dir"
@@ -264,6 +268,7 @@ impl PlacementControl {
 /// The peer listener must already be running, because bootstrapping nodes contact each other.
 pub async fn start(deps: PlacementDeps) -> Result<PlacementHandle, PlacementError> {
     deps.cluster.set_node(deps.local_node.clone());
+    deps.cluster.removed_stores().load(&deps.data_dir).await?;
     let mut handle = PlacementHandle {
         tasks: JoinSet::new(),
         control: PlacementControl::SingleNode,
@@ -354,6 +359,9 @@ async fn start_fixed(
         return Err(fixed::FixedError::StateLost.into());
     }
     lost::start(cluster, &deps.clock, OnLoss::Stop, tasks).await?;
+    if !cluster.removed_stores().all().is_empty() {
+        return Err(fixed::FixedError::Recovered.into());
+    }
     spawn_peer_polling(deps, tasks);
     tasks.spawn(
         groups.panic_guarded("peer address discovery", fixed::discover_addresses(cluster.clone())),

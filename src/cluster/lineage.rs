@@ -192,6 +192,15 @@ impl Lineage {
         marks.map(to_proto).collect()
     }
 
+    /// The stores for which this node has a mark, as (node ID, store ID) pairs.
+    pub(crate) fn peer_stores(&self) -> Vec<(u64, u64)> {
+        let (state, mut stores) = (self.state.lock(), Vec::new());
+        for (node_id, marks) in &state.marks.by_node {
+            stores.extend(marks.iter().map(|mark| (*node_id, mark.store_id)));
+        }
+        stores
+    }
+
     /// Advances the mark for a peer's store. A mark that proves a loss is kept.
     pub(crate) fn observe(&self, node_id: u64, lineage: &peer::StoreLineage) {
         let Some(start) = lineage.starts.last() else { return };

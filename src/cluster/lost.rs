@@ -20,7 +20,7 @@
 //! refers to an entry that the replica has acknowledged and no longer has.
 //!
 //! Only a group with a leader gets new replicas. A group whose quorum is lost keeps its row and its
-//! stale data, and stays unavailable.
+//! stale data, and stays unavailable until an operator [recovers](crate::recover) it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -74,6 +74,7 @@ pub async fn start(
 }
 
 /// Opens the gate if a peer responds without evidence of a loss, and handles any reported loss.
+/// Fails if a recovery has removed this store.
 async fn verify_store(
     cluster: &Cluster,
     clock: &dyn Clock,
@@ -81,7 +82,13 @@ async fn verify_store(
 ) -> Result<(), PlacementError> {
     let gate = cluster.network().gate();
     // Without a reachable peer, the closed gate blocks nothing that could succeed.
-    if !gate.is_open() && gate.loss().is_none() && poll_peers_once(cluster, clock).await {
+    let is_verified =
+        !gate.is_open() && gate.loss().is_none() && poll_peers_once(cluster, clock).await;
+    if let Err(error) = cluster.removed_stores().save().await {
+        tracing::warn!(%error, "cannot save the IDs of the removed stores");
+    }
+    cluster.removed_stores().check(cluster.lineage().store_id())?;
+    if is_verified {
         gate.set_verified();
     }
     let Some(evidence) = gate.loss() else { return Ok(()) };

@@ -193,6 +193,7 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         lineage: cluster.lineage().report(),
         lost_replicas: lost_replicas.collect(),
         polled_by_member: cluster.polled_by_member(),
+        removed_stores: cluster.removed_stores().all(),
         stall: progress.stall.map(|stall| stall.to_string()).unwrap_or_default(),
         blocked_ms: u64::try_from(progress.blocked.as_millis()).unwrap_or(u64::MAX),
         clock_skewed: cluster.groups().is_clock_skewed(),
@@ -355,6 +356,7 @@ async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) -> bool {
             {
                 cluster.groups().fail(&error.to_string());
             }
+            cluster.removed_stores().add(&peer_status.status.removed_stores);
             cluster.lineage().check(&peer_status.status.marks, cluster.network().gate());
             if let Some(lineage) = &peer_status.status.lineage {
                 cluster.lineage().observe(node_id, lineage);

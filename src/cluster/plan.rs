@@ -25,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use boomerang_task::GroupId;
 
+use crate::lineage::NO_STORE;
 use crate::{PlacementRow, PlacementTable, ReplicaAssignment};
 
 /// Maximum number of groups that move at once. Each move copies the group's data, which adds to the
@@ -292,12 +293,14 @@ impl<'a> Planner<'a> {
     /// its row contains a replica that cannot start.
     ///
     /// An unconverged group in epoch 1 is always left alone. It may not have bootstrapped yet, and
-    /// only the nodes in its first row may bootstrap it.
+    /// only the nodes in its first row may bootstrap it. The same goes for a group that is being
+    /// [recovered](crate::recover), whose row names the one replica that may be revived.
     fn may_change(&self, group: GroupId) -> bool {
         let row = self.row(group);
         let can_start = |assigned: &ReplicaAssignment| self.is_viable(group, assigned.node_id);
+        let is_recovering = row.replicas.len() == 1 && row.replicas[0].store_id == Some(NO_STORE);
         !self.unconverged.contains_key(&group)
-            || (row.epoch > 1 && !row.replicas.iter().all(can_start))
+            || (row.epoch > 1 && !is_recovering && !row.replicas.iter().all(can_start))
     }
 
     /// The best node for a new voter of `group`. Prefers the zone with the fewest of the group's
@@ -581,6 +584,19 @@ mod tests {
 
     fn nodes(count: u64) -> Nodes {
         (1..=count).map(|id| (id, node(""))).collect()
+    }
+
+    #[test]
+    fn recovering_group_keeps_its_row_until_it_has_a_leader() {
+        let assigned =
+            ReplicaAssignment { replica: 9, node_id: 1, voter: true, store_id: Some(NO_STORE) };
+        let row = PlacementRow { epoch: 9, replicas: vec![assigned], next_replica: 10 };
+        let table = PlacementTable::from([(GroupId(1), row)]);
+        // A stale status can still show the stopped replica on node 1.
+        let unconverged = UnconvergedGroups::from([(GroupId(1), BTreeSet::from([1]))]);
+        assert!(plan(&table, &nodes(3), 3, &unconverged).is_empty());
+        let changes = plan(&table, &nodes(3), 3, &UnconvergedGroups::new());
+        assert_eq!(changes[0].row.voters().count(), 3);
     }
 
     /// A simulated cluster in which every group converges to its row immediately.

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use crate::health::{NodeProblem, STATUS_AGE_MAX};
 use crate::lineage::Lineage;
+use crate::recover::removed::RemovedStores;
 use crate::stuck::MemberId;
 use crate::watchdog::{NodeProgress, STALL_TIMEOUT, is_blocked_for};
 use crate::{NodeInfo, PlacementTable};
@@ -72,6 +73,7 @@ struct ClusterInner {
     network: PeerNetwork,
     leader_state: Arc<LeaderState>,
     lineage: Lineage,
+    removed_stores: RemovedStores,
     /// The stuck members of the groups that this node leads.
     stuck: RwLock<BTreeSet<MemberId>>,
     created_at: Instant,
@@ -109,6 +111,7 @@ impl Cluster {
             network,
             leader_state,
             lineage,
+            removed_stores: RemovedStores::default(),
             stuck: RwLock::default(),
             created_at: Instant::now(),
             member_poll: RwLock::default(),
@@ -143,6 +146,10 @@ impl Cluster {
 
     pub fn lineage(&self) -> &Lineage {
         &self.inner.lineage
+    }
+
+    pub(crate) fn removed_stores(&self) -> &RemovedStores {
+        &self.inner.removed_stores
     }
 
     pub(crate) fn is_stuck(&self, member: MemberId) -> bool {
@@ -410,6 +417,11 @@ impl Cluster {
         let leader = metrics.current_leader.filter(|leader| *leader != local.replica)?;
         let member = *metrics.membership_config.membership().get_node(&leader)?;
         Some(LeaderHint { node_id: member.node_id, term: metrics.current_term })
+    }
+
+    /// The highest term of any leader that another node has reported.
+    pub(crate) fn highest_leader_term(&self) -> u64 {
+        self.inner.leader_hints.read().values().map(|hint| hint.term).max().unwrap_or(0)
     }
 
     /// Records a leader reported by another node, unless a leader from a later term is already

@@ -19,6 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
 use crate::log_writer::LogWriter;
+use crate::lost_quorum::{self, CommandError, RecoverOptions};
 use crate::repair::{Repair, restart_process};
 use crate::restore::{self, RestoreError, RestoreOptions};
 use crate::settings::{NodeFlags, Settings, flags_in_file, setting_views};
@@ -120,6 +121,20 @@ Examples:
   boomerang restore --from /var/backups/boomerang/20300131T080000.000Z-9f2c41d7 \\
     --data-dir /var/lib/boomerang --cluster prod-2")]
     Restore(RestoreOptions),
+    /// Rebuild a cluster that has lost its quorum from the surviving replicas
+    #[command(after_help = "\
+Start etcd and every node that still has its data. Then run this command with the flags or the
+--config file of one of those nodes. It prints a plan with what may be lost, and asks before it
+changes anything. Every node that is not running is removed, and can return only with an empty data
+directory. If the command fails or is interrupted, run it again.
+
+Exit codes: 0 recovered; 1 refused, not confirmed or failed; 2 usage error.
+
+Examples:
+  boomerang recover --config /etc/boomerang.toml
+  boomerang recover --etcd http://etcd-1:2379 --yes \\
+    --peer-cert certs/node-1.pem --peer-key certs/node-1.key --peer-ca certs/ca.pem")]
+    Recover(RecoverOptions),
 }
 
 /// Default data directory of `boomerang dev`.
@@ -156,6 +171,7 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
         Command::Serve(flags) => (flags, false),
         Command::Inspect(options) => return run_inspect(&options),
         Command::Restore(options) => return run_restore(&options),
+        Command::Recover(options) => return run_recover(options),
         Command::Certs(options) => return run_certs(&options),
     };
     let mut settings = match Settings::build(flags, dev_mode) {
@@ -199,7 +215,7 @@ fn parse_with_config() -> Result<(Cli, Arc<[SettingView]>), InvalidFlag> {
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match (&cli.config, matches.subcommand()) {
         (Some(path), Some((_, sub_matches)))
-            if matches!(cli.command, Command::Dev(_) | Command::Serve(_)) =>
+            if matches!(cli.command, Command::Dev(_) | Command::Serve(_) | Command::Recover(_)) =>
         {
             let mut args: Vec<OsString> = std::env::args_os().collect();
             let end = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
@@ -237,6 +253,14 @@ fn run_restore(options: &RestoreOptions) -> ExitCode {
     match restore::run(options) {
         Ok(()) => ExitCode::SUCCESS,
         Err(RestoreError::Flag(error)) => usage_error(&error.to_string()),
+        Err(error) => failure(&error.to_string()),
+    }
+}
+
+fn run_recover(options: RecoverOptions) -> ExitCode {
+    match lost_quorum::run(options) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(CommandError::Flag(error)) => usage_error(&error.to_string()),
         Err(error) => failure(&error.to_string()),
     }
 }

@@ -12,6 +12,7 @@ pub mod cli;
 pub mod file_limits;
 mod internal_addresses;
 mod log_writer;
+mod lost_quorum;
 mod probes;
 mod recovery;
 mod repair;
@@ -36,6 +37,7 @@ use boomerang_cluster::assembly::{Components, NodeCore};
 use boomerang_cluster::nodes::{format_supported_by_all, poll_peers_once};
 use boomerang_cluster::rebalance::leaders::{ClusterMigrator, MigrationService};
 use boomerang_cluster::rebalance::local::LocalMigrator;
+use boomerang_cluster::recover::service::RecoveryService;
 use boomerang_cluster::relay::{PeerRelay, RelayService};
 use boomerang_cluster::verify::DigestRegistry;
 use boomerang_cluster::{
@@ -393,7 +395,9 @@ impl Node {
             );
             let other_routes =
                 nodes.routes().add_service(forwarding.server()).add_service(migrations.server());
-            let other_routes = other_routes.add_service(relays.server());
+            let recovery = RecoveryService::new(cluster.clone(), clock.clone(), settings.shards);
+            let other_routes =
+                other_routes.add_service(relays.server()).add_service(recovery.server());
             let service = PeerService::new(node_core.groups.clone());
             let server =
                 serve_peers(listener, service, other_routes, credentials, stop_peers.clone());

@@ -49,6 +49,7 @@ use crate::lease::{LeaseGrant, QuorumLease};
 use crate::log_retention::{LogRetention, LogSegments};
 use crate::log_store::LogStore;
 use crate::network::PeerNetwork;
+use crate::recover::{self, Revival};
 use crate::restart_backoff::RestartBackoff;
 use crate::state_machine::{Observer, StateMachine, StateWriteGuard};
 use crate::types::{LogId, Member, Raft, ReplicaId, term_of};
@@ -691,9 +692,18 @@ impl Groups {
     /// Durably marks every hosted replica as lost, and stops it. `extra_write` is stored atomically
     /// with the markers.
     pub async fn mark_all_lost(&self, extra_write: LogWrite) -> Result<(), GroupError> {
+        self.mark_lost(None, vec![extra_write]).await
+    }
+
+    /// Like [`Groups::mark_all_lost`], but only for the groups in `only`, if that is set.
+    pub async fn mark_lost(
+        &self,
+        only: Option<&BTreeSet<GroupId>>,
+        mut writes: Vec<LogWrite>,
+    ) -> Result<(), GroupError> {
         let _lifecycle = self.inner.lifecycle_lock.lock().await;
-        let (groups, writer) = (self.all(), &self.inner.deps.writer);
-        let mut writes = vec![extra_write];
+        let (mut groups, writer) = (self.all(), &self.inner.deps.writer);
+        groups.retain(|group| only.is_none_or(|ids| ids.contains(&group.id)));
         for group in &groups {
             writes.push(LogWrite::Put(Key::log_lost(group.id), Vec::new()));
         }
@@ -708,6 +718,36 @@ impl Groups {
             self.inner.lost.write().insert(group.id, lost);
             self.stop_replica(group.id).await;
         }
+        Ok(())
+    }
+
+    /// Starts the group with this node's lost replica, under a new ID, as its only member. The
+    /// entries that the replica lacks are lost, and no other replica of the group may run again.
+    /// Idempotent. See [`crate::recover`].
+    pub async fn revive(&self, id: GroupId, revival: Revival) -> Result<(), GroupError> {
+        let _lifecycle = self.inner.lifecycle_lock.lock().await;
+        let (deps, replica) = (&self.inner.deps, revival.replica);
+        let error = |reason: String| GroupError::Raft { group: id, action: "be rebuilt", reason };
+        match self.get(id).map(|group| group.replica) {
+            Some(hosted) if hosted == replica => return Ok(()),
+            Some(hosted) => return Err(error(format!("replica {hosted} is running"))),
+            None => {}
+        }
+        let state_guard = self.lock_state(id).await?;
+        if deps.store.get_log(&Key::log_retired(id))?.is_some() {
+            erase(&deps.store, id).await?;
+        }
+        if recover::last_log(&deps.store, id)? != revival.last_log {
+            return Err(error("its log has changed since the plan was made".to_owned()));
+        }
+        let writes = recover::revival_writes(&deps.store, id, deps.node_id, revival)?;
+        deps.writer.write_log(writes).await.map_err(|reason| error(reason.to_string()))?;
+        drop(state_guard);
+        // The store no longer matches the list of lost replicas, so a failure here is fatal.
+        let started = self.start_group(id, replica, None).await;
+        self.insert(started.inspect_err(|reason| self.fail(&reason.to_string()))?);
+        self.inner.lost.write().remove(&id);
+        tracing::warn!(shard = %id, replica, "shard rebuilt with this replica as its only voter");
         Ok(())
     }
 

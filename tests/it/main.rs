@@ -35,6 +35,7 @@ mod panics;
 mod peer_network;
 mod placement;
 mod quotas;
+mod recover;
 mod relay;
 mod rest;
 mod retries;

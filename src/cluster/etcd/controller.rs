@@ -48,7 +48,7 @@ pub const STATUS_AGE_MAX: Duration = Duration::from_secs(3);
 const ROWS_PER_TXN_MAX: usize = 64;
 /// Epochs at or above this value identify rows created by [`rebuild_rows`], which starts an epoch
 /// at the Unix time in seconds instead of at 1.
-const REBUILT_EPOCH_MIN: u64 = 1_000_000_000;
+pub(crate) const REBUILT_EPOCH_MIN: u64 = 1_000_000_000;
 
 /// Delay before restarting after a panic.
 const RESTART_DELAY: Duration = Duration::from_secs(5);

@@ -19,6 +19,7 @@
 
 pub mod access;
 pub mod controller;
+pub(crate) mod recover;
 pub mod register;
 pub mod repair;
 pub mod view;
@@ -40,6 +41,7 @@ use view::{DrainRow, KeyChange, Keys, View, wall_ms};
 
 use crate::files::FileError;
 use crate::plan::{MoveError, NodeState, Nodes, move_replica};
+use crate::recover::removed::StoreRemoved;
 use crate::{Cluster, NodeInfo, PlacementTable, files};
 
 /// Caches the last known placement, so that the node can start without etcd.
@@ -78,6 +80,8 @@ pub enum EtcdError {
          this one. Use an empty --data-dir or a different --cluster"
     )]
     ForeignReplicas(u64),
+    #[error(transparent)]
+    Removed(#[from] StoreRemoved),
 }
 
 impl EtcdError {

@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep};
 use super::view::{Config, FORMAT, IdRow};
 use super::{EtcdConnector, EtcdError, absent, backoff, sleep_backoff, to_json, with_timeout};
 use crate::nodes::fetch_status;
+use crate::recover::removed::StoreRemoved;
 use crate::{Cluster, NodeInfo, PlacementRow, PlacementTable};
 
 /// Lifetime of the etcd lease. A node that does not renew its lease for this long counts as down.
@@ -83,7 +84,10 @@ pub async fn stay_registered(registrant: Registrant, registration: watch::Sender
                 tracing::error!(%error, "the cluster rejected this node");
                 // The node may already be running. It keeps serving after other rejections, which
                 // a misconfigured node can cause by writing to an empty etcd.
-                if matches!(error, EtcdError::NodeIdTaken(_) | EtcdError::NodeIdInUse(_)) {
+                if matches!(
+                    error,
+                    EtcdError::NodeIdTaken(_) | EtcdError::NodeIdInUse(_) | EtcdError::Removed(_)
+                ) {
                     registrant.cluster.groups().fail(&error.to_string());
                 }
                 registration.send_replace(Registration::Rejected(error));
@@ -127,6 +131,10 @@ impl Registrant {
     async fn register(&self, is_first: bool) -> Result<(Client, i64), EtcdError> {
         let node_id = self.local_node.node_id;
         let mut client = self.link.connect().await?;
+        let removed_key = self.link.keys.removed(self.cluster.lineage().store_id());
+        if !with_timeout(client.get(removed_key, None)).await?.kvs().is_empty() {
+            return Err(StoreRemoved.into());
+        }
         self.check_config(&mut client).await?;
         let id_row = to_json(&IdRow { dir_id: self.dir_id.clone(), node: self.local_node.clone() });
         let conditions = self.claim_node_id(&mut client, id_row.clone(), is_first).await?;

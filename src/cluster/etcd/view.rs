@@ -7,6 +7,7 @@
 //!     nodes/<node>    present while the node is up         tied to the node's etcd lease
 //!     drains/<node>   the node is draining                 written by an operator
 //!     groups/<n>      the group's placement row            written by the controller
+//!     removed/<store> the store may never register again   written by `boomerang recover`
 //!     controller      the controller's node ID             tied to that node's etcd lease
 //!     repair          the last node to start a repair      written by that node
 //! ```
@@ -99,6 +100,10 @@ impl Keys {
         format!("{}drains/{node_id}", self.prefix)
     }
 
+    pub fn removed(&self, store_id: u64) -> String {
+        format!("{}removed/{store_id}", self.prefix)
+    }
+
     pub fn group(&self, group: GroupId) -> String {
         format!("{}groups/{}", self.prefix, group.0)
     }
@@ -172,6 +177,8 @@ impl View {
                 group.parse().ok().map(GroupId),
                 parse_versioned(change),
             ),
+            // Read only during registration.
+            Some(("removed", _)) => {}
             _ => tracing::debug!(%key, "ignoring unknown etcd key"),
         }
     }

@@ -1,17 +1,18 @@
 //! Tests with real single-member Raft groups: shared fsync, restart, purge and supervision.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use boomerang_schema::keys::Key;
-use boomerang_shard::Batch;
+use boomerang_shard::{Batch, Migration, MigrationStep, RaiseFence, Request};
 use boomerang_store::writer::{Writer, WriterThreads};
 use boomerang_store::{LogWrite, Store};
-use boomerang_task::GroupId;
+use boomerang_task::{GroupId, Slot};
 use boomerang_testkit::{assert_timing, seed};
 use futures::future::{FutureExt as _, join_all};
+use openraft::entry::{Entry, EntryPayload};
 use openraft::rt::WatchReceiver as _;
 use openraft::storage::RaftLogStorage;
 
@@ -21,6 +22,8 @@ use super::model::{GroupModel, TERM};
 use crate::groups::{Group, GroupError, Groups, GroupsDeps};
 use crate::inspect::{Digest, digest, dump};
 use crate::log_retention::LogRetention;
+use crate::log_store::LogStore;
+use crate::recover::{LogPosition, ReplicaSurvey, Revival, survey};
 use crate::types::{Command, Replies, log_id};
 use crate::{PeerNetwork, ReplicaInit};
 
@@ -465,4 +468,77 @@ async fn lost_replica_keeps_its_data_but_never_runs_again() {
     assert_eq!(node.store.get_log(&Key::log_lost(GROUP)).unwrap(), None);
     groups.host(GROUP, ReplicaInit::Join { replica: 2 }).await.unwrap();
     groups.stop().await.unwrap();
+}
+
+fn revival(last_log: Option<LogPosition>) -> Revival {
+    let raise_fence = Request::RaiseFence(RaiseFence { now_ms: 5_000, initial_shards: 1 });
+    Revival { replica: 7, term_above: 40, last_log, requests: vec![raise_fence], now_ms: 5_000 }
+}
+
+/// Waits until the group's replica leads, and checks the result of [`revival`].
+async fn revived(node: &TestNode, id: GroupId) -> ReplicaSurvey {
+    assert!(wait_for_leader(&node.groups.get(id).unwrap()).await > 40);
+    let found = survey(&node.groups).unwrap().remove(&id).unwrap();
+    assert_eq!(found.voter_sets, [BTreeSet::from([7])]);
+    assert_eq!(found.owned.as_ref().map(|owned| owned.fence_base), Some(5_000));
+    assert_eq!(node.groups.lost_replica(id), None);
+    found
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revived_replica_applies_its_whole_log_and_survives_restart() {
+    const GROUP: GroupId = GroupId(1);
+    let temp = tempfile::tempdir().unwrap();
+    let node = TestNode::start(temp.path(), 1).await;
+    wait_for_leader(&node.groups.get(GROUP).unwrap()).await;
+    let last_log = survey(&node.groups).unwrap()[&GROUP].last_log;
+    let result = node.groups.revive(GROUP, revival(last_log)).await;
+    assert!(result.is_err(), "a running replica should not be revived");
+    node.groups.mark_lost(Some(&BTreeSet::from([GROUP])), Vec::new()).await.unwrap();
+    assert!(node.groups.get(GroupId::SYSTEM).is_some(), "other groups should keep running");
+
+    // An entry that the replica has stored, but never saw committed.
+    let step = MigrationStep::Release { slots: (0..96).map(Slot).collect(), term: 0 };
+    let release = Request::Migration(Box::new(Migration { number: 1, initial_shards: 1, step }));
+    let batch = Batch { now_ms: 1_000, requests: vec![release], ..Batch::default() };
+    let (term, index) = last_log.unwrap();
+    let payload = EntryPayload::Normal(Command(batch.encode(0)));
+    let entries = [Entry { log_id: log_id(term, index + 1), payload }];
+    append(&mut LogStore::new(GROUP, node.writer.clone()), &entries).await;
+    let stopped = survey(&node.groups).unwrap().remove(&GROUP).unwrap();
+    let slot_count = |found: &ReplicaSurvey| found.owned.as_ref().map(|owned| owned.slots.len());
+    assert_eq!((stopped.is_running, stopped.last_write_ms), (false, 1_000));
+    assert_eq!(slot_count(&stopped), Some(4_000), "the survey should include unapplied entries");
+
+    let result = node.groups.revive(GROUP, revival(last_log)).await;
+    assert!(result.is_err(), "a log that differs from the plan should not be revived");
+    for _ in 0..2 {
+        node.groups.revive(GROUP, revival(stopped.last_log)).await.unwrap();
+    }
+    assert_eq!(slot_count(&revived(&node, GROUP).await), Some(4_000));
+
+    node.groups.stop().await.unwrap();
+    let restarted = Groups::start(GroupsDeps {
+        cluster: "test".into(),
+        node_id: 1,
+        store: node.store.clone(),
+        writer: node.writer.clone(),
+        staging: temp.path().join("staging"),
+        network: PeerNetwork::single_node("test", 1),
+        observer: Arc::new(NoopObserver),
+        log_retention: LogRetention::default(),
+    });
+    let groups = restarted.await.unwrap();
+    let node = TestNode { groups, ..node };
+    revived(&node, GROUP).await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn group_without_replica_is_revived_empty() {
+    let temp = tempfile::tempdir().unwrap();
+    let node = TestNode::start(temp.path(), 0).await;
+    node.groups.revive(GroupId(1), revival(None)).await.unwrap();
+    revived(&node, GroupId(1)).await;
+    node.stop().await;
 }

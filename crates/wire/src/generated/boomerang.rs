@@ -4677,6 +4677,10 @@ pub struct ClusterNode {
     /// The node transfers its leaderships away because of a `TransferLeaders` request.
     #[prost(bool, tag = "31")]
     pub avoids_leadership: bool,
+    /// The corruption that the node has found in its store and not repaired yet. Empty if there is
+    /// none.
+    #[prost(string, tag = "60")]
+    pub corruption: ::prost::alloc::string::String,
 }
 /// The cluster's Raft groups, as seen by the responding node.
 #[allow(clippy::all)]

@@ -1,0 +1,690 @@
+//! The recovery planner: a pure function from a survey of the nodes to a [`Plan`].
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use boomerang_raft::ReplicaId;
+use boomerang_raft::recover::{LogPosition, ReplicaSurvey};
+use boomerang_schema::rows::{OwnedRow, SlotsRow};
+use boomerang_shard::{Migration, MigrationStep, MigrationWatermarks, Request, owned_slots};
+use boomerang_task::{GroupId, InstantMs, ShardId, SlotMove, SlotSet, Slots};
+use serde::{Deserialize, Serialize};
+
+use super::service::NodeSurvey;
+use crate::etcd::controller::REBUILT_EPOCH_MIN;
+use crate::lineage::NO_STORE;
+use crate::{PlacementRow, PlacementTable, ReplicaAssignment};
+
+/// The state of the nodes and of etcd.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Survey {
+    /// The nodes that responded.
+    pub nodes: BTreeMap<u64, NodeSurvey>,
+    /// Why each of the other known nodes did not respond.
+    pub errors: BTreeMap<u64, String>,
+    /// The nodes that hold an etcd lease.
+    pub registered: BTreeSet<u64>,
+    /// The rows in etcd.
+    pub table: PlacementTable,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// The nodes that responded, including those with an empty disk.
+    pub survivors: BTreeSet<u64>,
+    pub removed_nodes: BTreeSet<u64>,
+    /// The removed nodes whose store ID is unknown, and which therefore cannot be barred.
+    pub unidentified_nodes: BTreeSet<u64>,
+    /// The groups without a quorum. With `kept`, they are all the groups.
+    pub rebuilt: BTreeMap<GroupId, Rebuild>,
+    /// The groups with a quorum, each with its members on surviving nodes.
+    pub kept: BTreeMap<GroupId, Vec<ReplicaAssignment>>,
+    /// Every known store that no survivor runs on. That includes the old store of a wiped node.
+    pub(super) removed_stores: BTreeSet<u64>,
+    /// Nodes ignore news of a leader whose term is lower than that of one they have heard of.
+    pub(super) highest_term: u64,
+    /// The highest known epoch or replica ID of any group.
+    highest_id: u64,
+}
+
+/// Where and from what a group is rebuilt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rebuild {
+    pub node_id: u64,
+    pub source: Source,
+    pub last_log: Option<LogPosition>,
+    /// 0 if nothing has been written.
+    pub last_write_ms: InstantMs,
+    pub slot_repair: Option<SlotRepair>,
+}
+
+/// Ordered by preference, which decides between equally complete logs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Source {
+    /// No replica has survived.
+    Empty,
+    /// A replica from an old snapshot, or one that an interrupted recovery has stopped.
+    LostReplica,
+    Learner,
+    Voter,
+}
+
+/// The slot migrations that a rebuilt shard has missed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlotRepair {
+    /// Slots that another shard owns by now.
+    pub release: SlotSet,
+    /// Slots that the shard takes over without their data.
+    pub acquire: SlotSet,
+    /// The migration number of the last step.
+    number: u64,
+}
+
+impl SlotRepair {
+    pub(super) fn requests(self, initial_shards: u16) -> Vec<Request> {
+        let Self { release, acquire, number } = self;
+        let request = |number: u64, step: MigrationStep| {
+            Request::Migration(Box::new(Migration { number, initial_shards, step }))
+        };
+        let mut requests = Vec::new();
+        if !release.is_empty() {
+            // A shard applies only one step per migration number.
+            let number = number.saturating_sub(u64::from(!acquire.is_empty()));
+            requests.push(request(number, MigrationStep::Release { slots: release, term: 0 }));
+        }
+        if !acquire.is_empty() {
+            let watermarks = MigrationWatermarks::default();
+            requests.push(request(number, MigrationStep::Acquire { slots: acquire, watermarks }));
+        }
+        requests
+    }
+}
+
+/// Why there is no plan.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("every shard has a quorum, so there is nothing to recover")]
+    HasQuorum,
+    #[error("no running node was found; start the surviving nodes, and check --etcd and --cluster")]
+    NoNodes,
+    #[error(
+        "node {node} is running, but does not respond to this command: {reason}. Check the peer \
+         credentials and the network, or stop the node to have it removed"
+    )]
+    Unreachable { node: u64, reason: String },
+    #[error("node {0} is not registered in etcd; start it with the same --etcd as this command")]
+    Unregistered(u64),
+    #[error(
+        "no replica of the system shard has survived; start a node that has one, or restore a \
+         backup"
+    )]
+    SystemShardLost,
+    #[error(
+        "a slot migration was in progress, and the surviving data of shard {0} cannot be \
+         reconciled with that of the other shards; start a node that has newer replicas, or \
+         restore a backup"
+    )]
+    SlotConflict(GroupId),
+}
+
+impl Refusal {
+    /// Whether a later survey may get a plan without any action by the operator.
+    pub(super) fn may_pass(&self) -> bool {
+        !matches!(self, Self::HasQuorum | Self::SystemShardLost)
+    }
+}
+
+/// The replicas of one group, by node ID.
+type Replicas<'a> = BTreeMap<u64, &'a ReplicaSurvey>;
+
+pub(super) fn make_plan(survey: &Survey) -> Result<Plan, Refusal> {
+    let already_removed: BTreeSet<u64> =
+        survey.nodes.values().flat_map(|node| node.removed_stores.iter().copied()).collect();
+    // A node on a removed store is about to stop.
+    let nodes: BTreeMap<u64, &NodeSurvey> = survey
+        .nodes
+        .iter()
+        .filter(|(_, node)| !already_removed.contains(&node.store_id))
+        .map(|(node_id, node)| (*node_id, node))
+        .collect();
+    let mut plan = Plan { survivors: nodes.keys().copied().collect(), ..Plan::default() };
+    let mut groups: BTreeMap<GroupId, Replicas<'_>> = BTreeMap::new();
+    let mut known_nodes: BTreeSet<u64> = survey.errors.keys().copied().collect();
+    let mut known_stores: BTreeSet<(u64, u64)> = BTreeSet::new();
+    for (group, row) in nodes.values().flat_map(|node| &node.table).chain(&survey.table) {
+        groups.entry(*group).or_default();
+        plan.highest_id = plan.highest_id.max(row.epoch).max(row.next_replica);
+        for assigned in &row.replicas {
+            known_nodes.insert(assigned.node_id);
+            let store_id = assigned.store_id.filter(|store_id| *store_id != NO_STORE);
+            known_stores.extend(store_id.map(|store_id| (assigned.node_id, store_id)));
+        }
+    }
+    for (node_id, node) in &nodes {
+        known_stores.extend(&node.peer_stores);
+        plan.highest_term = plan.highest_term.max(node.leader_term);
+        for (group, replica) in &node.replicas {
+            groups.entry(*group).or_default().insert(*node_id, replica);
+            known_nodes.extend(replica.members.values());
+            plan.highest_term = plan.highest_term.max(replica.term);
+            let highest_member = replica.members.keys().copied().max().unwrap_or(0);
+            plan.highest_id = plan.highest_id.max(replica.replica).max(highest_member);
+        }
+    }
+    plan.removed_nodes = &known_nodes - &plan.survivors;
+    let identified_nodes: BTreeSet<u64> = known_stores.iter().map(|(node, _)| *node).collect();
+    plan.unidentified_nodes = &plan.removed_nodes - &identified_nodes;
+    plan.removed_stores = known_stores.into_iter().map(|(_, store_id)| store_id).collect();
+    plan.removed_stores.extend(already_removed);
+    for node in nodes.values() {
+        plan.removed_stores.remove(&node.store_id);
+    }
+
+    let Some(initial_shards) = nodes.values().map(|node| node.initial_shards).next() else {
+        return Err(check_nodes(survey, &nodes).err().unwrap_or(Refusal::NoNodes));
+    };
+    let system =
+        plan.add_group(GroupId::SYSTEM, &groups.remove(&GroupId::SYSTEM).unwrap_or_default());
+    let slot_map = system
+        .and_then(|replica| replica.slot_map.clone())
+        .unwrap_or_else(|| SlotsRow::initial(&Slots::even(initial_shards), initial_shards));
+    // Without any placement rows, only the slot map reveals a shard that no survivor hosts.
+    let moving = slot_map.migration.iter().flat_map(|row| [row.slot_move.from, row.slot_move.to]);
+    for shard in slot_map.ranges.iter().map(|(_, shard)| *shard).chain(moving) {
+        groups.entry(GroupId::of_shard(shard)).or_default();
+    }
+    let mut owned: BTreeMap<GroupId, OwnedRow> = BTreeMap::new();
+    for (&group, replicas) in &groups {
+        let stored = plan.add_group(group, replicas).and_then(|replica| replica.owned.clone());
+        owned.insert(group, owned_slots(stored, group, initial_shards));
+    }
+
+    if plan.rebuilt.is_empty() {
+        return Err(Refusal::HasQuorum);
+    }
+    check_nodes(survey, &nodes)?;
+    if system.is_none() {
+        return Err(Refusal::SystemShardLost);
+    }
+    plan.add_slot_repairs(&slot_map, &owned).map_err(Refusal::SlotConflict)?;
+    Ok(plan)
+}
+
+/// Checks that the survivors are exactly the nodes that are running. A running node that was
+/// removed could belong to a quorum that the survey did not see.
+fn check_nodes(survey: &Survey, nodes: &BTreeMap<u64, &NodeSurvey>) -> Result<(), Refusal> {
+    let mut running = nodes.values().flat_map(|node| &node.reachable).chain(&survey.registered);
+    if let Some(&node) = running.find(|node| !nodes.contains_key(*node)) {
+        let reason = survey.errors.get(&node).map_or("its store has been removed", String::as_str);
+        return Err(Refusal::Unreachable { node, reason: reason.to_owned() });
+    }
+    match nodes.keys().find(|node| !survey.registered.contains(*node)) {
+        Some(&node) => Err(Refusal::Unregistered(node)),
+        None => Ok(()),
+    }
+}
+
+/// Whether the running replicas would elect `candidate`. A replica with an outdated membership may
+/// see a majority that is up, but the more complete logs in that majority deny it their votes.
+fn is_electable(candidate: &ReplicaSurvey, replicas: &Replicas<'_>) -> bool {
+    let grants_vote = |voter: ReplicaId| {
+        let found = candidate.members.get(&voter).and_then(|node| replicas.get(node));
+        found.is_some_and(|found| {
+            found.replica == voter && found.is_running && found.last_log <= candidate.last_log
+        })
+    };
+    let has_majority = |voters: &BTreeSet<ReplicaId>| {
+        2 * voters.iter().filter(|voter| grants_vote(**voter)).count() > voters.len()
+    };
+    candidate.is_running
+        && candidate.is_voter(candidate.replica)
+        && candidate.voter_sets.iter().all(has_majority)
+}
+
+fn source_of(replica: &ReplicaSurvey) -> Source {
+    match (replica.is_running, replica.is_voter(replica.replica)) {
+        (false, _) => Source::LostReplica,
+        (true, false) => Source::Learner,
+        (true, true) => Source::Voter,
+    }
+}
+
+impl Plan {
+    /// Adds the group to `kept` or `rebuilt`, and returns the replica whose data it continues with.
+    fn add_group<'a>(
+        &mut self,
+        group: GroupId,
+        replicas: &Replicas<'a>,
+    ) -> Option<&'a ReplicaSurvey> {
+        let all = || replicas.iter().map(|(node_id, replica)| (*node_id, *replica));
+        let leader = all()
+            .filter(|(_, replica)| replica.is_leader || is_electable(replica, replicas))
+            .max_by_key(|(_, replica)| (replica.is_leader, replica.last_log));
+        if let Some((node_id, leader)) = leader {
+            let members = self.surviving_members(node_id, leader);
+            self.kept.insert(group, members);
+            return Some(leader);
+        }
+        let load = |node_id: u64| {
+            (self.rebuilt.values().filter(|rebuild| rebuild.node_id == node_id).count(), node_id)
+        };
+        let best = all().filter(|(_, replica)| replica.last_log.is_some()).max_by_key(
+            |(node_id, replica)| (replica.last_log, source_of(replica), Reverse(load(*node_id))),
+        );
+        let least_loaded = || self.survivors.iter().copied().min_by_key(|node_id| load(*node_id));
+        let node_id = best.map(|(node_id, _)| node_id).or_else(least_loaded)?;
+        let replica = best.map(|(_, replica)| replica);
+        let rebuild = Rebuild {
+            node_id,
+            source: replica.map_or(Source::Empty, source_of),
+            last_log: replica.and_then(|replica| replica.last_log),
+            last_write_ms: replica.map_or(0, |replica| replica.last_write_ms),
+            slot_repair: None,
+        };
+        self.rebuilt.insert(group, rebuild);
+        replica
+    }
+
+    /// Any member may already have voted, so no store may create it (see [`crate::lost`]).
+    fn surviving_members(
+        &self,
+        leader_node: u64,
+        leader: &ReplicaSurvey,
+    ) -> Vec<ReplicaAssignment> {
+        let mut by_node: BTreeMap<u64, ReplicaAssignment> = BTreeMap::new();
+        // While a replica is being replaced, its node has two members. Keep the newer one.
+        for (&replica, &node_id) in &leader.members {
+            if self.survivors.contains(&node_id) {
+                let voter =
+                    leader.is_voter(replica) || by_node.get(&node_id).is_some_and(|old| old.voter);
+                let store_id = Some(NO_STORE);
+                by_node.insert(node_id, ReplicaAssignment { replica, node_id, voter, store_id });
+            }
+        }
+        let mut members: Vec<ReplicaAssignment> = by_node.into_values().collect();
+        members.sort_by_key(|assigned| (!assigned.voter, assigned.node_id != leader_node));
+        members
+    }
+
+    /// Makes the slots of each rebuilt shard match the slot map. A migration in progress is left in
+    /// a state from which it can resume. Fails with a group for which that is impossible.
+    fn add_slot_repairs(
+        &mut self,
+        map: &SlotsRow,
+        owned: &BTreeMap<GroupId, OwnedRow>,
+    ) -> Result<(), GroupId> {
+        let slots = map.slots().map_err(|_| GroupId::SYSTEM)?;
+        let latest = map.last_migration;
+        // A system shard that has missed a migration would use its number again.
+        if owned.values().any(|row| row.last_migration.max(row.last_import) > latest) {
+            return Err(GroupId::SYSTEM);
+        }
+        let pending = map.migration.as_ref().filter(|row| !row.transferred);
+        let has_finished =
+            |shard: ShardId| owned[&GroupId::of_shard(shard)].last_migration == latest;
+        for (&group, row) in owned {
+            let Some(shard) = group.shard() else { continue };
+            let (mut expected, mut number) = (slots.owned_by(shard), latest);
+            if let Some(SlotMove { slots: moving, from, to }) = pending.map(|row| &row.slot_move) {
+                if shard == *from && (has_finished(*from) || has_finished(*to)) {
+                    expected.remove(moving);
+                } else if shard == *to && has_finished(*to) {
+                    expected.add(moving);
+                } else if shard == *to && row.last_import == latest && !has_finished(*from) {
+                    // The rows imported so far are newer than the source's, and would be mixed with
+                    // them.
+                    return Err(GroupId::of_shard(*from));
+                } else {
+                    number = latest.saturating_sub(1);
+                }
+            }
+            let mut release = row.slots.clone();
+            release.remove(&expected);
+            let mut acquire = expected;
+            acquire.remove(&row.slots);
+            let steps = u64::from(!release.is_empty()) + u64::from(!acquire.is_empty());
+            if steps == 0 {
+                continue;
+            }
+            // An unfinished import leaves tasks without some of their rows.
+            let is_partial = !acquire.is_empty() && row.last_import > row.last_migration;
+            match self.rebuilt.get_mut(&group) {
+                Some(rebuild) if !is_partial && row.last_migration + steps <= number => {
+                    rebuild.slot_repair = Some(SlotRepair { release, acquire, number });
+                }
+                _ => return Err(group),
+            }
+        }
+        Ok(())
+    }
+
+    /// The groups that have no surviving replica.
+    pub fn empty_groups(&self) -> Vec<GroupId> {
+        let empty = self.rebuilt.iter().filter(|(_, rebuild)| rebuild.source == Source::Empty);
+        empty.map(|(group, _)| *group).collect()
+    }
+
+    /// The row that replaces the group's `current` row in etcd, or `None` if that can stay.
+    ///
+    /// Rows that only the removed nodes knew may have had higher epochs and replica IDs. Both
+    /// therefore continue from the Unix time, as in the rows that the controller rebuilds.
+    pub(super) fn new_row(
+        &self,
+        group: GroupId,
+        current: Option<&PlacementRow>,
+        unix_seconds: u64,
+    ) -> Option<PlacementRow> {
+        let highest_id = current.map_or(0, |row| row.epoch.max(row.next_replica));
+        let id = (highest_id.max(self.highest_id) + 1).max(unix_seconds).max(REBUILT_EPOCH_MIN);
+        let is_surviving =
+            |assigned: &ReplicaAssignment| !self.removed_nodes.contains(&assigned.node_id);
+        let replicas = match self.rebuilt.get(&group) {
+            Some(&Rebuild { node_id, .. }) => {
+                vec![ReplicaAssignment {
+                    replica: id,
+                    node_id,
+                    voter: true,
+                    store_id: Some(NO_STORE),
+                }]
+            }
+            None if current.is_some_and(|row| row.replicas.iter().all(is_surviving)) => {
+                return None;
+            }
+            None => self.kept.get(&group)?.clone(),
+        };
+        Some(PlacementRow { epoch: id, replicas, next_replica: id + 1 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use boomerang_schema::keys::Key;
+    use boomerang_schema::overlay::Overlay;
+    use boomerang_schema::rows::{MigrationRow, ShardMetaRow};
+    use boomerang_shard::Batch;
+    use boomerang_store::memory::MemoryDisk;
+    use boomerang_task::Slot;
+
+    use super::*;
+
+    const SYSTEM: GroupId = GroupId::SYSTEM;
+    const FIRST: GroupId = GroupId(1);
+    const SECOND: GroupId = GroupId(2);
+
+    /// A cluster with two data shards, of which the nodes in `up` respond. `voters` lists the nodes
+    /// of each group. Node `n` has store `10 * n`, and its replicas have ID `n`.
+    fn cluster(voters: [&[u64]; 3], up: &[u64]) -> Survey {
+        let mut survey = Survey { registered: up.iter().copied().collect(), ..Survey::default() };
+        for &node_id in up {
+            let node =
+                NodeSurvey { store_id: 10 * node_id, initial_shards: 2, ..NodeSurvey::default() };
+            survey.nodes.insert(node_id, node);
+        }
+        for (group, nodes) in [SYSTEM, FIRST, SECOND].into_iter().zip(voters) {
+            let mut row = PlacementRow { epoch: 3, replicas: Vec::new(), next_replica: 9 };
+            for &node_id in nodes {
+                let store_id = Some(10 * node_id);
+                row.replicas.push(ReplicaAssignment {
+                    replica: node_id,
+                    node_id,
+                    voter: true,
+                    store_id,
+                });
+                let replica = ReplicaSurvey {
+                    replica: node_id,
+                    is_running: true,
+                    term: 2,
+                    last_log: Some((2, 50)),
+                    voter_sets: vec![nodes.iter().copied().collect()],
+                    members: nodes.iter().map(|node| (*node, *node)).collect(),
+                    ..ReplicaSurvey::default()
+                };
+                match survey.nodes.get_mut(&node_id) {
+                    Some(node) => drop(node.replicas.insert(group, replica)),
+                    None => drop(survey.errors.insert(node_id, "connection refused".into())),
+                }
+            }
+            survey.table.insert(group, row);
+        }
+        survey
+    }
+
+    fn three_nodes(up: &[u64]) -> Survey {
+        cluster([&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]], up)
+    }
+
+    fn node(survey: &mut Survey, node_id: u64) -> &mut NodeSurvey {
+        survey.nodes.get_mut(&node_id).unwrap()
+    }
+
+    fn replica(survey: &mut Survey, node_id: u64, group: GroupId) -> &mut ReplicaSurvey {
+        node(survey, node_id).replicas.get_mut(&group).unwrap()
+    }
+
+    fn source(survey: &Survey, group: GroupId) -> Option<(u64, Source)> {
+        let plan = make_plan(survey).unwrap();
+        plan.rebuilt.get(&group).map(|rebuild| (rebuild.node_id, rebuild.source))
+    }
+
+    #[test]
+    fn cluster_with_quorum_is_refused() {
+        assert_eq!(make_plan(&three_nodes(&[1, 2, 3])), Err(Refusal::HasQuorum));
+        assert_eq!(make_plan(&three_nodes(&[1, 3])), Err(Refusal::HasQuorum));
+    }
+
+    #[test]
+    fn only_survivor_rebuilds_all_groups() {
+        let mut survey = three_nodes(&[1]);
+        node(&mut survey, 1).leader_term = 7;
+        let plan = make_plan(&survey).unwrap();
+        assert_eq!(plan.removed_nodes, BTreeSet::from([2, 3]));
+        assert_eq!(plan.removed_stores, BTreeSet::from([20, 30]));
+        assert_eq!((plan.rebuilt.len(), plan.highest_term), (3, 7));
+        assert!(plan.kept.is_empty() && plan.unidentified_nodes.is_empty(), "{plan:?}");
+        let id = 2 * REBUILT_EPOCH_MIN;
+        let row = plan.new_row(FIRST, survey.table.get(&FIRST), id).unwrap();
+        let assigned =
+            ReplicaAssignment { replica: id, node_id: 1, voter: true, store_id: Some(NO_STORE) };
+        assert_eq!(row, PlacementRow { epoch: id, replicas: vec![assigned], next_replica: id + 1 });
+        let again = plan.new_row(FIRST, Some(&row), 0).unwrap();
+        assert!(
+            again.epoch > row.epoch && again.replicas[0].replica >= row.next_replica,
+            "a second run should not reuse an ID, whatever the clock says: {again:?}"
+        );
+    }
+
+    #[test]
+    fn running_node_is_never_removed() {
+        let expected = Err(Refusal::Unreachable { node: 2, reason: "connection refused".into() });
+        let mut survey = three_nodes(&[1]);
+        survey.registered.insert(2);
+        assert_eq!(make_plan(&survey), expected, "it has an etcd lease");
+        let mut survey = three_nodes(&[1]);
+        node(&mut survey, 1).reachable.insert(2);
+        assert_eq!(make_plan(&survey), expected, "a survivor hears from it");
+        let mut survey = three_nodes(&[1]);
+        survey.registered.clear();
+        assert_eq!(make_plan(&survey), Err(Refusal::Unregistered(1)));
+        assert_eq!(make_plan(&three_nodes(&[])), Err(Refusal::NoNodes));
+    }
+
+    #[test]
+    fn wiped_node_stays_but_its_old_store_is_removed() {
+        let mut survey = three_nodes(&[1, 2]);
+        node(&mut survey, 2).replicas.clear();
+        node(&mut survey, 2).store_id = 21;
+        node(&mut survey, 1).peer_stores.push((2, 21));
+        let plan = make_plan(&survey).unwrap();
+        assert_eq!(plan.removed_nodes, BTreeSet::from([3]));
+        assert_eq!(plan.removed_stores, BTreeSet::from([20, 30]));
+        assert!(plan.rebuilt.len() == 3 && plan.empty_groups().is_empty(), "{plan:?}");
+    }
+
+    #[test]
+    fn removed_store_does_not_count_toward_quorum() {
+        let mut survey = three_nodes(&[1, 2]);
+        node(&mut survey, 1).removed_stores.push(20);
+        survey.registered.remove(&2);
+        assert_eq!(make_plan(&survey).unwrap().removed_nodes, BTreeSet::from([2, 3]));
+    }
+
+    #[test]
+    fn empty_etcd_leaves_groups_and_stores_known() {
+        let mut survey = cluster([&[1, 2, 3], &[1, 2, 3], &[2, 3, 4]], &[1]);
+        survey.table.clear();
+        survey.errors.clear();
+        node(&mut survey, 1).peer_stores.push((2, 20));
+        let plan = make_plan(&survey).unwrap();
+        assert_eq!(plan.removed_nodes, BTreeSet::from([2, 3]));
+        assert_eq!(plan.removed_stores, BTreeSet::from([20]));
+        assert_eq!(plan.unidentified_nodes, BTreeSet::from([3]));
+        assert_eq!(plan.empty_groups(), [SECOND]);
+    }
+
+    #[test]
+    fn system_shard_is_never_recreated_empty() {
+        let survey = cluster([&[2, 3, 4], &[1, 2, 3], &[1, 2, 3]], &[1]);
+        assert_eq!(make_plan(&survey), Err(Refusal::SystemShardLost));
+    }
+
+    #[test]
+    fn most_complete_log_is_chosen() {
+        let mut survey = cluster([&[1, 2], &[1, 2, 3, 4, 5], &[1, 2]], &[1, 2]);
+        replica(&mut survey, 2, FIRST).last_log = Some((3, 40));
+        assert_eq!(source(&survey, FIRST), Some((2, Source::Voter)), "the term counts first");
+        replica(&mut survey, 2, FIRST).voter_sets = vec![BTreeSet::from([1, 3, 4])];
+        assert_eq!(source(&survey, FIRST), Some((2, Source::Learner)));
+        replica(&mut survey, 2, FIRST).is_running = false;
+        assert_eq!(
+            source(&survey, FIRST),
+            Some((2, Source::LostReplica)),
+            "an interrupted recovery should not change the choice"
+        );
+        replica(&mut survey, 1, FIRST).last_log = Some((3, 40));
+        assert_eq!(source(&survey, FIRST), Some((1, Source::Voter)));
+        for node_id in [1, 2] {
+            replica(&mut survey, node_id, FIRST).last_log = None;
+        }
+        assert_eq!(source(&survey, FIRST), Some((1, Source::Empty)));
+    }
+
+    #[test]
+    fn quorum_needs_majority_of_latest_membership() {
+        let with_voters = |voter_sets: &[&[u64]]| {
+            let mut survey = cluster([&[1, 3, 4], &[1, 2, 3, 4], &[1, 2]], &[1, 2]);
+            replica(&mut survey, 2, FIRST).voter_sets = vec![BTreeSet::from([1, 2, 3])];
+            let newer = replica(&mut survey, 1, FIRST);
+            newer.last_log = Some((2, 51));
+            newer.voter_sets =
+                voter_sets.iter().map(|voters| voters.iter().copied().collect()).collect();
+            source(&survey, FIRST).is_none()
+        };
+        assert!(with_voters(&[&[1, 2, 3]]));
+        assert!(with_voters(&[&[1, 2, 3], &[1, 2, 4]]));
+        assert!(!with_voters(&[&[1, 2, 3], &[1, 3, 4]]), "a joint membership needs two majorities");
+        assert!(!with_voters(&[&[1, 3, 4]]), "node 2's membership is outdated");
+    }
+
+    #[test]
+    fn group_with_quorum_only_drops_removed_nodes() {
+        let mut survey = cluster([&[1, 2, 3], &[1, 3, 4], &[1, 2]], &[1, 2]);
+        replica(&mut survey, 2, SYSTEM).is_leader = true;
+        let plan = make_plan(&survey).unwrap();
+        assert!(plan.rebuilt.keys().eq([&FIRST]), "{plan:?}");
+        let nodes = |group: GroupId, current: Option<&PlacementRow>| -> Option<Vec<u64>> {
+            let row = plan.new_row(group, current, 0)?;
+            Some(row.voters().map(|assigned| assigned.node_id).collect())
+        };
+        assert_eq!(nodes(SYSTEM, survey.table.get(&SYSTEM)), Some(vec![2, 1]));
+        assert_eq!(nodes(SECOND, survey.table.get(&SECOND)), None);
+        assert_eq!(nodes(SECOND, None).map(|nodes| nodes.len()), Some(2), "etcd has lost the row");
+    }
+
+    /// Migration 1 moves these slots from the first shard to the second.
+    fn moving() -> SlotSet {
+        (0..8).map(Slot).collect()
+    }
+
+    /// A sole survivor whose groups have applied the given number of their steps of migration 1.
+    /// The system shard has Begin, Commit and End, the source has Release, and the target has
+    /// Import and Acquire.
+    fn migrating(system: u8, source: u8, target: u8) -> Survey {
+        let (from, to, mut slots) = (ShardId(0), ShardId(1), Slots::even(2));
+        if system >= 2 {
+            slots = slots.reassigned(&moving(), to);
+        }
+        let slot_move = SlotMove { slots: moving(), from, to };
+        let map = SlotsRow {
+            last_migration: u64::from(system >= 1),
+            migration: matches!(system, 1 | 2)
+                .then_some(MigrationRow { slot_move, transferred: system == 2 }),
+            ..SlotsRow::initial(&slots, 2)
+        };
+        let (mut first, mut second) = (owned_slots(None, FIRST, 2), owned_slots(None, SECOND, 2));
+        if source >= 1 {
+            first.slots.remove(&moving());
+            first.last_migration = 1;
+        }
+        second.last_import = u64::from(target >= 1);
+        if target >= 2 {
+            second.slots.add(&moving());
+            second.last_migration = 1;
+        }
+        let mut survey = three_nodes(&[1]);
+        replica(&mut survey, 1, SYSTEM).slot_map = Some(map);
+        replica(&mut survey, 1, FIRST).owned = Some(first);
+        replica(&mut survey, 1, SECOND).owned = Some(second);
+        survey
+    }
+
+    #[test]
+    fn missed_migration_steps_are_repaired_or_refused() {
+        for (steps, expected) in [
+            ((0, 0, 0), Ok((0, 0))),
+            ((1, 0, 0), Ok((0, 0))),
+            ((1, 1, 0), Ok((0, 0))),
+            ((1, 1, 1), Ok((0, 0))),
+            ((1, 1, 2), Ok((0, 0))),
+            ((2, 1, 2), Ok((0, 0))),
+            ((3, 1, 2), Ok((0, 0))),
+            ((1, 0, 2), Ok((8, 0))),
+            ((3, 0, 2), Ok((8, 0))),
+            ((3, 1, 0), Ok((0, 8))),
+            ((2, 0, 0), Ok((8, 8))),
+            ((0, 1, 0), Err(SYSTEM)),
+            ((0, 0, 1), Err(SYSTEM)),
+            ((1, 0, 1), Err(FIRST)),
+            ((2, 1, 1), Err(SECOND)),
+        ] {
+            let found = make_plan(&migrating(steps.0, steps.1, steps.2)).map(|plan| {
+                let repair = |group: GroupId| plan.rebuilt[&group].slot_repair.clone();
+                (
+                    repair(FIRST).map_or(0, |repair| repair.release.len()),
+                    repair(SECOND).map_or(0, |repair| repair.acquire.len()),
+                )
+            });
+            assert_eq!(found, expected.map_err(Refusal::SlotConflict), "{steps:?}");
+        }
+    }
+
+    #[test]
+    fn empty_shard_gets_its_slots_from_slot_map() {
+        let gained: SlotSet = (4_090..4_096).map(Slot).collect();
+        let slots =
+            Slots::even(2).reassigned(&moving(), ShardId(1)).reassigned(&gained, ShardId(0));
+        let mut survey = cluster([&[1, 2, 3], &[2, 3, 4], &[1, 2, 3]], &[1]);
+        replica(&mut survey, 1, SYSTEM).slot_map =
+            Some(SlotsRow { last_migration: 2, ..SlotsRow::initial(&slots, 2) });
+        let second = slots.owned_by(ShardId(1));
+        replica(&mut survey, 1, SECOND).owned =
+            Some(OwnedRow { slots: second, last_migration: 2, ..OwnedRow::default() });
+        let repair = make_plan(&survey).unwrap().rebuilt[&FIRST].slot_repair.clone().unwrap();
+
+        let store = MemoryDisk::default().open();
+        let mut rows = Overlay::new(&store);
+        let batch = Batch { requests: repair.requests(2), ..Batch::default() };
+        boomerang_shard::apply(FIRST, &mut rows, &mut ShardMetaRow::default(), batch).unwrap();
+        let owned: OwnedRow = rows.get(&Key::owned(FIRST)).unwrap().unwrap();
+        assert_eq!((owned.slots, owned.last_migration), (slots.owned_by(ShardId(0)), 2));
+    }
+}

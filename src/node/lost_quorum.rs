@@ -1,0 +1,207 @@
+//! `boomerang recover`: shows the plan for a cluster that has lost its quorum, and applies it once
+//! it is confirmed. [`boomerang_cluster::recover`] does the work.
+
+use std::fmt::Write as _;
+use std::io::{IsTerminal, Write as _};
+use std::sync::Arc;
+
+use boomerang_base::flags::{InvalidFlag, invalid_flag};
+use boomerang_base::metrics::Metrics;
+use boomerang_cluster::Placement;
+use boomerang_cluster::etcd::view::wall_ms;
+use boomerang_cluster::recover::plan::{Plan, Source};
+use boomerang_cluster::recover::{Coordinator, RecoverError};
+use boomerang_raft::PeerNetwork;
+use boomerang_raft::peer_credentials::{CredentialsError, PeerCredentials};
+use boomerang_service::audit;
+use boomerang_task::InstantMs;
+use boomerang_task::time_format::{format_duration, format_instant};
+use tokio::runtime::Runtime;
+
+use crate::settings::NodeFlags;
+
+/// The node ID with which the command connects to the nodes. No node can have it.
+const CALLER_ID: u64 = 0;
+
+const CONSEQUENCES: &str = "
+What may be lost in the rebuilt shards:
+- Every write after the LAST WRITE, even if it was acknowledged. Only the lost replicas had those.
+- Their effects: tasks may be delivered again, jobs may run again, and cancellations may be undone.
+- In the system shard: changes to clients, keys and settings. A revoked key may work again.
+If you can start any lost node on its data, do that instead. Afterwards, that data is rejected.
+";
+
+const NEXT_STEPS: &str = "
+Every shard has a leader. A rebuilt shard has only one copy until it has been replicated.
+
+1. Start the removed nodes, or new ones, on empty data directories.
+2. Wait until every shard is ok: boomtool cluster shards
+3. Take a backup, and repeat the writes that were lost.
+";
+
+#[derive(Debug, clap::Args)]
+#[command(mut_args = hide_unused)]
+pub struct RecoverOptions {
+    /// Apply the plan without asking
+    #[arg(long)]
+    yes: bool,
+    /// Recreate shards that have no surviving replica as empty shards, losing all their data
+    #[arg(long)]
+    recreate_empty: bool,
+    #[command(flatten)]
+    node: NodeFlags,
+}
+
+/// Accepts all of a node's flags, so that its command line or config file can be reused, but lists
+/// only those that have an effect.
+fn hide_unused(flag: clap::Arg) -> clap::Arg {
+    match flag.get_long().unwrap_or_default() {
+        "yes" | "recreate-empty" | "etcd" | "cluster" => flag.hide_short_help(false),
+        "peer-cert" | "peer-key" | "peer-ca" | "cluster-secret-file" => flag,
+        name if name.starts_with("etcd-") => flag,
+        _ => flag.hide(true),
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum CommandError {
+    #[error(transparent)]
+    Flag(#[from] InvalidFlag),
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
+    #[error(transparent)]
+    Recover(#[from] RecoverError),
+    #[error(
+        "these shards have no surviving replica: {0}. Restore a backup, or add --recreate-empty to \
+         continue without their data"
+    )]
+    NoSurvivor(String),
+    #[error("the plan was not confirmed, and nothing was changed; add --yes to apply it")]
+    NotConfirmed,
+    #[error("the plan is out of date, and nothing was changed; run the command again")]
+    PlanChanged,
+    #[error("cannot start the runtime: {0}")]
+    Runtime(std::io::Error),
+}
+
+pub fn run(options: RecoverOptions) -> Result<(), CommandError> {
+    let RecoverOptions { yes, recreate_empty, node: flags } = options;
+    if flags.placement.peers.is_some() {
+        let reason = "a static cluster cannot replace nodes. Start an etcd, restart the surviving \
+                      nodes with --etcd instead of --peers, and run this command with --etcd too";
+        return Err(invalid_flag("--peers", reason).into());
+    }
+    let Placement::Etcd { endpoints, access, .. } = flags.placement.check(flags.node_id)? else {
+        return Err(
+            invalid_flag("--etcd", "is required; pass the flags of a surviving node").into()
+        );
+    };
+    let peers = flags.peers.check(Some(std::iter::empty::<&str>()))?;
+    let cluster = flags.cluster;
+    let runtime = Runtime::new().map_err(CommandError::Runtime)?;
+    let credentials = {
+        let _entered = runtime.enter();
+        PeerCredentials::read(&cluster, CALLER_ID, &peers, &Metrics::new())?
+    };
+    let network = PeerNetwork::new(&cluster, CALLER_ID, Arc::new(credentials));
+    let mut coordinator = runtime.block_on(Coordinator::connect(network, endpoints, &access))?;
+    tracing::info!("surveying the nodes");
+    let mut plan = runtime.block_on(coordinator.plan())?;
+    show(&describe(&plan, wall_ms()));
+    let empty_groups = plan.empty_groups();
+    if !empty_groups.is_empty() && !recreate_empty {
+        return Err(CommandError::NoSurvivor(list(&empty_groups)));
+    }
+    if !yes {
+        if !confirm() {
+            return Err(CommandError::NotConfirmed);
+        }
+        // A node may have returned while the prompt was waiting.
+        let current = runtime.block_on(coordinator.plan())?;
+        if current.removed_nodes != plan.removed_nodes || current.rebuilt != plan.rebuilt {
+            return Err(CommandError::PlanChanged);
+        }
+        plan = current;
+    }
+    let note = format!(
+        "removed nodes: {}; shards rebuilt: {}, of which empty: {}",
+        list(&plan.removed_nodes),
+        plan.rebuilt.len(),
+        empty_groups.len()
+    );
+    runtime.block_on(coordinator.apply(&plan, audit::node_entry("cluster.recover", "", note)))?;
+    show(NEXT_STEPS);
+    Ok(())
+}
+
+/// A closed stdout must not interrupt a recovery.
+fn show(text: &str) {
+    let _ = std::io::stdout().write_all(text.as_bytes());
+}
+
+fn confirm() -> bool {
+    let (stdin, mut answer) = (std::io::stdin(), String::new());
+    if !stdin.is_terminal() {
+        return false;
+    }
+    eprint!("\nApply this plan? It cannot be undone. Type 'yes' to continue: ");
+    stdin.read_line(&mut answer).is_ok() && answer.trim() == "yes"
+}
+
+fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    if items.is_empty() { "none".to_owned() } else { items.join(", ") }
+}
+
+fn describe(plan: &Plan, now_ms: InstantMs) -> String {
+    let mut text = format!(
+        "Surviving nodes: {}\nNodes to remove: {}\nShards that have a quorum and lose nothing: {}\n\
+         Shards to rebuild:\n\nSHARD   NODE  SOURCE        LAST WRITE\n",
+        list(&plan.survivors),
+        list(&plan.removed_nodes),
+        list(plan.kept.keys()),
+    );
+    let mut notes = String::new();
+    for (group, rebuild) in &plan.rebuilt {
+        let source = match rebuild.source {
+            Source::Voter => "voter",
+            Source::Learner => "learner",
+            Source::LostReplica => "lost replica",
+            Source::Empty => "no survivor",
+        };
+        let last_write = match (rebuild.source, rebuild.last_write_ms) {
+            (Source::Empty, _) => "ALL DATA IS LOST".to_owned(),
+            (_, 0) => "none".to_owned(),
+            (_, at_ms) => {
+                let age = format_duration(now_ms.saturating_sub(at_ms) / 1_000 * 1_000);
+                format!("{} ({age} ago)", format_instant(at_ms))
+            }
+        };
+        let (shard, node) = (group.to_string(), rebuild.node_id);
+        let _ = writeln!(text, "{shard:<7} {node:<5} {source:<13} {last_write}");
+        if let Some(repair) = &rebuild.slot_repair {
+            let (released, acquired) = (repair.release.len(), repair.acquire.len());
+            let _ = writeln!(
+                notes,
+                "Shard {shard} has missed slot migrations. It gives up {released} slots, and takes \
+                 over {acquired} slots without their data."
+            );
+        }
+    }
+    if plan.rebuilt.values().any(|rebuild| rebuild.source == Source::LostReplica) {
+        notes.push_str(
+            "A lost replica is from an old snapshot, unless an interrupted recovery stopped it.\n",
+        );
+    }
+    if !plan.unidentified_nodes.is_empty() {
+        let nodes = list(&plan.unidentified_nodes);
+        let _ = writeln!(
+            notes,
+            "No survivor can recognize the data of these nodes, so erase their disks: {nodes}"
+        );
+    }
+    if !notes.is_empty() {
+        let _ = write!(text, "\n{notes}");
+    }
+    text + CONSEQUENCES
+}
