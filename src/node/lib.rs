@@ -543,7 +543,6 @@ impl Node {
                 cluster: settings.cluster.clone(),
                 service: service.clone(),
                 groups: groups.clone(),
-                store: store.clone(),
             };
             let backups = groups.panic_guarded("backup scheduler", scheduler.run());
             background_tasks.spawn_on(backups, reader_threads.handle());

@@ -6,24 +6,20 @@
 //! the alarm and the time of the last backup.
 //!
 //! A cluster that starts empty or was restored must not harm the backups of its predecessor, which
-//! has the same name. Each scheduled backup therefore records an *origin*, derived from the ticket
-//! secret, which is different in every new or restored cluster. Retention deletes only backups of
-//! its own origin. Until a cluster has a backup of its own, it continues its predecessor's
-//! schedule, so that it does not immediately add a newer, possibly empty backup.
+//! has the same name. Each backup therefore records an *origin*, which is different in every new or
+//! restored cluster. Retention deletes only backups of its own origin. Until a cluster has a
+//! scheduled backup of its own, it continues its predecessor's schedule, so that it does not
+//! immediately add a newer, possibly empty backup.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_backup::{
-    BackupError, Entry, Progress, Repository, Source, SourceError, State, origin_of,
+    BackupError, Entry, Kind, Progress, Repository, Source, SourceError, State,
 };
 use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range};
 use boomerang_raft::Groups;
-use boomerang_schema::keys::Key;
-use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::AccessMetaRow;
 use boomerang_service::Service;
-use boomerang_store::Store;
 use boomerang_task::{GroupId, InstantMs};
 use boomerang_wire::proto::{BackupRequest, BackupResponse, Status};
 use futures::FutureExt;
@@ -82,7 +78,6 @@ pub struct BackupScheduler {
     pub cluster: String,
     pub service: Arc<Service>,
     pub groups: Groups,
-    pub store: Store,
 }
 
 impl BackupScheduler {
@@ -131,7 +126,9 @@ impl BackupScheduler {
         started_ms: &mut InstantMs,
     ) -> Result<Option<Duration>, BackupError> {
         let BackupSettings { repository, interval_ms, keep } = &self.settings;
-        let (origin, metrics) = (self.origin()?, self.service.metrics());
+        let origin = self.service.backup_origin();
+        let origin = origin.map_err(|error| BackupError::Source(error.into()))?;
+        let metrics = self.service.metrics();
         let record_success = |taken_ms: InstantMs| {
             metrics.backup_last_success_timestamp_seconds.set(crate::to_gauge(taken_ms / 1000));
         };
@@ -154,7 +151,8 @@ impl BackupScheduler {
             return Ok(None);
         }
         let report = |progress: Progress| tracing::debug!(%progress, "backup in progress");
-        let backup = repository.create(self, &origin, &report, std::future::pending().boxed());
+        let backup =
+            repository.create(self, Kind::Scheduled, &report, std::future::pending().boxed());
         let backup = Box::pin(backup).await?;
         let summary = backup.manifest.summary();
         tracing::info!(url = backup.url(), bytes = summary.bytes, "backup stored");
@@ -172,12 +170,6 @@ impl BackupScheduler {
             }
         }
         Ok(Some(Duration::ZERO))
-    }
-
-    fn origin(&self) -> Result<String, BackupError> {
-        let meta: Option<AccessMetaRow> = get_row(&self.store, &Key::access_meta())
-            .map_err(|error| BackupError::Source(error.into()))?;
-        Ok(origin_of(&meta.unwrap_or_default().secret))
     }
 }
 
@@ -255,7 +247,7 @@ mod tests {
     fn later_backups_of_other_origins_do_not_postpone_the_first() {
         let entries = [
             complete("prod", "predecessor", 10),
-            complete("prod", "", 30),
+            complete("prod", "manual-new", 30),
             complete("prod", "namesake", 40),
         ];
         assert_eq!(last_backup_ms(&entries, "prod", "new", 50, 20), 10);

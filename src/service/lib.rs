@@ -298,6 +298,12 @@ impl Service {
         self.backup.step(None, request).await.unwrap_or_else(BackupResponse::rejecting)
     }
 
+    /// The `origin` that a backup of this cluster gets, according to this node's replica of the
+    /// system shard.
+    pub fn backup_origin(&self) -> Result<String, boomerang_schema::StoreError> {
+        Ok(backup::origin_of(&self.node, &self.login.authenticator.secret()?))
+    }
+
     pub fn now_ms(&self) -> InstantMs {
         self.node.clock.now_ms()
     }

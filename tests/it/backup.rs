@@ -185,6 +185,19 @@ fn complete_backups(repository: &str) -> Vec<String> {
     complete.map(|entry| entry["url"].as_str().unwrap().to_owned()).collect()
 }
 
+#[test]
+fn empty_successor_does_not_displace_manual_backups() {
+    let temp = tempfile::tempdir().unwrap();
+    let repository = temp.path().join("backups");
+    let create = format!("backup create --to {} --keep 1", repository.display());
+    let kept = ["lost", "empty"].map(|_| {
+        let cluster = single(NodeProcess::start(&["--shards", "1"]));
+        ok(&cluster, &create);
+        field(&cluster, &create, "url")
+    });
+    assert_eq!(complete_backups(path_text(&repository)), kept);
+}
+
 /// Waits until a new scheduled backup has appeared, and has been deleted again by retention.
 fn wait_for_rotation(repository: &str) {
     let before = complete_backups(repository);

@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::location::Location;
 use crate::manifest::{
-    CHUNK_BYTES_MAX, Chunk, MANIFEST_BYTES_MAX, Manifest, Shard, backup_id, chunk_name, sha256,
+    CHUNK_BYTES_MAX, Chunk, MANIFEST_BYTES_MAX, MANUAL_PREFIX, Manifest, Shard, backup_id,
+    chunk_name, sha256,
 };
 use crate::read::Backup;
 use crate::rows::RowChecker;
@@ -46,10 +47,11 @@ pub struct SourceError {
     pub is_transient: bool,
 }
 
-/// Derives a [`Manifest::origin`] from a secret that no other cluster has. The result does not
-/// reveal the secret.
-pub fn origin_of(secret: &[u8]) -> String {
-    sha256(&[b"backup origin".as_slice(), secret].concat())[..16].to_owned()
+/// Who takes a backup. It is recorded in [`Manifest::origin`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Manual,
+    Scheduled,
 }
 
 fn invalid_response(reason: &str) -> BackupError {
@@ -62,7 +64,7 @@ impl Repository {
     pub async fn create(
         &self,
         source: &dyn Source,
-        origin: &str,
+        kind: Kind,
         report: &(dyn Fn(Progress) + Sync),
         mut cancel: BoxFuture<'static, ()>,
     ) -> Result<Backup, BackupError> {
@@ -75,7 +77,7 @@ impl Repository {
         let response = response.map_err(|failure| BackupError::Source(failure.error))?;
         let snapshot = response.snapshot.ok_or_else(|| invalid_response("it has no snapshot"))?;
         let handle = snapshot.handle;
-        let result = match empty_manifest(snapshot, origin) {
+        let result = match empty_manifest(snapshot, kind) {
             Ok(manifest) => {
                 let location = self.location.child(&backup_id(manifest.taken_ms, rand::random()));
                 let progress = Progress { shards: manifest.shards.len(), ..Progress::default() };
@@ -101,7 +103,7 @@ impl Repository {
 }
 
 /// The snapshot's manifest, without chunks.
-fn empty_manifest(snapshot: BackupSnapshot, origin: &str) -> Result<Manifest, BackupError> {
+fn empty_manifest(snapshot: BackupSnapshot, kind: Kind) -> Result<Manifest, BackupError> {
     // Validation rejects the fallback value.
     let narrow = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
     let shards = snapshot.shards.iter().map(|shard| Shard {
@@ -114,7 +116,10 @@ fn empty_manifest(snapshot: BackupSnapshot, origin: &str) -> Result<Manifest, Ba
     let manifest = Manifest {
         taken_ms: snapshot.taken_ms,
         cluster: snapshot.cluster,
-        origin: origin.to_owned(),
+        origin: match kind {
+            Kind::Manual => format!("{MANUAL_PREFIX}{}", snapshot.origin),
+            Kind::Scheduled => snapshot.origin,
+        },
         release: snapshot.version,
         format: snapshot.format,
         initial_shards: narrow(snapshot.initial_shards),

@@ -44,7 +44,7 @@ mod tests;
 
 use std::fmt;
 
-pub use create::{Source, SourceError, origin_of};
+pub use create::{Kind, Source, SourceError};
 pub use manifest::{Manifest, Summary};
 pub use read::{Backup, ChunkReader};
 pub use repository::{Entry, Repository, State};

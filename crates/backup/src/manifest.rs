@@ -13,6 +13,8 @@ pub(crate) const MANIFEST_FILE: &str = "manifest.json";
 /// In a local directory, the manifest has this name until it is durable.
 pub(crate) const MANIFEST_TEMP_FILE: &str = "manifest.json.new";
 const VERSION: u64 = 1;
+/// See [`Manifest::origin`].
+pub(crate) const MANUAL_PREFIX: &str = "manual-";
 /// Enough to list about 2 TiB of rows.
 pub(crate) const MANIFEST_BYTES_MAX: usize = 64 << 20;
 /// Limit on a chunk's decompressed size. A page is never split, so this is the size of the largest
@@ -24,8 +26,9 @@ pub(crate) const CHUNK_BYTES_MAX: usize = 72 << 20;
 pub struct Manifest {
     pub taken_ms: InstantMs,
     pub cluster: String,
-    /// Identifies the cluster whose schedule took the backup; see [`crate::origin_of`]. Empty for a
-    /// manual backup.
+    /// A value that is different for every new or restored cluster, even if the name is the same.
+    /// In a manual backup it has the prefix `manual-`, so that retention counts manual and
+    /// scheduled backups separately.
     pub origin: String,
     /// The release of the node that took the snapshot.
     pub release: String,

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::create::{CHUNK_BYTES, encode_chunk};
 use crate::manifest::{MANIFEST_FILE, backup_id, chunk_name, parse_backup_id};
-use crate::{Backup, BackupError, Manifest, Repository, Rows, Source, SourceError, State};
+use crate::{Backup, BackupError, Kind, Manifest, Repository, Rows, Source, SourceError, State};
 
 const NOW_MS: u64 = 1_896_076_800_000;
 const HOUR_MS: u64 = 3_600_000;
@@ -46,6 +46,7 @@ enum Trouble {
 
 struct FakeNode {
     cluster: &'static str,
+    origin: &'static str,
     taken_ms: u64,
     trouble: Trouble,
     reads: Mutex<u32>,
@@ -55,7 +56,8 @@ struct FakeNode {
 
 impl FakeNode {
     fn new(cluster: &'static str, taken_ms: u64, trouble: Trouble) -> Self {
-        Self { cluster, taken_ms, trouble, reads: Mutex::new(0), ended: Mutex::new(None) }
+        let (reads, ended) = (Mutex::new(0), Mutex::new(None));
+        Self { cluster, origin: "first", taken_ms, trouble, reads, ended }
     }
 }
 
@@ -68,6 +70,7 @@ impl Source for FakeNode {
                 response.snapshot = Some(BackupSnapshot {
                     taken_ms: self.taken_ms,
                     cluster: self.cluster.into(),
+                    origin: self.origin.into(),
                     initial_shards: 1,
                     shards: (0..3).map(shard).collect(),
                     ..Default::default()
@@ -110,12 +113,12 @@ impl Fixture {
         Self { repository: Repository::open(dir.to_str().unwrap()).unwrap(), dir, _temp: temp }
     }
 
-    async fn create(&self, node: &FakeNode, origin: &str) -> Result<Backup, BackupError> {
-        self.repository.create(node, origin, &|_| {}, pending().boxed()).await
+    async fn create(&self, node: &FakeNode, kind: Kind) -> Result<Backup, BackupError> {
+        self.repository.create(node, kind, &|_| {}, pending().boxed()).await
     }
 
     async fn backup(&self, taken_ms: u64) -> Backup {
-        self.create(&FakeNode::new("prod", taken_ms, Trouble::Never), "").await.unwrap()
+        self.create(&FakeNode::new("prod", taken_ms, Trouble::Never), Kind::Manual).await.unwrap()
     }
 
     fn path(&self, backup: &Backup) -> PathBuf {
@@ -140,7 +143,7 @@ fn edit(path: &Path, change: fn(&mut Vec<u8>)) {
 #[tokio::test(start_paused = true)]
 async fn backup_round_trips_despite_transient_failure() {
     let (fixture, node) = (Fixture::new(), FakeNode::new("prod", NOW_MS, Trouble::Transient));
-    let created = fixture.create(&node, "").await.unwrap();
+    let created = fixture.create(&node, Kind::Manual).await.unwrap();
     assert_eq!(node.ended.lock().as_deref(), Some(created.url()));
     let backup = Repository::open(created.url()).unwrap().find().await.unwrap();
     assert_eq!(backup.manifest, created.manifest);
@@ -175,7 +178,7 @@ async fn failed_or_cancelled_backup_is_deleted_and_releases_the_snapshot() {
     ] {
         let node = FakeNode::new("prod", NOW_MS, trouble);
         let cancel = tokio::time::sleep(std::time::Duration::from_secs(cancel_after_s)).boxed();
-        let result = fixture.repository.create(&node, "", &|_| {}, cancel).await;
+        let result = fixture.repository.create(&node, Kind::Manual, &|_| {}, cancel).await;
         assert_eq!(result.err().expect(expected).to_string(), expected);
         assert_eq!((*node.reads.lock(), fs::read_dir(&fixture.dir).unwrap().count()), (20, 0));
         assert_eq!(node.ended.lock().as_deref(), Some(""), "{expected}");
@@ -187,8 +190,10 @@ async fn killed_backup_is_incomplete_and_skipped() {
     let fixture = Fixture::new();
     let older = fixture.backup(NOW_MS).await;
     let node = FakeNode::new("prod", NOW_MS + 1, Trouble::Hang);
-    let killed =
-        tokio::time::timeout(std::time::Duration::from_secs(60), fixture.create(&node, ""));
+    let killed = tokio::time::timeout(
+        std::time::Duration::from_secs(60),
+        fixture.create(&node, Kind::Manual),
+    );
     assert!(killed.await.is_err());
     let entries = fixture.repository.list().await.unwrap();
     assert_eq!(entries[1].state, State::Incomplete);
@@ -305,9 +310,13 @@ async fn retention_deletes_only_old_backups_of_the_same_cluster() {
     let fixture = Fixture::new();
     let hours_ago = |hours: u64| NOW_MS - hours * HOUR_MS;
     let mut kept = Vec::new();
-    for (cluster, origin) in [("staging", ""), ("prod", "0123")] {
-        let node = FakeNode::new(cluster, hours_ago(90), Trouble::Never);
-        kept.push(fixture.path(&fixture.create(&node, origin).await.unwrap()));
+    for (cluster, origin, kind) in [
+        ("staging", "first", Kind::Manual),
+        ("prod", "predecessor", Kind::Manual),
+        ("prod", "first", Kind::Scheduled),
+    ] {
+        let node = FakeNode { origin, ..FakeNode::new(cluster, hours_ago(90), Trouble::Never) };
+        kept.push(fixture.path(&fixture.create(&node, kind).await.unwrap()));
     }
     let mut dirs = Vec::new();
     for hours in [80, 70, 60, 50, 2, 1] {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use boomerang_backup::{
-    Backup, BackupError, Entry, Progress, Repository, Source, SourceError, State, Summary,
+    Backup, BackupError, Entry, Kind, Progress, Repository, Source, SourceError, State, Summary,
     format_size,
 };
 use boomerang_client::{Client, ClientError, Options};
@@ -132,7 +132,8 @@ async fn create(
     let node = SnapshotNode::connect(context).await?;
     let reporter = ProgressReporter::new("backing up");
     let report = |progress: Progress| reporter.report(progress);
-    let created = Box::pin(repository.create(&node, "", &report, Box::pin(interrupted()))).await;
+    let creating = repository.create(&node, Kind::Manual, &report, Box::pin(interrupted()));
+    let created = Box::pin(creating).await;
     reporter.spinner.finish_and_clear();
     node.0.disconnect();
     let backup = created?;
@@ -181,7 +182,7 @@ fn summary_object(summary: &Summary) -> Value {
     json!({
         "taken": format_instant(summary.taken_ms),
         "cluster": summary.cluster,
-        "origin": non_empty(&summary.origin),
+        "origin": summary.origin,
         "secrets_key": non_empty(&summary.secrets_key),
         "tasks": summary.tasks,
         "dead_letters": summary.dead_letters,
@@ -214,7 +215,7 @@ fn entry_row(entry: &Entry) -> Vec<String> {
     let [cluster, origin, tasks, size] = match &entry.state {
         State::Complete(summary) => [
             summary.cluster.clone(),
-            non_empty(&summary.origin).unwrap_or("manual").to_owned(),
+            summary.origin.clone(),
             summary.tasks.to_string(),
             format_size(summary.bytes),
         ],
@@ -256,6 +257,7 @@ mod tests {
                 response.snapshot = Some(BackupSnapshot {
                     taken_ms: 1_896_076_800_000,
                     cluster: "prod".into(),
+                    origin: "0123".into(),
                     initial_shards: 1,
                     shards: vec![shard(0), shard(1)],
                     ..Default::default()
@@ -289,7 +291,7 @@ mod tests {
         let dir = temp.path().display();
         for (line, expected) in [
             (format!("backup create --to {dir} --addr {addresses}"), "created  2 tasks"),
-            (format!("backup list {dir}"), "complete  prod     manual  2"),
+            (format!("backup list {dir}"), "complete  prod     manual-0123  2"),
             (format!("backup verify --from {dir} --json"), r#""rows":2"#),
         ] {
             let (printed, result) = boomtool(&line).await;

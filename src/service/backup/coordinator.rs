@@ -196,6 +196,7 @@ fn describe(
         if response.shards.iter().any(|shard| shard.group == u32::from(GroupId::SYSTEM.0)) {
             shard_count = response.shard_count;
             snapshot.secrets_key = response.secrets_key;
+            snapshot.origin = response.origin;
         }
         snapshot.format = snapshot.format.max(response.format);
         snapshot.shards.extend(response.shards);

@@ -23,6 +23,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::handles::Handles;
+use super::origin_of;
 use crate::node::Node;
 use crate::problem::Problem;
 
@@ -128,7 +129,7 @@ impl Participant {
             let snapshot = self.node.store.snapshot();
             *self.stale_snapshot.lock() = Some(snapshot);
         }
-        Ok(describe(&pinned, self.node.proposer.slots().initial_shards())?)
+        Ok(describe(&self.node, &pinned)?)
     }
 
     async fn read(&self, id: u64, read: ReadBackup) -> Result<BackupStepResponse, Problem> {
@@ -235,7 +236,8 @@ async fn check_unchanged(node: &Node, pinned_at: LogPosition) -> Result<(), Prob
 }
 
 /// Builds the response to `confirm` from the rows in the snapshot.
-fn describe(pinned: &PinnedGroups, initial_shards: u16) -> Result<BackupStepResponse, StoreError> {
+fn describe(node: &Node, pinned: &PinnedGroups) -> Result<BackupStepResponse, StoreError> {
+    let initial_shards = node.proposer.slots().initial_shards();
     let (rows, mut response) = (&pinned.snapshot, BackupStepResponse::default());
     for &LogPosition { group, .. } in &pinned.positions {
         let meta: ShardMetaRow = get_row(rows, &Key::shard_meta(group))?.unwrap_or_default();
@@ -249,6 +251,7 @@ fn describe(pinned: &PinnedGroups, initial_shards: u16) -> Result<BackupStepResp
             let slots: Option<SlotsRow> = get_row(rows, &Key::slots())?;
             response.shard_count = u32::from(slots.map_or(initial_shards, |slots| slots.shards));
             let access: AccessMetaRow = get_row(rows, &Key::access_meta())?.unwrap_or_default();
+            response.origin = origin_of(node, &access.secret);
             response.secrets_key =
                 access.sealing.map(|key| key.wrapped_by.to_string()).unwrap_or_default();
         }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::participant::{PAGE_BYTES, SNAPSHOT_TTL};
-use super::{BACKUPS_MAX, IDLE_TIMEOUT, STORED_AT_CHARS_MAX};
+use super::{BACKUPS_MAX, IDLE_TIMEOUT, STORED_AT_CHARS_MAX, origin_of};
 use crate::audit::node_entry;
 use crate::problem::Problem;
 use crate::test_util::{TestNode, assert_problem, local_task, remote_task};
@@ -148,6 +148,15 @@ async fn backup_holds_exactly_the_writes_before_begin() {
     assert_problem("another shard's cursor", &problem, Code::InvalidRequest, "after: ");
     let problem = read(&node, snapshot.handle, 3, Bytes::new()).await.unwrap_err();
     assert_problem("unknown group", &problem, Code::InvalidRequest, "group: 3");
+}
+
+#[tokio::test(start_paused = true)]
+async fn origin_identifies_the_cluster_even_without_a_ticket_secret() {
+    let (node, other) = (Box::pin(single_node()).await, Box::pin(single_node()).await);
+    assert_eq!(begin(&node).await.unwrap().origin, node.service.backup_origin().unwrap());
+    assert_eq!(origin_of(&node.node, b"a"), origin_of(&other.node, b"a"));
+    assert_ne!(origin_of(&node.node, b"a"), origin_of(&node.node, b"b"));
+    assert_ne!(origin_of(&node.node, b""), origin_of(&other.node, b""));
 }
 
 #[tokio::test(start_paused = true)]

@@ -21,7 +21,8 @@ Examples:
         /// Repository to add the backup to: a path, file:///DIR or s3://BUCKET/PREFIX
         #[arg(long, value_name = "URL")]
         to: String,
-        /// After a successful backup, delete all but the newest N manual backups of this cluster
+        /// After a successful backup, delete all but the newest N manual backups of this cluster.
+        /// Those from before it was restored or recreated are kept
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
         keep: Option<u16>,
     },
