@@ -32,8 +32,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 pub struct RestoreOptions {
-    /// A backup, or a repository to take the newest complete backup from: a path, file:///DIR or
-    /// s3://BUCKET/PREFIX
+    /// A backup, or a repository to take the newest complete backup from if all are of one cluster:
+    /// a path, file:///DIR or s3://BUCKET/PREFIX
     #[arg(long, value_name = "URL")]
     from: String,
     /// Data directory to create; must be empty or missing
@@ -89,7 +89,7 @@ pub fn run(options: &RestoreOptions) -> Result<(), RestoreError> {
     let repository = Repository::open(&options.from)
         .map_err(|error| invalid_flag("--from", error.to_string()))?;
     let runtime = Runtime::new().map_err(RestoreError::Runtime)?;
-    let backup = runtime.block_on(repository.find())?;
+    let backup = runtime.block_on(repository.find_unambiguous())?;
     let manifest = &backup.manifest;
     let identity = Identity {
         format: supported_format(manifest)?,

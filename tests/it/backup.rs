@@ -196,6 +196,8 @@ fn empty_successor_does_not_displace_manual_backups() {
         field(&cluster, &create, "url")
     });
     assert_eq!(complete_backups(path_text(&repository)), kept);
+    let refused = restore(&repository, &temp.path().join("data"), &[]);
+    assert_fails(&refused, &format!("--from {}", kept[0]));
 }
 
 /// Waits until a new scheduled backup has appeared, and has been deleted again by retention.

@@ -64,6 +64,12 @@ pub enum BackupError {
     Storage { verb: &'static str, url: String, reason: String },
     #[error("there is no complete backup in {0}")]
     NoBackup(String),
+    #[error(
+        "{url} has backups of {count} clusters, so its newest backup may be the wrong one. A \
+         cluster that was restored or restarted empty counts as a new one. Pass the URL of one \
+         backup instead. These are the latest of each cluster, newest first:{choices}"
+    )]
+    Ambiguous { url: String, count: usize, choices: String },
     #[error("backup {0} is incomplete or does not exist; see 'boomtool backup list'")]
     Incomplete(String),
     #[error(

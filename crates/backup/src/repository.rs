@@ -1,13 +1,15 @@
 //! Finds, lists and prunes the backups in a repository.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use boomerang_task::InstantMs;
+use boomerang_task::time_format::format_instant;
 
 use crate::BackupError;
 use crate::create::DURATION_MAX;
 use crate::location::Location;
-use crate::manifest::{Summary, parse_backup_id};
+use crate::manifest::{MANUAL_PREFIX, Summary, parse_backup_id};
 use crate::read::Backup;
 
 /// An incomplete backup of this age is no longer being written.
@@ -106,6 +108,33 @@ impl Repository {
         }
         // The URL may name a backup that was copied under another name.
         Backup::open(self.location.clone()).await?.ok_or(BackupError::NoBackup(url))
+    }
+
+    /// Like [`Repository::find`], but fails instead of choosing between the backups of several
+    /// clusters. A successor's backups are newer even if it started empty, and only the operator
+    /// knows whether it did.
+    pub async fn find_unambiguous(&self) -> Result<Backup, BackupError> {
+        let backup = self.find().await?;
+        if backup.url() == self.url() {
+            return Ok(backup);
+        }
+        let (mut clusters, mut choices) = (BTreeSet::new(), String::new());
+        for Entry { url, state, .. } in self.list().await?.into_iter().rev() {
+            let State::Complete(Summary { taken_ms, cluster, origin, tasks, rows, .. }) = state
+            else {
+                continue;
+            };
+            let origin = origin.trim_start_matches(MANUAL_PREFIX);
+            if clusters.insert((cluster.clone(), origin.to_owned())) {
+                let taken = format_instant(taken_ms);
+                let contents = format!("{tasks} tasks, {rows} rows");
+                choices += &format!("\n  '{cluster}' at {taken}, {contents}:\n    --from {url}");
+            }
+        }
+        match clusters.len() {
+            0 | 1 => Ok(backup),
+            count => Err(BackupError::Ambiguous { url: self.url().to_owned(), count, choices }),
+        }
     }
 
     /// Applies retention after `newest` was created in this repository. Keeps `newest` and the

@@ -345,6 +345,26 @@ async fn retention_deletes_only_old_backups_of_the_same_cluster() {
 }
 
 #[tokio::test]
+async fn repository_with_backups_of_several_clusters_is_ambiguous() {
+    for (cluster, origin) in [("staging", "first"), ("prod", "successor")] {
+        let fixture = Fixture::new();
+        let oldest = fixture.backup(NOW_MS).await;
+        let node = FakeNode::new("prod", NOW_MS + 1, Trouble::Never);
+        let scheduled = fixture.create(&node, Kind::Scheduled).await.unwrap();
+        assert_eq!(fixture.repository.find_unambiguous().await.unwrap().url(), scheduled.url());
+
+        let node = FakeNode { origin, ..FakeNode::new(cluster, NOW_MS + 2, Trouble::Never) };
+        let newest = fixture.create(&node, Kind::Manual).await.unwrap();
+        let error = fixture.repository.find_unambiguous().await.err().expect(origin).to_string();
+        let is_listed = [&oldest, &scheduled, &newest].map(|backup| error.contains(backup.url()));
+        assert_eq!(is_listed, [false, true, true], "{error}");
+        assert!(error.contains("'prod' at 2030-01-31T08:00:00.001Z, 30 tasks"), "{error}");
+        let named = Repository::open(scheduled.url()).unwrap();
+        assert_eq!(named.find_unambiguous().await.unwrap().url(), scheduled.url());
+    }
+}
+
+#[tokio::test]
 async fn renamed_backup_is_found() {
     let fixture = Fixture::new();
     let renamed = fixture.dir.join("before-upgrade");
