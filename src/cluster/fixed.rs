@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use boomerang_raft::ReplicaId;
 use boomerang_task::GroupId;
 use boomerang_wire::peer::NodeStatus;
 use serde::{Deserialize, Serialize};
@@ -99,9 +100,10 @@ pub fn table(shards: u16, nodes: &[u64], replicas: u16) -> PlacementTable {
 }
 
 /// The placement table for single-node mode.
-pub fn single_node_table(shards: u16, node_id: u64) -> PlacementTable {
-    let assigned = ReplicaAssignment { replica: 1, node_id, voter: true, store_id: None };
-    let row = |group| (group, PlacementRow { epoch: 1, replicas: vec![assigned], next_replica: 2 });
+pub fn single_node_table(shards: u16, node_id: u64, replica: ReplicaId) -> PlacementTable {
+    let assigned = ReplicaAssignment { replica, node_id, voter: true, store_id: None };
+    let next_replica = replica + 1;
+    let row = |group| (group, PlacementRow { epoch: 1, replicas: vec![assigned], next_replica });
     (0..=shards).map(GroupId).map(row).collect()
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range};
+use boomerang_raft::generation::RESTORED_REPLICA_MIN;
 
 use crate::Placement;
 use crate::etcd::access::{AccessSettings, IdentityFiles, PasswordSource};
@@ -134,6 +135,11 @@ fn parse_peers(text: &str, node_id: u64) -> Result<BTreeMap<u64, String>, Invali
             .and_then(|(host, port)| (!host.is_empty()).then(|| port.parse::<u16>().ok())?);
         if port.is_none_or(|port| port == 0) {
             return Err(invalid_flag("--peers", format!("'{address}' is not host:port")));
+        }
+        // These node IDs are also replica IDs, which must stay clear of the restored ones.
+        let number_max = RESTORED_REPLICA_MIN / 10;
+        if number > number_max {
+            return Err(invalid_flag("--peers", format!("node ID {number} exceeds {number_max}")));
         }
         if peers.insert(number, address.to_owned()).is_some() {
             return Err(invalid_flag("--peers", format!("node {number} is listed twice")));

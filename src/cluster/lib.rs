@@ -22,6 +22,7 @@ pub mod etcd;
 mod files;
 pub mod fixed;
 pub mod flags;
+mod generation;
 pub mod health;
 pub mod lineage;
 pub mod lost;
@@ -334,7 +335,8 @@ async fn host_all_groups(cluster: &Cluster, shards: u16) -> Result<(), GroupErro
     for group in (0..=shards).map(GroupId) {
         cluster.groups().host(group, ReplicaInit::SoleVoter).await?;
     }
-    cluster.set_table(fixed::single_node_table(shards, cluster.node_id()));
+    let replica = cluster.groups().generation().unwrap_or_default().first_replica();
+    cluster.set_table(fixed::single_node_table(shards, cluster.node_id(), replica));
     Ok(())
 }
 
@@ -466,6 +468,8 @@ async fn start_etcd(
     };
     tasks.spawn(controller.run_supervised());
     wait_for_table(cluster).await;
+    // A new node records no leaders before it has a table.
+    cluster.poll_now();
     follow_table(cluster, &deps.clock, &deps.leader_transfer, tasks).await;
     Ok(())
 }

@@ -34,7 +34,7 @@ use tonic::{Request, Response, Status};
 use crate::etcd::controller::STATUS_AGE_MAX;
 use crate::outcomes::OutcomeForwarder;
 use crate::state::PeerStatus;
-use crate::{Cluster, LeaderHint};
+use crate::{Cluster, LeaderHint, generation};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Fraction of the poll interval that is randomized, so that nodes do not all poll at the same
@@ -342,9 +342,12 @@ fn avoid_leadership_here(cluster: &Cluster, avoid: bool) -> Result<(), String> {
 async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) -> bool {
     match fetch_status(cluster, clock, node_id).await {
         Ok(peer_status) => {
+            // Until this node has a generation, the peer may be of another one. Its terms could
+            // then be higher, and the hints would never be replaced.
+            let has_generation = generation::of_local_node(cluster).is_some();
             for group in &peer_status.status.groups {
                 let Ok(id) = u16::try_from(group.group).map(GroupId) else { continue };
-                if group.leader_node != 0 {
+                if group.leader_node != 0 && has_generation {
                     cluster.record_leader(
                         id,
                         LeaderHint { node_id: group.leader_node, term: group.term },
@@ -436,6 +439,7 @@ pub async fn fetch_status(
     if status.node_id != node_id {
         return Err(format!("the address is used by node {}", status.node_id));
     }
+    generation::check_peer(cluster, &status)?;
     let round_trip = sent_at.elapsed();
     let halfway_us = sent_us + u64::try_from(round_trip.as_micros() / 2).unwrap_or(0);
     let ahead_us = |time_us: u64| {

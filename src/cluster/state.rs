@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boomerang_dispatch::LeaderState;
+use boomerang_raft::generation::Generation;
 use boomerang_raft::{Groups, PeerNetwork};
 use boomerang_task::GroupId;
 use boomerang_task::locks::RwLock;
@@ -76,6 +77,8 @@ struct ClusterInner {
     removed_stores: RemovedStores,
     /// The stuck members of the groups that this node leads.
     stuck: RwLock<BTreeSet<MemberId>>,
+    /// The peers that have been logged for being of another generation.
+    foreign_peers: RwLock<BTreeMap<u64, Generation>>,
     created_at: Instant,
     /// The member of a bootstrapped cluster that last requested this node's status, and when.
     member_poll: RwLock<Option<(u64, Instant)>>,
@@ -113,6 +116,7 @@ impl Cluster {
             lineage,
             removed_stores: RemovedStores::default(),
             stuck: RwLock::default(),
+            foreign_peers: RwLock::default(),
             created_at: Instant::now(),
             member_poll: RwLock::default(),
             nodes: RwLock::default(),
@@ -158,6 +162,11 @@ impl Cluster {
 
     pub(crate) fn set_stuck(&self, members: BTreeSet<MemberId>) {
         *self.inner.stuck.write() = members;
+    }
+
+    /// Returns whether this is the first time that the peer is seen with this generation.
+    pub(crate) fn record_foreign_peer(&self, node_id: u64, generation: Generation) -> bool {
+        self.inner.foreign_peers.write().insert(node_id, generation) != Some(generation)
     }
 
     pub(crate) fn record_member_poll(&self, node_id: u64) {

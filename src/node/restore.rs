@@ -187,7 +187,7 @@ fn adopt(store: &Store, manifest: &Manifest, node_id: u64) -> Result<(), Restore
     let (now_ms, shards) = (checked_now_ms(manifest)?, manifest.initial_shards);
     let ticket_secret = random_bytes(CLUSTER_SECRET_BYTES);
     let read_row = |key: &Key| store.get_state(key);
-    adopt_groups(store, node_id, shards, |group| {
+    adopt_groups(store, node_id, shards, now_ms, |group| {
         boomerang_shard::restored_rows(group, shards, now_ms, &ticket_secret, &read_row)
     })?;
     Ok(())

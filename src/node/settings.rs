@@ -537,6 +537,7 @@ mod tests {
             ("--cache-max 0", "--cache-max"),
             ("--peers 2=a:1", "must include this node (--node-id 1)"),
             ("--peers 1=a:1,1=b:1", "listed twice"),
+            ("--peers 1=a:1,1000000000000000=b:1", "node ID 1000000000000000 exceeds"),
             ("--peers 1=a", "not host:port"),
             ("--peers a:1", "not number=host:port"),
             ("--etcd a:2379", "not a URL"),

@@ -44,6 +44,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::disk_space::DiskStatus;
+use crate::generation::Generation;
 use crate::leadership_gate::{LeadershipGate, StallResponse};
 use crate::lease::{LeaseGrant, QuorumLease};
 use crate::log_retention::{LogRetention, LogSegments};
@@ -78,8 +79,6 @@ const STATE_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long shutdown waits for pending entries to be applied. Any that remain are applied after the
 /// next start.
 const SHUTDOWN_APPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Replica ID of the sole voter in a group bootstrapped with [`ReplicaInit::SoleVoter`].
-pub(crate) const FIRST_REPLICA: ReplicaId = 1;
 
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
@@ -451,7 +450,8 @@ impl Group {
 /// How to initialize a replica that this node does not host yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicaInit {
-    /// Bootstrap a new group with this replica as its only voter.
+    /// Bootstrap a new group with this replica as its only voter. The replica gets the first ID of
+    /// this node's [`Generation`].
     SoleVoter,
     /// Bootstrap a new group as one of its initial voters. All of them must use identical
     /// `members`, and none may have been in the group before.
@@ -461,17 +461,17 @@ pub enum ReplicaInit {
 }
 
 impl ReplicaInit {
-    fn replica(&self) -> ReplicaId {
+    fn replica(&self, generation: Generation) -> ReplicaId {
         match self {
-            ReplicaInit::SoleVoter => FIRST_REPLICA,
+            ReplicaInit::SoleVoter => generation.first_replica(),
             ReplicaInit::InitialVoter { replica, .. } | ReplicaInit::Join { replica } => *replica,
         }
     }
 
     /// The initial members, if this bootstraps a new group.
-    fn members(&self, node_id: u64) -> Option<BTreeMap<ReplicaId, Member>> {
+    fn members(&self, replica: ReplicaId, node_id: u64) -> Option<BTreeMap<ReplicaId, Member>> {
         match self {
-            ReplicaInit::SoleVoter => Some(BTreeMap::from([(FIRST_REPLICA, Member { node_id })])),
+            ReplicaInit::SoleVoter => Some(BTreeMap::from([(replica, Member { node_id })])),
             ReplicaInit::InitialVoter { members, .. } => Some(members.clone()),
             ReplicaInit::Join { .. } => None,
         }
@@ -622,10 +622,11 @@ impl Groups {
     /// node hosts a different replica of the group, or still stores a lost one.
     pub async fn host(&self, id: GroupId, init: ReplicaInit) -> Result<Group, GroupError> {
         let _lifecycle = self.inner.lifecycle_lock.lock().await;
-        let replica = init.replica();
+        let replica = init.replica(self.generation().unwrap_or_default());
+        let members = init.members(replica, self.inner.deps.node_id);
         if let Some(group) = self.get(id) {
             if group.replica == replica {
-                self.bootstrap(&group, init.members(self.inner.deps.node_id)).await?;
+                self.bootstrap(&group, members).await?;
                 return Ok(group);
             }
             let reason = format!("this node already hosts replica {}", group.replica);
@@ -651,7 +652,7 @@ impl Groups {
             erase(store, id).await?;
         }
         self.write_replica(id, replica).await?;
-        let group = self.start_group(id, replica, init.members(self.inner.deps.node_id)).await?;
+        let group = self.start_group(id, replica, members).await?;
         self.insert(group.clone());
         Ok(group)
     }
@@ -771,6 +772,13 @@ impl Groups {
         hosted
             .chain(self.lost_replicas().into_iter().map(|(id, lost)| (id, lost.replica)))
             .collect()
+    }
+
+    /// The generation of the replicas in this node's store. `None` if it has none.
+    pub fn generation(&self) -> Option<Generation> {
+        let hosted = self.inner.groups.read().values().next().map(|group| group.replica);
+        let lost = self.inner.lost.read().values().next().map(|lost| lost.replica);
+        hosted.or(lost).map(Generation::of)
     }
 
     fn insert(&self, group: Group) {

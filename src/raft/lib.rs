@@ -24,6 +24,7 @@ pub mod dial;
 mod disk_space;
 pub mod flags;
 pub mod gate;
+pub mod generation;
 pub mod groups;
 mod heartbeats;
 pub mod inspect;

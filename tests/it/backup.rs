@@ -292,6 +292,38 @@ fn cluster_backed_up_while_adding_a_shard_is_restored_to_three_nodes() {
 }
 
 #[test]
+#[ignore = "ci: cluster"]
+fn restored_and_old_nodes_do_not_mix() {
+    let temp = tempfile::tempdir().unwrap();
+    let [repository, data_dir] = ["backups", "data"].map(|name| temp.path().join(name));
+    let mut etcd = Etcd::start();
+    let url = etcd.url();
+    let flags = |node_id| {
+        ["--node-id", node_id, "--shards", "1", "--replicas", "1", "--etcd", url.as_str()]
+    };
+    let mut old = single(NodeProcess::start(&flags("2")));
+    ok(&old, &format!("backup create --to {}", repository.display()));
+    let task = field(&old, &format!("task register x --in 1h --callback {UNUSED_CALLBACK}"), "id");
+    assert_succeeds(&restore(&repository, &data_dir, &[]), "Restored");
+    assert_fails(&serve_until_exit(&data_dir, &flags("1")), "data was restored from a backup");
+
+    // The old node misses the creation of the restored cluster in its etcd.
+    old.stop_process(0);
+    etcd.wipe_and_restart();
+    let new = single(NodeProcess::start_in(&data_dir, &flags("1")));
+    old.continue_process(0);
+    assert_eq!(eventually("the old node stops", || old.nodes[0].exit_code()), Some(1));
+    assert!(old.nodes[0].log().contains("not part of that restore"));
+    assert_fails(&serve_until_exit(&old.nodes[0].data_dir(), &flags("2")), "not part of that");
+    assert_eq!(ok(&new, "task list --all"), Vec::<Value>::new());
+
+    drop(new);
+    etcd.wipe_and_restart();
+    old.nodes[0].restart();
+    assert_eq!(field(&old, &format!("task get {task}"), "payload"), "x");
+}
+
+#[test]
 #[ignore = "ci: needs MinIO"]
 fn backups_work_on_s3() {
     const MINIO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/minio.sh");

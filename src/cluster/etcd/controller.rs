@@ -36,7 +36,7 @@ use crate::lineage::NO_STORE;
 use crate::lost::plan_replacements;
 use crate::nodes::local_status;
 use crate::plan::{Nodes, add_initial_rows, plan};
-use crate::{Cluster, PlacementRow, PlacementTable, ReplicaAssignment};
+use crate::{Cluster, PlacementRow, PlacementTable, ReplicaAssignment, generation};
 
 /// The controller runs after every change in etcd, and at least this often.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -178,6 +178,8 @@ impl Controller {
         let nodes = node_states(view, &self.cluster, |node| self.is_lost(view, node));
         let replicas = view.config.as_ref().map_or(1, |config| usize::from(config.replicas));
         let mut table = view.table();
+        // The node is about to stop, and must not change the other cluster's rows until then.
+        generation::check_rows(&self.cluster, &table)?;
         let slot_map = self.slots.slot_map();
         let new_rows = match table.len() <= usize::from(slot_map.shards) {
             true => self.missing_rows(&table, view, &nodes, replicas),
@@ -402,6 +404,7 @@ fn rebuild_rows(
     cached: &PlacementTable,
     unix_seconds: u64,
 ) -> Result<PlacementTable, String> {
+    generation::check_statuses(statuses)?;
     let groups = || statuses.iter().flat_map(|status| &status.groups);
     let highest_replica_ids: BTreeMap<u32, ReplicaId> = groups()
         .filter(|group| !group.members.is_empty())
@@ -514,6 +517,22 @@ mod tests {
         );
         assert_eq!(describe_replicas(row), ["9@2", "5@3", "4?@1"]);
         assert!(row.replicas.iter().all(|assigned| assigned.store_id == Some(NO_STORE)));
+    }
+
+    #[test]
+    fn rows_are_not_rebuilt_from_both_restored_and_old_nodes() {
+        let leader = |node_id, replica, term| {
+            let members = vec![GroupMember { replica, node_id, voter: true, ..Default::default() }];
+            let group =
+                GroupStatus { replica, term, is_leader: true, members, ..Default::default() };
+            NodeStatus { node_id, groups: vec![group], ..Default::default() }
+        };
+        let replica = boomerang_raft::generation::RESTORED_REPLICA_MIN + 1;
+        let statuses = [NodeStatus::default(), leader(1, replica, 2), leader(2, 2, 9)];
+        let error = rebuild_rows(&statuses, &PlacementTable::new(), 50).unwrap_err();
+        assert!(error.contains("node 2 is not part of that restore"), "{error}");
+        let rows = rebuild_rows(&statuses[..2], &PlacementTable::new(), 50).unwrap();
+        assert_eq!(rows[&GroupId::SYSTEM].next_replica, replica + 1);
     }
 
     #[test]

@@ -42,7 +42,7 @@ use view::{DrainRow, KeyChange, Keys, View, wall_ms};
 use crate::files::FileError;
 use crate::plan::{MoveError, NodeState, Nodes, move_replica};
 use crate::recover::removed::StoreRemoved;
-use crate::{Cluster, NodeInfo, PlacementTable, files};
+use crate::{Cluster, NodeInfo, PlacementTable, files, generation};
 
 /// Caches the last known placement, so that the node can start without etcd.
 pub const CACHE_FILE: &str = "placement.json";
@@ -80,6 +80,18 @@ pub enum EtcdError {
          this one. Use an empty --data-dir or a different --cluster"
     )]
     ForeignReplicas(u64),
+    #[error(
+        "this node's data was restored from a backup, but etcd has the placement of another \
+         cluster with the same name. Stop that cluster and delete its keys from etcd, or restore \
+         under another --cluster name. To add a node to that cluster, use an empty --data-dir"
+    )]
+    RowsBeforeRestore,
+    #[error(
+        "etcd has the placement of a cluster that was restored from a backup, and this data \
+         directory is not part of that restore. Its data was kept. To add a node to the restored \
+         cluster, use an empty --data-dir"
+    )]
+    DirBeforeRestore,
     #[error(transparent)]
     Removed(#[from] StoreRemoved),
 }
@@ -274,7 +286,8 @@ impl CachedPlacement {
     }
 }
 
-/// Persists each new view and then applies it to `cluster`. Runs until dropped.
+/// Persists each new view and then applies it to `cluster`. Runs until dropped, or stops the node
+/// if the rows are of another generation.
 pub async fn sync_placement(
     mut cached: CachedPlacement,
     mut views: watch::Receiver<Arc<View>>,
@@ -284,6 +297,9 @@ pub async fn sync_placement(
     let mut retry_backoff = backoff();
     loop {
         let view = views.borrow_and_update().clone();
+        if let Err(error) = generation::check_rows(&cluster, &view.table()) {
+            return cluster.groups().fail(&error.to_string());
+        }
         let mut updated_cache = cached.clone();
         updated_cache.update(&view);
         if updated_cache != cached {
@@ -466,7 +482,7 @@ mod tests {
     fn cached_row_never_reverts() {
         let view = |epoch| {
             let mut view = View::default();
-            for (group, mut row) in fixed::single_node_table(1, 1) {
+            for (group, mut row) in fixed::single_node_table(1, 1, 1) {
                 row.epoch = epoch;
                 view.groups.insert(
                     group,

@@ -30,7 +30,7 @@ use super::view::{Config, FORMAT, IdRow};
 use super::{EtcdConnector, EtcdError, absent, backoff, sleep_backoff, to_json, with_timeout};
 use crate::nodes::fetch_status;
 use crate::recover::removed::StoreRemoved;
-use crate::{Cluster, NodeInfo, PlacementRow, PlacementTable};
+use crate::{Cluster, NodeInfo, PlacementRow, PlacementTable, generation};
 
 /// Lifetime of the etcd lease. A node that does not renew its lease for this long counts as down.
 const LEASE_SECONDS: i64 = 5;
@@ -86,7 +86,11 @@ pub async fn stay_registered(registrant: Registrant, registration: watch::Sender
                 // a misconfigured node can cause by writing to an empty etcd.
                 if matches!(
                     error,
-                    EtcdError::NodeIdTaken(_) | EtcdError::NodeIdInUse(_) | EtcdError::Removed(_)
+                    EtcdError::NodeIdTaken(_)
+                        | EtcdError::NodeIdInUse(_)
+                        | EtcdError::Removed(_)
+                        | EtcdError::RowsBeforeRestore
+                        | EtcdError::DirBeforeRestore
                 ) {
                     registrant.cluster.groups().fail(&error.to_string());
                 }
@@ -135,6 +139,8 @@ impl Registrant {
         if !with_timeout(client.get(removed_key, None)).await?.kvs().is_empty() {
             return Err(StoreRemoved.into());
         }
+        let rows = self.read_rows(&mut client).await?;
+        generation::check_rows(&self.cluster, &rows)?;
         self.check_config(&mut client).await?;
         let id_row = to_json(&IdRow { dir_id: self.dir_id.clone(), node: self.local_node.clone() });
         let conditions = self.claim_node_id(&mut client, id_row.clone(), is_first).await?;
