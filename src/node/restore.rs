@@ -13,8 +13,9 @@ use boomerang_raft::restore::adopt_groups;
 use boomerang_schema::format::Format;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{self, get_row};
-use boomerang_schema::rows::ClientRow;
+use boomerang_schema::rows::{AccessMetaRow, AuditRow, ClientRow};
 use boomerang_schema::{StoreError, codec};
+use boomerang_service::audit::node_entry;
 use boomerang_service::auth::authenticator::{PASSWORD_BYTES_MAX, random_bytes};
 use boomerang_service::auth::hash_password;
 use boomerang_store::Store;
@@ -109,6 +110,7 @@ pub fn run(options: &RestoreOptions) -> Result<(), RestoreError> {
     let store = Store::open(&dir.database())?;
     let result = import_rows(&runtime, &backup, &store, &dir)
         .and_then(|()| set_admin_password(&store, identity.format, password))
+        .and_then(|()| add_audit_entry(&store, identity.format, &backup, password.is_some()))
         .and_then(|()| adopt(&store, manifest, options.node_id));
     store.stop();
     drop(store);
@@ -180,6 +182,28 @@ fn set_admin_password(
     };
     let admin = ClientRow { password_hash: hash_password(password), ..admin };
     store.write_state([(key, overlay::Write::Put(codec::encode(format, &admin)))])?;
+    Ok(())
+}
+
+fn add_audit_entry(
+    store: &Store,
+    format: Format,
+    backup: &Backup,
+    replaces_password: bool,
+) -> Result<(), RestoreError> {
+    let taken = format_instant(backup.manifest.taken_ms);
+    let password = if replaces_password { "; the admin password was replaced" } else { "" };
+    let note = format!("a backup taken at {taken}{password}");
+    let at_ms = checked_now_ms(&backup.manifest)?;
+    let entry = AuditRow { at_ms, ..node_entry("cluster.restore", backup.url(), note) };
+    let meta: AccessMetaRow = get_row(store, &Key::access_meta())?.unwrap_or_default();
+    // Entry numbers start at 1.
+    let number = meta.audit_next.max(1);
+    let meta = AccessMetaRow { audit_next: number.saturating_add(1), ..meta };
+    store.write_state([
+        (Key::audit(number), overlay::Write::Put(codec::encode(format, &entry))),
+        (Key::access_meta(), overlay::Write::Put(codec::encode(format, &meta))),
+    ])?;
     Ok(())
 }
 

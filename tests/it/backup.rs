@@ -172,6 +172,10 @@ fn restore_can_replace_a_lost_admin_password() {
     let new = single(NodeProcess::start_in(&data_dir, &[]));
     let resume = format!("cluster resume --overdue fire --client admin --addr {}", new.addresses());
     assert_succeeds(&run_tool(&format!("{resume} --password n3w")), "resumed 1 of 1");
+    let audit = run_tool(&format!("audit --json --password n3w --addr {}", new.addresses()));
+    for expected in ["cluster.restore", "the admin password was replaced", "client.register"] {
+        assert_succeeds(&audit, expected);
+    }
     let refused = run_tool(&format!("{resume} --password {ADMIN_PASSWORD}"));
     assert_ne!(refused.code, Some(0), "the old password should be rejected: {refused:?}");
 }
