@@ -84,10 +84,7 @@ async fn verify_store(
     // Without a reachable peer, the closed gate blocks nothing that could succeed.
     let is_verified =
         !gate.is_open() && gate.loss().is_none() && poll_peers_once(cluster, clock).await;
-    if let Err(error) = cluster.removed_stores().save().await {
-        tracing::warn!(%error, "cannot save the IDs of the removed stores");
-    }
-    cluster.removed_stores().check(cluster.lineage().store_id())?;
+    cluster.removed_stores().check(cluster.lineage().store_id()).await?;
     if is_verified {
         gate.set_verified();
     }

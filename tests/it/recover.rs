@@ -97,6 +97,8 @@ async fn one_of_three_nodes_recovers_the_cluster() {
     assert_rejected(&lost[0], &format!("http://{}", free_address()));
     cluster.nodes[0].kill();
     assert_rejected(&lost[1], &etcd.url());
+    // A directory that was rejected once needs neither of them.
+    assert_rejected(&lost[1], &format!("http://{}", free_address()));
     cluster.nodes[0].restart();
 
     for task in &tasks {

@@ -297,6 +297,13 @@ pub async fn sync_placement(
     let mut retry_backoff = backoff();
     loop {
         let view = views.borrow_and_update().clone();
+        // A removed node may still lead its old groups. If it applied the rows of the recovery, it
+        // would add the revived replicas to those groups and overwrite their logs. A recovery
+        // writes the removals first, so every view with such a row has them too.
+        cluster.removed_stores().add(&view.removed_stores);
+        if let Err(error) = cluster.removed_stores().check(cluster.lineage().store_id()).await {
+            return cluster.groups().fail(&error.to_string());
+        }
         if let Err(error) = generation::check_rows(&cluster, &view.table()) {
             return cluster.groups().fail(&error.to_string());
         }
@@ -475,25 +482,36 @@ impl EtcdControl {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_base::clock::SystemClock;
+    use boomerang_dispatch::{DispatchSettings, LeaderState};
+    use boomerang_raft::groups::GroupsDeps;
+    use boomerang_raft::log_retention::LogRetention;
+    use boomerang_raft::{Groups, PeerNetwork};
+    use boomerang_store::memory::MemoryDisk;
+    use boomerang_store::writer::Writer;
+    use futures::FutureExt;
+
     use super::*;
     use crate::fixed;
+    use crate::lineage::Lineage;
+    use crate::recover::removed::RemovedStores;
+
+    /// A view in which `node_id` has the only replica of every group.
+    fn view_with_rows(epoch: u64, node_id: u64) -> View {
+        let mut view = View::default();
+        for (group, mut row) in fixed::single_node_table(1, node_id) {
+            row.epoch = epoch;
+            view.groups
+                .insert(group, view::Versioned { value: row, create_revision: 1, mod_revision: 1 });
+        }
+        view
+    }
 
     #[test]
     fn cached_row_never_reverts() {
-        let view = |epoch| {
-            let mut view = View::default();
-            for (group, mut row) in fixed::single_node_table(1, 1, 1) {
-                row.epoch = epoch;
-                view.groups.insert(
-                    group,
-                    view::Versioned { value: row, create_revision: 1, mod_revision: 1 },
-                );
-            }
-            view
-        };
         let mut cached = CachedPlacement::default();
-        cached.update(&view(3));
-        cached.update(&view(2));
+        cached.update(&view_with_rows(3, 1));
+        cached.update(&view_with_rows(2, 1));
         assert!(cached.table.values().all(|row| row.epoch == 3));
         cached.update(&View::default());
         assert_eq!(cached.table.len(), 2, "rows missing from etcd should stay cached");
@@ -501,5 +519,38 @@ mod tests {
         assert_eq!(CachedPlacement::read(dir.path()).unwrap(), None);
         files::write(&dir.path().join(CACHE_FILE), &cached).unwrap();
         assert_eq!(CachedPlacement::read(dir.path()).unwrap(), Some(cached));
+    }
+
+    #[tokio::test]
+    async fn removed_node_stops_without_applying_new_rows() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), MemoryDisk::default().open());
+        let (writer, _syncer) = Writer::manual(store.clone());
+        let (network, clock) = (PeerNetwork::single_node("test", 2), Arc::new(SystemClock::new()));
+        let leader_state = LeaderState::new(store.clone(), clock, DispatchSettings::default(), 1);
+        let lineage = Lineage::load(writer.clone()).unwrap();
+        let groups = Box::pin(Groups::start(GroupsDeps {
+            cluster: "test".into(),
+            node_id: 2,
+            store,
+            writer,
+            staging: dir.path().join("staging"),
+            network: network.clone(),
+            observer: leader_state.clone(),
+            log_retention: LogRetention::default(),
+        }));
+        let cluster = Cluster::new(groups.await.unwrap(), network, leader_state, lineage);
+        cluster.removed_stores().load(dir.path()).await.unwrap();
+
+        let (mut view, store_id) = (view_with_rows(9, 1), cluster.lineage().store_id());
+        view.removed_stores.insert(store_id);
+        let (_, views) = watch::channel(Arc::new(view));
+        let (cached, data_dir) = (CachedPlacement::default(), dir.path().to_owned());
+        sync_placement(cached, views, cluster.clone(), data_dir).await;
+        assert!(cluster.table().borrow().is_empty(), "the rows should not be applied");
+        let reason = cluster.groups().failed().now_or_never();
+        assert_eq!(reason, Some(StoreRemoved.to_string()));
+        let restarted = RemovedStores::default();
+        restarted.load(dir.path()).await.unwrap();
+        assert_eq!(restarted.all(), [store_id], "the removal should be saved");
     }
 }

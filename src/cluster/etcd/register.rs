@@ -9,7 +9,8 @@
 //! - It has a replica that has not been replaced. The holder was then an empty directory that was
 //!   used by mistake, or the binding comes from an old etcd backup.
 //!
-//! Any other directory is rejected, and a node that still runs on it stops.
+//! Any other directory is rejected, and a node that still runs on it stops. A store that a recovery
+//! has [removed](crate::recover::removed) is rejected before any of these rules apply.
 //!
 //! These rules keep two processes from competing for one node ID. Raft's safety does not depend on
 //! them, because the new directory never creates the old one's replicas (see [`crate::lost`]).
@@ -29,7 +30,6 @@ use tokio::time::{Instant, sleep};
 use super::view::{Config, FORMAT, IdRow};
 use super::{EtcdConnector, EtcdError, absent, backoff, sleep_backoff, to_json, with_timeout};
 use crate::nodes::fetch_status;
-use crate::recover::removed::StoreRemoved;
 use crate::{Cluster, NodeInfo, PlacementRow, PlacementTable, generation};
 
 /// Lifetime of the etcd lease. A node that does not renew its lease for this long counts as down.
@@ -135,10 +135,12 @@ impl Registrant {
     async fn register(&self, is_first: bool) -> Result<(Client, i64), EtcdError> {
         let node_id = self.local_node.node_id;
         let mut client = self.link.connect().await?;
-        let removed_key = self.link.keys.removed(self.cluster.lineage().store_id());
+        let store_id = self.cluster.lineage().store_id();
+        let removed_key = self.link.keys.removed(store_id);
         if !with_timeout(client.get(removed_key, None)).await?.kvs().is_empty() {
-            return Err(StoreRemoved.into());
+            self.cluster.removed_stores().add(&[store_id]);
         }
+        self.cluster.removed_stores().check(store_id).await?;
         let rows = self.read_rows(&mut client).await?;
         generation::check_rows(&self.cluster, &rows)?;
         self.check_config(&mut client).await?;

@@ -136,6 +136,7 @@ pub struct View {
     /// The nodes that are up, that is, hold an etcd lease.
     pub nodes: BTreeMap<u64, NodeInfo>,
     pub drains: BTreeSet<u64>,
+    pub removed_stores: BTreeSet<u64>,
     pub groups: BTreeMap<GroupId, Versioned<PlacementRow>>,
     pub controller: Option<Versioned<ControllerRow>>,
     /// Nodes that are in `ids` but not in `nodes`. Tracked locally, not stored in etcd.
@@ -177,8 +178,8 @@ impl View {
                 group.parse().ok().map(GroupId),
                 parse_versioned(change),
             ),
-            // Read only during registration.
-            Some(("removed", _)) => {}
+            // A removal is permanent, even if its key is deleted.
+            Some(("removed", store)) => self.removed_stores.extend(store.parse::<u64>().ok()),
             _ => tracing::debug!(%key, "ignoring unknown etcd key"),
         }
     }
@@ -280,6 +281,8 @@ mod tests {
         );
         apply(&mut view, "drains/2", Some(r#"{"since_ms":1}"#));
         assert!(view.drains.contains(&2));
+        apply(&mut view, "removed/20", Some("{}"));
+        assert_eq!(view.removed_stores, BTreeSet::from([20]));
         for deleted in ["nodes/2", "drains/2", "groups/3", "controller"] {
             apply(&mut view, deleted, None);
         }

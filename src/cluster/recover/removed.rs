@@ -1,7 +1,7 @@
 //! The IDs of the stores (see [`crate::lineage`]) that a recovery has removed from the cluster.
 //!
-//! Every node keeps the set in a file and reports it in its status, and adds the sets that its
-//! peers report. A node that finds its own store in the set stops. The set only grows.
+//! Every node keeps the set in a file and reports it in its status, and adds the sets that etcd and
+//! its peers report. A node that finds its own store in the set stops. The set only grows.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ impl RemovedStores {
         Ok(())
     }
 
-    pub fn add(&self, store_ids: &[u64]) {
+    pub fn add<'a>(&self, store_ids: impl IntoIterator<Item = &'a u64>) {
         self.ids.lock().extend(store_ids);
     }
 
@@ -44,7 +44,12 @@ impl RemovedStores {
         self.ids.lock().iter().copied().collect()
     }
 
-    pub fn check(&self, store_id: u64) -> Result<(), StoreRemoved> {
+    /// Fails if the store has been removed. Saves the set first, so that the store is also rejected
+    /// by a later start that reaches neither etcd nor a peer.
+    pub async fn check(&self, store_id: u64) -> Result<(), StoreRemoved> {
+        if let Err(error) = self.save().await {
+            tracing::warn!(%error, "cannot save the IDs of the removed stores");
+        }
         if self.ids.lock().contains(&store_id) { Err(StoreRemoved) } else { Ok(()) }
     }
 
@@ -80,6 +85,6 @@ mod tests {
         let restarted = RemovedStores::default();
         restarted.load(dir.path()).await.unwrap();
         assert_eq!(restarted.all(), [7, u64::MAX - 1]);
-        assert!(restarted.check(7).is_err() && restarted.check(8).is_ok());
+        assert!(restarted.check(7).await.is_err() && restarted.check(8).await.is_ok());
     }
 }
