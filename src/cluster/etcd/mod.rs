@@ -250,6 +250,16 @@ impl CachedPlacement {
     /// Merges `view` into the cache. A row never reverts to an older epoch, because the replicas of
     /// that epoch may already have been removed.
     fn update(&mut self, view: &View) {
+        for (group, row) in view.table() {
+            match self.table.get(&group) {
+                Some(cached)
+                    if cached.epoch > row.epoch || cached.epoch == row.epoch && *cached != row =>
+                {
+                    tracing::error!(shard = %group, cached_epoch = cached.epoch, etcd_epoch = row.epoch, "ignoring stale or conflicting placement row in etcd");
+                }
+                _ => drop(self.table.insert(group, row)),
+            }
+        }
         let etcd_nodes = view.known_nodes();
         if view.config.is_some() {
             // Forget nodes that etcd no longer lists, unless they still have replicas assigned.
@@ -265,16 +275,6 @@ impl CachedPlacement {
             removed.iter().for_each(|node| drop(self.nodes.remove(node)));
         }
         self.nodes.extend(etcd_nodes);
-        for (group, row) in view.table() {
-            match self.table.get(&group) {
-                Some(cached)
-                    if cached.epoch > row.epoch || cached.epoch == row.epoch && *cached != row =>
-                {
-                    tracing::error!(shard = %group, cached_epoch = cached.epoch, etcd_epoch = row.epoch, "ignoring stale or conflicting placement row in etcd");
-                }
-                _ => drop(self.table.insert(group, row)),
-            }
-        }
     }
 
     pub fn apply_to(&self, cluster: &Cluster) {
@@ -552,5 +552,16 @@ mod tests {
         let restarted = RemovedStores::default();
         restarted.load(dir.path()).await.unwrap();
         assert_eq!(restarted.all(), [store_id], "the removal should be saved");
+    }
+
+    #[test]
+    fn node_is_forgotten_by_the_view_that_unassigns_it() {
+        let mut cached = CachedPlacement::default();
+        cached.nodes.insert(2, NodeInfo::with_peer_address(2, "node-2:1"));
+        let config = Some(view::Config { format: view::FORMAT, shards: 1, replicas: 3 });
+        cached.update(&View { config: config.clone(), ..view_with_rows(1, 2) });
+        assert!(cached.nodes.contains_key(&2), "a node with replicas should stay");
+        cached.update(&View { config, ..view_with_rows(2, 1) });
+        assert!(cached.nodes.is_empty(), "{:?}", cached.nodes);
     }
 }
