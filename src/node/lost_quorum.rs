@@ -28,6 +28,7 @@ What may be lost in the rebuilt shards:
 - Every write after the LAST WRITE, even if it was acknowledged. Only the lost replicas had those.
 - Their effects: tasks may be delivered again, jobs may run again, and cancellations may be undone.
 - In the system shard: changes to clients, keys and settings. A revoked key may work again.
+  The tasks of a lost client are still delivered, but a new client of that name cannot access them.
 If you can start any lost node on its data, do that instead. Afterwards, that data is rejected.
 ";
 

@@ -16,6 +16,8 @@ use crate::{Effect, Reply, Shard};
 
 /// The maximum number of old audit log entries that one request prunes.
 const PRUNE_BATCH_MAX: u64 = 10_000;
+/// More clients or namespaces than the lost log entries of a system shard can have created.
+const SKIPPED_NUMBERS: u32 = 1_000_000;
 
 impl Shard<'_, '_> {
     pub(crate) fn administer(&mut self, administer: Administer) -> Result<Reply, StoreError> {
@@ -76,6 +78,16 @@ impl Shard<'_, '_> {
 
     fn access_meta(&self) -> Result<AccessMetaRow, StoreError> {
         Ok(self.rows.get(&Key::access_meta())?.unwrap_or_default())
+    }
+
+    /// Skips the numbers that lost log entries may have assigned. The other shards may still have
+    /// rows under those numbers, which a new client or namespace must not inherit.
+    pub(crate) fn skip_owner_numbers(&mut self) -> Result<(), StoreError> {
+        let mut meta = self.access_meta()?;
+        meta.last_client.0 += u64::from(SKIPPED_NUMBERS);
+        meta.last_namespace.0 += SKIPPED_NUMBERS;
+        self.rows.put(Key::access_meta(), &meta);
+        Ok(())
     }
 
     fn client(&self, client: &ClientId) -> Result<Option<ClientRow>, StoreError> {

@@ -118,8 +118,8 @@ pub enum Request {
 }
 
 /// Raises the fencing terms and the dispatch watermark as a restore does, for a shard that may have
-/// lost committed log entries. It does not pause delivery, and does nothing in the system shard.
-/// See [`restore`](crate::restore).
+/// lost committed log entries. It does not pause delivery. In the system shard, it skips the client
+/// and namespace numbers that those entries may have assigned. See [`restore`](crate::restore).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaiseFence {
     /// The wall clock, read after the leaders that wrote the lost entries have stopped.

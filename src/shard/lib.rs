@@ -357,7 +357,7 @@ impl Shard<'_, '_> {
             }
             Request::Replan(id) => self.replan(id),
             Request::RewindClock(rewind) => self.rewind_clock(rewind),
-            Request::RaiseFence(command) => Ok(self.raise_fence(command)),
+            Request::RaiseFence(command) => self.raise_fence(command),
             Request::ResumeDelivery(resume) => Ok(self.resume_delivery(resume)),
             Request::SettleOverdue(id) => self.settle_overdue(id),
             Request::Trigger(trigger) => self.trigger(trigger),

@@ -150,14 +150,16 @@ pub fn may_have_restored_job(
 }
 
 impl Shard<'_, '_> {
-    pub(crate) fn raise_fence(&mut self, command: RaiseFence) -> Reply {
+    pub(crate) fn raise_fence(&mut self, command: RaiseFence) -> Result<Reply, StoreError> {
         let RaiseFence { now_ms, initial_shards } = command;
-        if self.group != GroupId::SYSTEM {
+        if self.group == GroupId::SYSTEM {
+            self.skip_owner_numbers()?;
+        } else {
             let mut owned = owned_slots(self.owned.clone(), self.group, initial_shards);
             fence_off(self.meta, &mut owned, now_ms);
             self.set_owned_slots(owned, Some(now_ms));
         }
-        Reply::Stored
+        Ok(Reply::Stored)
     }
 
     pub(crate) fn resume_delivery(&mut self, resume: Resume) -> Reply {

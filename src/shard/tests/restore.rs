@@ -105,6 +105,21 @@ fn raise_fence_does_not_pause() {
 }
 
 #[test]
+fn raise_fence_skips_client_and_namespace_numbers() {
+    let (last_client, last_namespace) = (ClientNumber(4), NamespaceId(2));
+    let before =
+        AccessMetaRow { last_client, last_namespace, secret: vec![7], ..Default::default() };
+    let rows = MemoryRows([(Key::access_meta(), codec::encode(Format::default(), &before))].into());
+    let mut overlay = Overlay::new(&rows);
+    let requests = vec![Request::RaiseFence(RaiseFence { now_ms: 9_000, initial_shards: 1 })];
+    let batch = Batch { requests, ..Batch::default() };
+    apply(GroupId::SYSTEM, &mut overlay, &mut ShardMetaRow::default(), batch).unwrap();
+    let after: AccessMetaRow = overlay.get(&Key::access_meta()).unwrap().unwrap();
+    let (last_client, last_namespace) = (ClientNumber(1_000_004), NamespaceId(1_000_002));
+    assert_eq!(after, AccessMetaRow { last_client, last_namespace, ..before });
+}
+
+#[test]
 fn overdue_tasks_are_skipped_or_dead_lettered_once() {
     for (overdue, ended, dead_letters) in
         [(OverdueAction::Skip, "skipped", 0), (OverdueAction::DeadLetter, "dead", 4)]
