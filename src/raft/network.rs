@@ -116,6 +116,8 @@ const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(10);
 
 /// A snapshot transfer is aborted if it makes no progress for this long.
 const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before retrying a snapshot that has hit corrupt data. Each try sends all rows up to there.
+const CORRUPT_SNAPSHOT_DELAY: Duration = Duration::from_secs(10);
 /// Timeout for installing a snapshot after all rows are sent. Installation is one atomic step, but
 /// may wait for another installation.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -952,7 +954,10 @@ async fn send_parts(
     send_part(&parts, Part::Header(header)).await?;
     let mut rows_sent = 0;
     while let Some(chunk) = export.chunks.recv().await {
-        let rows = chunk.map_err(read_failed)?;
+        let rows = match chunk {
+            Ok(rows) => rows,
+            Err(error) => return Err(read_failed(error).await),
+        };
         rows_sent += rows.len() as u64;
         let (keys, values) =
             rows.into_iter().map(|(key, value)| (key.into(), value.into())).unzip();
@@ -977,6 +982,28 @@ async fn send_part(
     sent.map(|sent| sent.is_ok()).map_err(stalled)
 }
 
-fn read_failed(error: StoreError) -> StreamingError<TypeConfig> {
-    StorageError::read_snapshot(None, ErrorSource::from_error(&error)).into()
+/// A storage error stops the node. [Latent corruption](boomerang_store::corruption) must not,
+/// because the group is short of a replica, and its quorum may depend on this node.
+async fn read_failed(error: StoreError) -> StreamingError<TypeConfig> {
+    if !error.is_corruption() {
+        return StorageError::read_snapshot(None, ErrorSource::from_error(&error)).into();
+    }
+    tracing::error!(%error, "cannot send snapshot, will retry");
+    tokio::time::sleep(CORRUPT_SNAPSHOT_DELAY).await;
+    unreachable(error).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn corrupt_snapshot_is_retried_later_instead_of_stopping_the_node() {
+        let started = Instant::now();
+        let error = read_failed(StoreError::corrupt("the state", "checksum mismatch")).await;
+        assert!(matches!(error, StreamingError::Unreachable(_)), "{error}");
+        assert!(started.elapsed() >= CORRUPT_SNAPSHOT_DELAY);
+        let error = read_failed(StoreError::Closed).await;
+        assert!(matches!(error, StreamingError::StorageError(_)), "{error}");
+    }
 }
