@@ -687,10 +687,18 @@ async fn wait_until_ready(groups: &Groups, is_single_node: bool) -> Result<(), N
     let deadline = Instant::now() + READY_TIMEOUT;
     let shard_deadline = Instant::now() + SHARD_LEADER_TIMEOUT;
     let mut next_log_at = Instant::now() + WAITING_LOG_INTERVAL;
-    for id in groups.all().into_iter().map(|group| group.id) {
+    for id in groups.stored_replicas().into_keys() {
         // Look up the group on every iteration, because the replica may be removed or replaced
         // during the wait.
-        while let Some(group) = groups.get(id) {
+        while groups.stored_replica(id).is_some() {
+            let Some(group) = groups.get(id) else {
+                // The replica is lost, for example because a recovery has stopped it.
+                if id != GroupId::SYSTEM {
+                    break;
+                }
+                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+                continue;
+            };
             let leads = group.leads(Duration::ZERO).is_some();
             if leads && group.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok() {
                 break;

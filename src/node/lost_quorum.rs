@@ -206,3 +206,25 @@ fn describe(plan: &Plan, now_ms: InstantMs) -> String {
     }
     text + CONSEQUENCES
 }
+
+#[cfg(test)]
+mod tests {
+    use boomerang_raft::Observer;
+    use boomerang_raft::test_util::SingleReplica;
+    use boomerang_task::GroupId;
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn starting_node_waits_while_its_system_shard_is_stopped() {
+        let start = SingleReplica::start(|_| Arc::new(Vec::<Arc<dyn Observer>>::new()));
+        let node = Box::pin(start).await;
+        node.groups.mark_lost(None, Vec::new()).await.unwrap();
+        let mut ready = Box::pin(crate::wait_until_ready(&node.groups, false));
+        assert!(ready.as_mut().now_or_never().is_none(), "its credentials may be stale");
+        node.groups.remove_replica(GroupId::SYSTEM).await.unwrap();
+        ready.await.unwrap();
+        node.stop().await;
+    }
+}
