@@ -1,6 +1,7 @@
 //! `boomerang recover`: shows the plan for a cluster that has lost its quorum, and applies it once
 //! it is confirmed. [`boomerang_cluster::recover`] does the work.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::{IsTerminal, Write as _};
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use boomerang_base::flags::{InvalidFlag, invalid_flag};
 use boomerang_base::metrics::Metrics;
 use boomerang_cluster::Placement;
 use boomerang_cluster::etcd::view::wall_ms;
-use boomerang_cluster::recover::plan::{Plan, Source};
+use boomerang_cluster::recover::plan::{PUT_BACK_STORE, Plan, Source};
 use boomerang_cluster::recover::{Coordinator, RecoverError};
 use boomerang_raft::PeerNetwork;
 use boomerang_raft::peer_credentials::{CredentialsError, PeerCredentials};
@@ -194,6 +195,31 @@ fn describe(plan: &Plan, now_ms: InstantMs) -> String {
             "A lost replica is from an old snapshot, unless an interrupted recovery stopped it.\n",
         );
     }
+    if !plan.emptied_nodes.is_empty() {
+        let nodes = list(&plan.emptied_nodes);
+        let _ = writeln!(
+            notes,
+            "These nodes are running without their data: {nodes}\n\
+             Their old volumes or stores could bring the quorum back without this plan.\n\
+             {PUT_BACK_STORE}"
+        );
+    }
+    let sources = plan.rebuilt.values().map(|rebuild| rebuild.node_id);
+    let corrupt_sources = &sources.collect::<BTreeSet<u64>>() & &plan.corrupt_nodes;
+    if !corrupt_sources.is_empty() {
+        let nodes = list(&corrupt_sources);
+        let _ = writeln!(
+            notes,
+            "These nodes have found corruption in their stores: {nodes}\n\
+             A shard with corrupt data cannot be replicated, and must be restored from a backup."
+        );
+    }
+    if !plan.removed_nodes.is_empty() {
+        notes.push_str(
+            "Make sure that the nodes to remove are down. If they are only cut off, they keep \
+             delivering tasks\nand accepting writes, which are discarded when they reconnect.\n",
+        );
+    }
     if !plan.unidentified_nodes.is_empty() {
         let nodes = list(&plan.unidentified_nodes);
         let _ = writeln!(
@@ -209,6 +235,7 @@ fn describe(plan: &Plan, now_ms: InstantMs) -> String {
 
 #[cfg(test)]
 mod tests {
+    use boomerang_cluster::recover::plan::Rebuild;
     use boomerang_raft::Observer;
     use boomerang_raft::test_util::SingleReplica;
     use boomerang_task::GroupId;
@@ -226,5 +253,16 @@ mod tests {
         node.groups.remove_replica(GroupId::SYSTEM).await.unwrap();
         ready.await.unwrap();
         node.stop().await;
+    }
+
+    #[test]
+    fn plan_warns_only_about_corrupt_nodes_that_it_uses() {
+        let mut plan = Plan::default();
+        let (source, last_log) = (Source::Voter, Some((1, 1)));
+        let rebuild = Rebuild { node_id: 1, source, last_log, last_write_ms: 0, slot_repair: None };
+        plan.rebuilt.insert(GroupId::SYSTEM, rebuild);
+        plan.corrupt_nodes.extend([1_u64, 2]);
+        let text = describe(&plan, 0);
+        assert!(text.contains("corruption in their stores: 1\n"), "{text}");
     }
 }

@@ -215,6 +215,16 @@ impl NodeProcess {
         (self.process, self.started, self.startup_time) = spawn_and_wait(&[&self.spec]).remove(0);
     }
 
+    /// Like [`Self::restart`], for a node that cannot become ready yet. Its ports must be fixed.
+    pub fn restart_unready(&mut self) {
+        assert!(self.exit_code().is_some(), "cannot restart a node that is still running");
+        self.process = spawn(&self.spec);
+    }
+
+    pub fn wait_until_ready(&self) {
+        blocking(self.process.wait_started(TIMEOUT)).unwrap_or_else(|error| panic!("{error}"));
+    }
+
     /// Restarts with the clock advanced by `downtime`, as if the node had been down that long.
     pub fn restart_after(&mut self, downtime: Duration) {
         self.restart_with_clock(i64::try_from(downtime.as_micros()).unwrap());

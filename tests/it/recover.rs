@@ -11,7 +11,7 @@ use crate::common::node::{
     CommandOutput, NodeProcess, TOOL_TIMEOUT, boomerang, certs, free_address, run_boomerang,
     run_to_exit, serve_until_exit,
 };
-use crate::common::{TIMEOUT, eventually_within, now_ms};
+use crate::common::{TIMEOUT, eventually, eventually_within, now_ms};
 
 /// Runs a `boomtool` command whose arguments contain no spaces.
 fn ok(cluster: &Cluster, line: &str) -> Vec<Value> {
@@ -117,6 +117,53 @@ async fn one_of_three_nodes_recovers_the_cluster() {
     }
     cluster.wait_until_replicated(3);
     cluster.assert_replicas_agree();
+}
+
+/// Restarts a killed node without waiting for a quorum. With `is_corrupt`, the node moves its store
+/// aside.
+fn restart_without_quorum(node: &mut NodeProcess, is_corrupt: bool) {
+    if is_corrupt {
+        std::fs::write(node.data_dir().join("db/corruption-detected"), "checksum").unwrap();
+    }
+    let registrations = |node: &NodeProcess| node.log().matches("registered in etcd").count();
+    let before = registrations(node);
+    node.restart_unready();
+    eventually("the node registers", || (registrations(node) > before).then_some(()));
+}
+
+#[test]
+#[ignore = "ci: cluster"]
+fn two_discarded_stores_can_be_put_back_or_recovered() {
+    let etcd = Etcd::start();
+    let mut cluster = Cluster::with_etcd(3, &etcd.url(), &["--shards", "1"]);
+    cluster.wait_until_replicated(3);
+    register(&cluster, "tcp://127.0.0.1:1");
+    let assert_heals = |cluster: &Cluster| {
+        cluster.nodes.iter().for_each(NodeProcess::wait_until_ready);
+        cluster.wait_until_replicated(3);
+        cluster.assert_replicas_agree();
+        assert_eq!(ok(cluster, "task list --all").len(), 1);
+    };
+    let discard_two_stores = |cluster: &mut Cluster| {
+        cluster.nodes.iter_mut().for_each(NodeProcess::kill);
+        for (node, is_corrupt) in cluster.nodes.iter_mut().zip([false, true, true]) {
+            restart_without_quorum(node, is_corrupt);
+        }
+    };
+
+    discard_two_stores(&mut cluster);
+    assert_exits(&recover(&etcd, &[]), 1, &["without their data: 2, 3", "rename corrupt-db-N"]);
+    let dir = cluster.nodes[1].data_dir();
+    cluster.nodes[1].kill();
+    std::fs::remove_dir_all(dir.join("db")).unwrap();
+    std::fs::remove_file(dir.join("synced")).unwrap();
+    std::fs::rename(dir.join("corrupt-db-1"), dir.join("db")).unwrap();
+    cluster.nodes[1].restart();
+    assert_heals(&cluster);
+
+    discard_two_stores(&mut cluster);
+    assert_exits(&recover(&etcd, &["--yes"]), 0, &["Nodes to remove: none"]);
+    assert_heals(&cluster);
 }
 
 /// The initial placement puts the system shard on nodes 1, 2 and 3, and the other shards on

@@ -15,6 +15,12 @@ use crate::etcd::controller::REBUILT_EPOCH_MIN;
 use crate::lineage::NO_STORE;
 use crate::{PlacementRow, PlacementTable, ReplicaAssignment};
 
+/// Advice for a node that has discarded its store, and may have been needed for a quorum.
+pub const PUT_BACK_STORE: &str = "\
+If a node has moved a corrupt store to corrupt-db-N, most of that store is probably readable.
+To use it, stop the node, move 'db' and 'synced' out of its data directory, rename corrupt-db-N
+to 'db', and start the node. It moves the store aside again if it needs the corrupt data.";
+
 /// The state of the nodes and of etcd.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Survey {
@@ -35,6 +41,10 @@ pub struct Plan {
     pub removed_nodes: BTreeSet<u64>,
     /// The removed nodes whose store ID is unknown, and which therefore cannot be barred.
     pub unidentified_nodes: BTreeSet<u64>,
+    /// The survivors that were assigned a replica of a rebuilt group, but do not have one.
+    pub emptied_nodes: BTreeSet<u64>,
+    /// The survivors that have found corruption in their current store.
+    pub corrupt_nodes: BTreeSet<u64>,
     /// The groups without a quorum. With `kept`, they are all the groups.
     pub rebuilt: BTreeMap<GroupId, Rebuild>,
     /// The groups with a quorum, each with its members on surviving nodes.
@@ -116,7 +126,7 @@ pub enum Refusal {
     Unregistered(u64),
     #[error(
         "no replica of the system shard has survived; start a node that has one, or restore a \
-         backup"
+         backup.\n{PUT_BACK_STORE}"
     )]
     SystemShardLost,
     #[error(
@@ -162,6 +172,7 @@ pub(super) fn make_plan(survey: &Survey) -> Result<Plan, Refusal> {
     }
     for (node_id, node) in &nodes {
         known_stores.extend(&node.peer_stores);
+        plan.corrupt_nodes.extend(node.is_corrupt.then_some(*node_id));
         plan.highest_term = plan.highest_term.max(node.leader_term);
         for (group, replica) in &node.replicas {
             groups.entry(*group).or_default().insert(*node_id, replica);
@@ -207,6 +218,15 @@ pub(super) fn make_plan(survey: &Survey) -> Result<Plan, Refusal> {
         return Err(Refusal::SystemShardLost);
     }
     plan.add_slot_repairs(&slot_map, &owned).map_err(Refusal::SlotConflict)?;
+    for (group, row) in nodes.values().flat_map(|node| &node.table).chain(&survey.table) {
+        let lacks_replica = |node_id: &u64| {
+            nodes.get(node_id).is_some_and(|node| !node.replicas.contains_key(group))
+        };
+        if plan.rebuilt.contains_key(group) {
+            let assigned_nodes = row.replicas.iter().map(|assigned| assigned.node_id);
+            plan.emptied_nodes.extend(assigned_nodes.filter(lacks_replica));
+        }
+    }
     Ok(plan)
 }
 
@@ -269,7 +289,10 @@ impl Plan {
             (self.rebuilt.values().filter(|rebuild| rebuild.node_id == node_id).count(), node_id)
         };
         let best = all().filter(|(_, replica)| replica.last_log.is_some()).max_by_key(
-            |(node_id, replica)| (replica.last_log, source_of(replica), Reverse(load(*node_id))),
+            |(node_id, replica)| {
+                let is_intact = !self.corrupt_nodes.contains(node_id);
+                (replica.last_log, is_intact, source_of(replica), Reverse(load(*node_id)))
+            },
         );
         let least_loaded = || self.survivors.iter().copied().min_by_key(|node_id| load(*node_id));
         let node_id = best.map(|(node_id, _)| node_id).or_else(least_loaded)?;
@@ -517,6 +540,7 @@ mod tests {
         let plan = make_plan(&survey).unwrap();
         assert_eq!(plan.removed_nodes, BTreeSet::from([3]));
         assert_eq!(plan.removed_stores, BTreeSet::from([20, 30]));
+        assert_eq!(plan.emptied_nodes, BTreeSet::from([2]));
         assert!(plan.rebuilt.len() == 3 && plan.empty_groups().is_empty(), "{plan:?}");
     }
 
@@ -566,6 +590,15 @@ mod tests {
             replica(&mut survey, node_id, FIRST).last_log = None;
         }
         assert_eq!(source(&survey, FIRST), Some((1, Source::Empty)));
+    }
+
+    #[test]
+    fn intact_store_wins_between_equal_logs() {
+        let mut survey = cluster([&[1, 2], &[1, 2, 3, 4, 5], &[1, 2]], &[1, 2]);
+        node(&mut survey, 1).is_corrupt = true;
+        assert_eq!(source(&survey, FIRST), Some((2, Source::Voter)));
+        replica(&mut survey, 1, FIRST).last_log = Some((2, 51));
+        assert_eq!(source(&survey, FIRST), Some((1, Source::Voter)));
     }
 
     #[test]

@@ -36,6 +36,8 @@ pub(super) enum Step {
 pub(super) struct NodeSurvey {
     pub store_id: u64,
     pub initial_shards: u16,
+    /// Whether the node has found corruption in its store.
+    pub is_corrupt: bool,
     pub replicas: BTreeMap<GroupId, ReplicaSurvey>,
     pub table: PlacementTable,
     /// The peer address of each known node.
@@ -95,6 +97,7 @@ impl RecoveryService {
         Ok(NodeSurvey {
             store_id: cluster.lineage().store_id(),
             initial_shards: self.initial_shards,
+            is_corrupt: cluster.groups().latent_corruption().is_some(),
             replicas: replicas.map_err(internal)?,
             table: Arc::unwrap_or_clone(table),
             addresses: cluster.nodes().into_iter().map(|node| (node.node_id, node.peer)).collect(),
