@@ -24,6 +24,9 @@ if [ "${1:-}" = --ci ]; then
     need python3-venv 'python3 -c "import ensurepip, venv"'
     need npm 'command -v npm'
     need valgrind 'command -v valgrind'
+    # The commands in the runbooks use these, and run as a test.
+    need jq 'command -v jq'
+    need etcd-client 'command -v etcdctl'
 fi
 
 if ! command -v cargo >/dev/null 2>&1; then

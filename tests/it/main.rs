@@ -40,6 +40,7 @@ mod relay;
 mod rest;
 mod retries;
 mod routing;
+mod runbooks;
 mod scenarios;
 mod shutdown;
 mod slots;

@@ -499,7 +499,7 @@ mod tests {
     /// A view in which `node_id` has the only replica of every group.
     fn view_with_rows(epoch: u64, node_id: u64) -> View {
         let mut view = View::default();
-        for (group, mut row) in fixed::single_node_table(1, node_id) {
+        for (group, mut row) in fixed::single_node_table(1, node_id, 1) {
             row.epoch = epoch;
             view.groups
                 .insert(group, view::Versioned { value: row, create_revision: 1, mod_revision: 1 });

@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::assembly::{Components, NodeCore, NodeDeps};
+use crate::lost::{self, OnLoss};
 use crate::verify::DigestRegistry;
 use crate::{NodeInfo, NodesService, fixed, follow_table, health, nodes};
 
@@ -170,6 +171,7 @@ impl TestNode {
         tasks.spawn(async move {
             let _ = peer_service::serve_connections(connections, service, routes).await;
         });
+        Box::pin(lost::start(&cluster, &clock, OnLoss::Stop, &mut tasks)).await.unwrap();
         tasks.spawn(nodes::poll_peers(cluster.clone(), clock.clone()));
         cluster.set_table(fixed::table(1, &NODES, 3));
         Box::pin(follow_table(&cluster, &clock, &core.leader_transfer(), &mut tasks)).await;
