@@ -17,6 +17,7 @@ pub mod receiver;
 pub mod tasks;
 pub mod three_nodes;
 
+use std::collections::HashSet;
 use std::fmt::Display;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -67,23 +68,33 @@ pub fn random_payloads(count: usize) -> Vec<Vec<u8>> {
     (0..count).map(|_| (0..8_000).map(|_| rand::random::<u8>()).collect()).collect()
 }
 
-/// Flips a bit in a task's payload in the `state` column family of a gracefully stopped node.
+/// Flips a bit in one of `payloads` in the `state` column family of a gracefully stopped node.
 /// Returns the name of the SST file.
-pub fn corrupt_payload(data_dir: &Path, payload: &[u8]) -> String {
-    let part = &payload[payload.len() / 2..][..32];
+///
+/// It picks a payload in the middle of its shard, because a scan of the neighboring key ranges
+/// reads the blocks of the first and the last one.
+pub fn corrupt_payload(data_dir: &Path, payloads: &[Vec<u8>]) -> String {
+    const PART_BYTES: usize = 32;
+    let parts: HashSet<&[u8]> =
+        payloads.iter().map(|payload| &payload[payload.len() / 2..][..PART_BYTES]).collect();
     for entry in std::fs::read_dir(data_dir.join("db")).unwrap().map(Result::unwrap) {
         let (name, path) = (entry.file_name().into_string().unwrap(), entry.path());
         let mut bytes = std::fs::read(&path).unwrap();
-        if name.ends_with(".sst")
-            && bytes.windows(STATE_MARKER.len()).any(|window| window == STATE_MARKER)
-            && let Some(offset) = bytes.windows(part.len()).position(|window| window == part)
+        if !name.ends_with(".sst")
+            || !bytes.windows(STATE_MARKER.len()).any(|window| window == STATE_MARKER)
         {
+            continue;
+        }
+        let windows = bytes.windows(PART_BYTES).enumerate();
+        let offsets: Vec<usize> =
+            windows.filter(|(_, window)| parts.contains(window)).map(|(at, _)| at).collect();
+        if let Some(&offset) = offsets.get(offsets.len() / 2) {
             bytes[offset] ^= 1;
             std::fs::write(path, bytes).unwrap();
             return name;
         }
     }
-    panic!("the payload is in no state SST file in {}", data_dir.display());
+    panic!("the payloads are in no state SST file in {}", data_dir.display());
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -200,7 +200,7 @@ fn single_node_reports_latent_corruption_and_keeps_serving() {
     }
     drop(client);
     assert_eq!(node.terminate(), Some(0));
-    let file = corrupt_payload(&node.data_dir(), &payloads[10]);
+    let file = corrupt_payload(&node.data_dir(), &payloads);
 
     node.restart();
     node.wait_for_metric("boomerang_store_corrupt", 1.0);

@@ -466,7 +466,7 @@ fn scrub_finds_corruption_and_node_repairs_itself() {
 
     assert_eq!(cluster.node(3).terminate(), Some(0));
     let data_dir = cluster.node(3).data_dir();
-    let file = corrupt_payload(&data_dir, &payloads[30]);
+    let file = corrupt_payload(&data_dir, &payloads);
     // A recent repair postpones the next one, which leaves time to see the report.
     let recent_repair = data_dir.join("corrupt-db-7");
     std::fs::create_dir(&recent_repair).unwrap();

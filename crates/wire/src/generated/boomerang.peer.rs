@@ -1222,6 +1222,9 @@ pub struct BackupStepResponse {
     /// After `read`.
     #[prost(message, optional, tag = "6")]
     pub page: ::core::option::Option<super::BackupPage>,
+    /// After `confirm`, from the system shard's leader: see `BackupSnapshot.origin`.
+    #[prost(string, tag = "7")]
+    pub origin: ::prost::alloc::string::String,
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]

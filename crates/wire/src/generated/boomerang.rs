@@ -2821,6 +2821,9 @@ pub struct BackupSnapshot {
     /// Every Raft group, in ascending order, starting with the system shard.
     #[prost(message, repeated, tag = "8")]
     pub shards: ::prost::alloc::vec::Vec<BackupShard>,
+    /// Tells clusters with the same name apart. It is different for every new or restored cluster.
+    #[prost(string, tag = "9")]
+    pub origin: ::prost::alloc::string::String,
 }
 /// One Raft group in a `BackupSnapshot`.
 #[allow(clippy::all)]
