@@ -2,6 +2,7 @@
 
 use boomerang_receiver::{Received, Receiver, Reply};
 use boomerang_task::Protocol;
+use reqwest::Method;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
@@ -12,6 +13,7 @@ use crate::common::node::{
     run_to_exit, serve_until_exit,
 };
 use crate::common::{TIMEOUT, eventually, eventually_within, now_ms};
+use crate::rest;
 
 /// Runs a `boomtool` command whose arguments contain no spaces.
 fn ok(cluster: &Cluster, line: &str) -> Vec<Value> {
@@ -79,6 +81,9 @@ async fn one_of_three_nodes_recovers_the_cluster() {
     let killed_ms = now_ms();
     let planned = recover(&etcd, &[]);
     assert_exits(&planned, 1, &["Nodes to remove: 2, 3", "may be lost", "nothing was changed"]);
+    let (client, http) = (rest::client(), cluster.nodes[0].started.http);
+    let (_, alarms) = rest::call(&client, http, Method::GET, "/v1/alarms", &Value::Null).await;
+    assert!(alarms.to_string().contains("3 shards have no leader"), "{alarms}");
     let removed_file = cluster.nodes[0].data_dir().join("removed-stores.json");
     assert!(!removed_file.exists() && !planned.stdout.contains("no survivor"), "{planned:?}");
     let recovered = recover(&etcd, &["--yes"]);

@@ -12,6 +12,7 @@ use boomerang_wire::proto::cluster_request::Ask;
 use boomerang_wire::proto::cluster_response::Answer;
 use tokio::time::timeout;
 
+use super::cluster::LIVENESS_TIMEOUT;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
@@ -64,8 +65,14 @@ pub enum Severity {
 pub(crate) async fn list(node: &Node, session: &Arc<Session>) -> Result<Vec<Alarm>, Problem> {
     let mut collector = AlarmCollector::default();
     let groups = node.router.all_shards().chain([GroupId::SYSTEM]);
-    let leaderless_count =
-        groups.filter(|group| node.router.leader_view(*group).node.is_none()).count();
+    let cluster = node.router.cluster();
+    // A follower remembers its last leader until another one is elected.
+    let is_down = |node_id: u64| {
+        cluster.status(node_id).is_some_and(|peer| peer.received_at.elapsed() > LIVENESS_TIMEOUT)
+    };
+    let leaderless_count = groups
+        .filter(|group| cluster.leader(*group).is_none_or(|leader| is_down(leader.node_id)))
+        .count();
     if leaderless_count > 0 {
         let groups = pluralize(leaderless_count as u64, "shard has", "shards have");
         collector.raise(
