@@ -1921,6 +1921,65 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/nodes/{id}/ok-to-stop": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Check whether a node can be stopped
+         * @description It can be stopped if every shard that has a voter on it would keep a quorum of healthy,
+         *     caught-up voters.
+         */
+        get: operations["check_node_stop"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/nodes/{id}/transfer-leaders": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Move leadership off a node
+         * @description The node keeps its replicas. It avoids leadership until this is undone or it restarts, but can
+         *     still be elected if no other node can. `GET /v1/nodes` shows how many shards it still leads.
+         */
+        post: operations["transfer_leaders"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/nodes/{id}/undo-transfer-leaders": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Let a node lead again */
+        post: operations["undo_transfer_leaders"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/groups/{id}/move": {
         parameters: {
             query?: never;
@@ -2034,8 +2093,9 @@ export interface paths {
         };
         /**
          * List active alarms
-         * @description Every client gets alarms about missing leaders. Task and quota alarms are limited to the
-         *     caller's access scope. Node alarms are returned only to administrators of all namespaces.
+         * @description Every client gets alarms about missing leaders and paused delivery. Task and quota alarms are
+         *     limited to the caller's access scope. Node alarms are returned only to administrators of all
+         *     namespaces.
          */
         get: operations["list_alarms"];
         put?: never;
@@ -2233,17 +2293,23 @@ export interface components {
          * @description Machine-readable alarm type. New values may be added.
          *
          *     - `no_leader`: a shard has no leader
+         *     - `paused`: delivery is paused after a restore, until `boomtool cluster resume` is run
+         *     - `quorum_lost`: so many replicas of a shard have lost their data that it cannot elect a leader
          *     - `node_down`: a node is not responding
+         *     - `node_stalled`: a node's disk is hung or its dispatcher is stuck
+         *     - `store_corrupt`: a node has found corrupt data on its disk and has not repaired it yet
          *     - `disk_low`: a node is low on disk space and rejects new tasks
          *     - `clock_skew`: a node's clock differs from the responding node's by 500 ms or more
-         *     - `under_replicated`: a shard has too few replicas
+         *     - `relaying`: a node cannot connect to some receivers, and calls them through another node
+         *     - `under_replicated`: a shard has too few replicas, not counting stuck or lost ones
          *     - `overdue`: tasks are more than a minute past their due time and have no attempt in flight
          *     - `dead_letters`: dead letters are waiting to be replayed or purged
+         *     - `backup_failing`: the scheduled backup has failed or is an hour overdue
          *     - `quota`: at least 90% of a quota is in use
          *     - `incomplete`: some shards did not respond, so other alarms may be missing from the list
          * @enum {string}
          */
-        AlarmKind: "no_leader" | "node_down" | "disk_low" | "clock_skew" | "under_replicated" | "overdue" | "dead_letters" | "quota" | "incomplete";
+        AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "clock_skew" | "relaying" | "under_replicated" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete";
         /** @description Active alarms */
         Alarms: {
             /** @description Critical alarms first; empty if the cluster is healthy */
@@ -3291,6 +3357,12 @@ export interface components {
             stopping: boolean;
             /** @description Whether the node is low on disk space and accepts no new work */
             disk_low: boolean;
+            /** @description Why the node is stalled, for example by a hung disk; absent if it is not stalled */
+            stall?: string;
+            /** @description The corruption that the node has found and not repaired yet; absent if there is none */
+            corruption?: string;
+            /** @description Whether the node transfers its leaderships away; see `POST /v1/nodes/{id}/transfer-leaders` */
+            avoids_leadership: boolean;
             /**
              * Format: int32
              * @description Number of replicas that the node hosts or that are assigned to it
@@ -3298,9 +3370,19 @@ export interface components {
             replicas: number;
             /**
              * Format: int32
+             * @description Number of the node's replicas that are stuck or lost; absent if there are none
+             */
+            unusable_replicas?: number | null;
+            /**
+             * Format: int32
              * @description Number of shards that the node leads
              */
             leads: number;
+            /**
+             * Format: int32
+             * @description Number of those shards whose delivery is paused after a restore
+             */
+            paused_shards: number;
             /**
              * Format: int64
              * @description How far the node's clock is ahead of the responding node's, in microseconds
@@ -3759,6 +3841,13 @@ export interface components {
             coming: boolean;
             /** @description Whether the replica is still a member but is being removed */
             leaving: boolean;
+            /** @description Whether the replica is missing entries and has stopped catching up */
+            stuck: boolean;
+            /**
+             * @description Whether the replica's node has lost its data. The replica is replaced if its group has a
+             *     quorum
+             */
+            lost: boolean;
             /**
              * Format: int64
              * @description Number of Raft log entries that the replica has not stored yet; absent if unknown
@@ -4047,6 +4136,26 @@ export interface components {
         StepDecision: {
             /** @description Comment stored with the decision, up to 1,024 bytes */
             comment?: string | null;
+        };
+        /** @description A shard that might have no quorum if the node stopped */
+        StopBlocker: {
+            /** Format: int32 */
+            group: number;
+            /**
+             * Format: int32
+             * @description The shard that the group holds; absent for group 0
+             */
+            shard?: number | null;
+            reason: string;
+        };
+        /** @description Whether a node can be stopped without making a shard unavailable */
+        StopCheck: {
+            /** Format: int64 */
+            node: number;
+            /** @description Whether every shard would keep a quorum of healthy, caught-up voters without the node */
+            ok: boolean;
+            /** @description The shards that need the node */
+            blockers: components["schemas"]["StopBlocker"][];
         };
         /**
          * @description Result of a submission, returned once a quorum of replicas has stored the job or, if `schedule`
@@ -10027,6 +10136,134 @@ export interface operations {
         requestBody?: never;
         responses: {
             /** @description The node was removed */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    check_node_stop: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Node ID
+                 * @example 1
+                 */
+                id: number;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The result, and the shards that need the node */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["StopCheck"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    transfer_leaders: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Node ID
+                 * @example 1
+                 */
+                id: number;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The node has started to transfer its leaderships */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    undo_transfer_leaders: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to operate in. Defaults to the namespace in which the client has a role. Can also
+                 *     be set with the `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description Node ID
+                 * @example 1
+                 */
+                id: number;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The node no longer avoids leadership */
             204: {
                 headers: {
                     [name: string]: unknown;
