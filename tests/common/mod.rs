@@ -71,8 +71,8 @@ pub fn random_payloads(count: usize) -> Vec<Vec<u8>> {
 /// Flips a bit in one of `payloads` in the `state` column family of a gracefully stopped node.
 /// Returns the name of the SST file.
 ///
-/// It picks a payload in the middle of its shard, because a scan of the neighboring key ranges
-/// reads the blocks of the first and the last one.
+/// It picks a payload that lies between others, because a scan of the neighboring key ranges reads
+/// the blocks of a shard's first and last payload.
 pub fn corrupt_payload(data_dir: &Path, payloads: &[Vec<u8>]) -> String {
     const PART_BYTES: usize = 32;
     let parts: HashSet<&[u8]> =
@@ -88,8 +88,9 @@ pub fn corrupt_payload(data_dir: &Path, payloads: &[Vec<u8>]) -> String {
         let windows = bytes.windows(PART_BYTES).enumerate();
         let offsets: Vec<usize> =
             windows.filter(|(_, window)| parts.contains(window)).map(|(at, _)| at).collect();
-        if let Some(&offset) = offsets.get(offsets.len() / 2) {
-            bytes[offset] ^= 1;
+        // The shortest run has no other rows, and so no shard boundary, between its payloads.
+        if let Some(run) = offsets.windows(5).min_by_key(|run| run[4] - run[0]) {
+            bytes[run[2]] ^= 1;
             std::fs::write(path, bytes).unwrap();
             return name;
         }
