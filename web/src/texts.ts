@@ -185,6 +185,8 @@ export const t = {
     joining: "joining",
     leader: "Leader",
     leaving: "leaving",
+    lost: "lost",
+    stuck: "stuck",
     move: "Move",
     moveStarted: "The replica move has started.",
     noTargetNode: "Every node already has a replica of this shard. Add a node first.",

@@ -85,7 +85,7 @@ export function ClusterPage() {
 }
 
 function ReplicaChip({
-  replica: { node, coming, leaving, lag },
+  replica: { node, coming, leaving, stuck, lost, lag },
   isLeader,
 }: {
   replica: Api["Replica"];
@@ -96,11 +96,10 @@ function ReplicaChip({
     isLeader && t.cluster.isLeader,
     coming && t.cluster.joining,
     leaving && t.cluster.leaving,
+    stuck && t.cluster.stuck,
+    lost && t.cluster.lost,
     lag && t.cluster.behind(formatNumber(lag)),
   ];
-  return (
-    <span className={`chip ${coming || leaving ? "busy" : isLeader ? "good" : "plain"}`}>
-      {details.filter(Boolean).join(" · ")}
-    </span>
-  );
+  const tone = stuck || lost ? "bad" : coming || leaving ? "busy" : isLeader ? "good" : "plain";
+  return <span className={`chip ${tone}`}>{details.filter(Boolean).join(" · ")}</span>;
 }
