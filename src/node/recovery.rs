@@ -131,11 +131,10 @@ impl StoreOpener {
             }
             let advice = match self.placement {
                 Placement::SingleNode => "restore a backup with 'boomerang restore'",
-                // An older backup lacks the votes and entries that this replica acknowledged after
-                // the backup was taken.
+                // An older copy lacks the votes and entries that this replica acknowledged since.
                 _ => {
-                    "do not start from an older backup; run the other nodes without this one, in a \
-                     cluster with a new --peers list"
+                    "a node in a --peers list cannot be rebuilt, and must not start from an older \
+                     copy; back up the cluster and restore it into a new one"
                 }
             };
             tracing::error!(

@@ -128,7 +128,9 @@ impl AlarmCollector {
     fn raise(&mut self, kind: AlarmKind, subject: Option<String>, text: String) {
         use Severity::{Critical, Warning};
         let (severity, advice) = match kind {
-            AlarmKind::NoLeader => (Critical, "If this persists, restore a quorum of nodes."),
+            AlarmKind::NoLeader => {
+                (Critical, "Restart the nodes that are down, or see 'boomerang recover --help'.")
+            }
             AlarmKind::Paused => (Critical, "An administrator must run 'boomtool cluster resume'."),
             AlarmKind::NodeDown => (Critical, "Restart it, or drain it if it is permanently lost."),
             AlarmKind::NodeStalled => {
@@ -300,13 +302,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn corrupt_store_is_critical() {
-        let corruption = "9.sst: checksum mismatch".to_owned();
-        let node = proto::ClusterNode { answers: true, corruption, ..Default::default() };
-        let mut collector = AlarmCollector::default();
-        collector.check_node(&node);
-        let alarm = &collector.alarms[0];
-        assert!(alarm.severity == Severity::Critical && alarm.text.contains("9.sst"), "{alarm:?}");
+    fn corrupt_or_stalled_node_is_critical_and_shows_the_cause() {
+        let healthy = || proto::ClusterNode { answers: true, ..Default::default() };
+        let corrupt = proto::ClusterNode { corruption: "the cause".into(), ..healthy() };
+        let stalled = proto::ClusterNode { stall: "the cause".into(), ..healthy() };
+        for node in [corrupt, stalled] {
+            let mut collector = AlarmCollector::default();
+            collector.check_node(&node);
+            let alarm = &collector.alarms[0];
+            assert_eq!(alarm.severity, Severity::Critical, "{alarm:?}");
+            assert!(alarm.text.contains("the cause"), "{alarm:?}");
+        }
     }
 
     #[test]
