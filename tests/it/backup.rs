@@ -243,6 +243,20 @@ fn scheduled_backups_rotate_only_their_own_backups() {
     assert_eq!(complete_backups(repository)[..kept.len()], kept[..], "the predecessor's backups");
 }
 
+#[test]
+#[ignore = "ci: cluster"]
+fn scheduled_backups_continue_while_any_node_is_down() {
+    let temp = tempfile::tempdir().unwrap();
+    let repository = path_text(temp.path());
+    let schedule = ["--backup-to", repository, "--backup-interval", "1s", "--backup-keep", "1"];
+    let mut cluster = Cluster::with_peers(3, &[&["--shards", "1"][..], &schedule].concat());
+    for node in &mut cluster.nodes {
+        assert_eq!(node.terminate(), Some(0), "exit code after SIGTERM");
+        wait_for_rotation(repository);
+        node.restart();
+    }
+}
+
 #[tokio::test]
 async fn failing_scheduled_backup_raises_alarm_until_it_succeeds() {
     let temp = tempfile::tempdir().unwrap();
