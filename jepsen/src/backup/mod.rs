@@ -84,7 +84,9 @@ struct BackupTest<'a> {
 impl BackupTest<'_> {
     async fn perform(&mut self) -> StepResult {
         let reserved = ReservedAddress::reserve()?;
-        let (address, repository) = (reserved.to_string(), self.settings.out.join("backups"));
+        let address = reserved.to_string();
+        // A restore refuses a repository that also holds the backup of an earlier run.
+        let repository = self.settings.out.join(format!("backups-{}", std::process::id()));
         let receiver = load::listen(&address, self.recorder.clone()).await?;
         (self.progress)("starting the old cluster");
         let old = Box::pin(self.start_cluster("old", None)).await?;
