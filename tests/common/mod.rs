@@ -17,7 +17,6 @@ pub mod receiver;
 pub mod tasks;
 pub mod three_nodes;
 
-use std::collections::HashSet;
 use std::fmt::Display;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -64,19 +63,25 @@ pub fn corrupt_sst_files(data_dir: &Path) {
 }
 
 /// Payloads that do not compress, and so large that each has an SST block to itself.
-pub fn random_payloads(count: usize) -> Vec<Vec<u8>> {
-    (0..count).map(|_| (0..8_000).map(|_| rand::random::<u8>()).collect()).collect()
+pub fn random_payloads(count: usize, bytes: usize) -> Vec<Vec<u8>> {
+    let payload = |_| {
+        let mut payload = vec![0; bytes];
+        rand::fill(&mut payload[..]);
+        payload[..PAYLOAD_MARKER.len()].copy_from_slice(PAYLOAD_MARKER);
+        payload
+    };
+    (0..count).map(payload).collect()
 }
 
-/// Flips a bit in one of `payloads` in the `state` column family of a gracefully stopped node.
-/// Returns the name of the SST file.
+const PAYLOAD_MARKER: &[u8] = b"random payload";
+
+/// Flips a bit in one of the [`random_payloads`], each of `payload_bytes`, in the `state` column
+/// family of a gracefully stopped node. Returns the name of the SST file.
 ///
-/// It picks a payload that lies between others, because a scan of the neighboring key ranges reads
-/// the blocks of a shard's first and last payload.
-pub fn corrupt_payload(data_dir: &Path, payloads: &[Vec<u8>]) -> String {
-    const PART_BYTES: usize = 32;
-    let parts: HashSet<&[u8]> =
-        payloads.iter().map(|payload| &payload[payload.len() / 2..][..PART_BYTES]).collect();
+/// It picks a payload near the end of a shard, because a starting node reads about the first 1 MiB
+/// of each shard. The payload lies between others, because a scan of the neighboring key ranges
+/// reads the blocks of the first and the last one.
+pub fn corrupt_payload(data_dir: &Path, payload_bytes: usize) -> String {
     for entry in std::fs::read_dir(data_dir.join("db")).unwrap().map(Result::unwrap) {
         let (name, path) = (entry.file_name().into_string().unwrap(), entry.path());
         let mut bytes = std::fs::read(&path).unwrap();
@@ -85,11 +90,12 @@ pub fn corrupt_payload(data_dir: &Path, payloads: &[Vec<u8>]) -> String {
         {
             continue;
         }
-        let windows = bytes.windows(PART_BYTES).enumerate();
+        let windows = bytes.windows(PAYLOAD_MARKER.len()).enumerate();
         let offsets: Vec<usize> =
-            windows.filter(|(_, window)| parts.contains(window)).map(|(at, _)| at).collect();
-        // The shortest run has no other rows, and so no shard boundary, between its payloads.
-        if let Some(run) = offsets.windows(5).min_by_key(|run| run[4] - run[0]) {
+            windows.filter(|(_, window)| *window == PAYLOAD_MARKER).map(|(at, _)| at).collect();
+        // Between adjacent payloads, there is only a key and a block trailer.
+        let is_contiguous = |run: &&[usize]| run[4] - run[0] < 4 * (payload_bytes + 100);
+        if let Some(run) = offsets.windows(5).rfind(is_contiguous) {
             bytes[run[2]] ^= 1;
             std::fs::write(path, bytes).unwrap();
             return name;

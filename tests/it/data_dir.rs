@@ -191,16 +191,17 @@ fn single_node_with_corrupt_log_requires_accept_data_loss() {
 #[test]
 fn single_node_reports_latent_corruption_and_keeps_serving() {
     const MONTHS_MS: u64 = 90 * 24 * 3_600_000;
+    const PAYLOAD_BYTES: usize = 150_000;
     let mut node = NodeProcess::start(&["--shards", "1"]);
     node.admin().add_client("orders", "127.0.0.1:1", None);
     let mut client = Client::login(node.started.tcp, "orders", &password_of("orders"));
-    let payloads = random_payloads(20);
+    let payloads = random_payloads(20, PAYLOAD_BYTES);
     for payload in &payloads {
         client.register_once(payload, MONTHS_MS);
     }
     drop(client);
     assert_eq!(node.terminate(), Some(0));
-    let file = corrupt_payload(&node.data_dir(), &payloads);
+    let file = corrupt_payload(&node.data_dir(), PAYLOAD_BYTES);
 
     node.restart();
     node.wait_for_metric("boomerang_store_corrupt", 1.0);

@@ -437,10 +437,11 @@ fn node_with_corrupt_wal_rebuilds_from_peers() {
 #[ignore = "ci: cluster"]
 fn scrub_finds_corruption_and_node_repairs_itself() {
     const MONTHS_MS: u64 = 90 * 24 * 3_600_000;
+    const PAYLOAD_BYTES: usize = 150_000;
     let etcd = Etcd::start();
     let mut cluster = TestCluster::start(&[1, 2, 3].map(|id| etcd_flags(&etcd, id, &[])));
     let before = cluster.wait_for_placement(1, &[1, 2, 3], 3);
-    let (address, payloads) = (cluster.nodes[&1].started.tcp, random_payloads(60));
+    let (address, payloads) = (cluster.nodes[&1].started.tcp, random_payloads(60, PAYLOAD_BYTES));
     let client = wait_for("a client connects", || {
         cluster.runtime.block_on(connect(address)).ok_or("no response")
     });
@@ -466,7 +467,7 @@ fn scrub_finds_corruption_and_node_repairs_itself() {
 
     assert_eq!(cluster.node(3).terminate(), Some(0));
     let data_dir = cluster.node(3).data_dir();
-    let file = corrupt_payload(&data_dir, &payloads);
+    let file = corrupt_payload(&data_dir, PAYLOAD_BYTES);
     // A recent repair postpones the next one, which leaves time to see the report.
     let recent_repair = data_dir.join("corrupt-db-7");
     std::fs::create_dir(&recent_repair).unwrap();

@@ -354,7 +354,13 @@ async fn slow_disks_and_receivers_move_nothing() {
     let store = leader.store.activity();
     let _held = (store.ingests.begin(), store.writes.begin());
     for _ in 0..12 {
-        leader.register(0).await.unwrap();
+        // openraft rejects a write until a quorum acknowledges a recent heartbeat, which can take a
+        // moment after a sync that was longer than the lease.
+        while let Err(error) = leader.register(0).await {
+            assert_eq!(error, ProposeError::NotLeader { group: SHARD });
+            assert!(leader.leads(SHARD), "the leader should keep its lease");
+            sleep(SAMPLE_INTERVAL).await;
+        }
         assert!(cluster.nodes.values().all(|node| node.stall().is_none()));
     }
     assert!(cluster.deliveries() > 0);
