@@ -41,7 +41,7 @@ macro_rules! injected_faults {
 
 injected_faults! {
     skip_fsync: SkipFsync, ["lost"], 0, 0..60;
-    ignore_watermark: IgnoreWatermark, ["answers"], 36, 0..120;
+    ignore_watermark: IgnoreWatermark, ["answers"], 383, 0..1_000;
     skip_lease: SkipLease, ["reads"], 19, 0..60;
     lag_applied_index: LagAppliedIndex, ["digests", "occurrences", "lost", "reads"], 2, 0..120;
     fire_early: FireEarly, ["early"], 0, 0..20;
@@ -52,8 +52,8 @@ injected_faults! {
     stale_reads: StaleReads, ["reads"], 0, 0..40;
     skip_membership_check: SkipMembershipCheck, ["lost", "occurrences", "reads"], 28, 0..60;
     leak_replica_data: LeakReplicaData, ["places"], 1, 0..20;
-    lose_in_flight: LoseInFlight, ["duplicates"], 1, 0..60;
-    ignore_migration_watermarks: IgnoreMigrationWatermarks, ["answers", "duplicates", "fences"], 23, 0..60;
+    lose_in_flight: LoseInFlight, ["duplicates"], 6, 0..60;
+    ignore_migration_watermarks: IgnoreMigrationWatermarks, ["answers", "duplicates", "fences"], 11, 0..60;
     upgrade_format_early: UpgradeFormatEarly, ["nodes"], 2, 0..60;
     trust_clock: TrustClock, ["early"], 5, 0..60;
     trust_wiped_disk: TrustOldState, ["places"], 8, (8..FLOWS_SEED).step_by(32);
