@@ -1093,7 +1093,8 @@ impl LeaderState {
     }
 
     /// Whether a previous leader or another shard may have dispatched a task due at `due_ms`. Also
-    /// true if the term has ended. After a restore, ignores what was dispatched after the backup.
+    /// true if the term has ended. After a restore, it does not cover attempts that the old cluster
+    /// dispatched after the backup.
     pub(crate) fn maybe_dispatched_earlier(
         &self,
         group: GroupId,

@@ -230,7 +230,7 @@ impl BackupTest<'_> {
         self.recorder.record(Event::ResumeBegan);
         let args = ["cluster", "resume", "--overdue", "fire"];
         retry(|| Box::pin(restored.boomtool_checked(&args))).await?;
-        // After a timeout, the checker reports what has not finished.
+        // A timeout is not an error here: the `finished` checker reports the unfinished work.
         let deadline = Instant::now() + TIMEOUT;
         while !self.recorder.with_events(check::backup::is_finished) && Instant::now() < deadline {
             sleep(PAUSE).await;

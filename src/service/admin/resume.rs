@@ -151,7 +151,7 @@ fn position(due_ms: InstantMs, id: TaskId) -> OverduePosition {
     OverduePosition { due_ms, id_high: (id >> 64) as u64, id_low: id as u64 }
 }
 
-/// The task's owner, with the room that its dead letter limits leave in this shard.
+/// The task's owner, and its remaining dead-letter capacity in this shard.
 fn owner_of(node: &Node, group: GroupId, task: &TaskRow) -> Result<OverdueOwner, StoreError> {
     let retention = node.cluster.leader_state().settings().dead_letters;
     let limits = retention.limits_of(group, node.cluster.groups(), node.proposer.slots())?;

@@ -228,7 +228,7 @@ async fn failed_begin_names_shard_and_cause() {
 
     let (node, leader) = Box::pin(two_nodes()).await;
     leader.hang_disk();
-    // The entry stays in flight although nobody waits for it.
+    // The entry stays in flight although the proposal's caller does not wait for it.
     leader
         .proposer()
         .submit(GroupId(2), Proposal::RaiseWatermark(u64::MAX), Box::new(|_| {}))

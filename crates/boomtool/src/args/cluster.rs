@@ -211,7 +211,7 @@ Examples:
                       are already resumed.",
         after_help = "\
 Examples:
-  boomtool cluster resume --dry-run               # what is overdue?
+  boomtool cluster resume --dry-run               # count the overdue tasks
   boomtool cluster resume --overdue fire
   boomtool cluster resume --overdue dead-letter   # decide later, with 'dlq replay'"
     )]
