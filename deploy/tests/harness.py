@@ -1,0 +1,77 @@
+"""Processes, ports and polling for the deployment tests. scripts/deploy.sh runs the tests."""
+
+import os
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+BIN = Path(os.environ["BIN"])
+TIMEOUT_SECONDS = 90
+
+
+def run(*command, check=True, timeout=TIMEOUT_SECONDS, **options):
+    """Runs a command to completion. With `check`, a failure raises an error with its output."""
+    command = [str(word) for word in command]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=timeout, **options)
+    if check and result.returncode != 0:
+        raise AssertionError(f"{command}: exit {result.returncode}\n{result.stdout}{result.stderr}")
+    return result
+
+
+def temp_dir(add_cleanup):
+    """Creates a directory. `add_cleanup` is a test case's `addCleanup` or `addClassCleanup`."""
+    directory = tempfile.TemporaryDirectory(prefix="boomerang-deploy-")
+    add_cleanup(directory.cleanup)
+    return Path(directory.name)
+
+
+def free_port():
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        return listener.getsockname()[1]
+
+
+def until(description, probe, timeout=TIMEOUT_SECONDS):
+    """Returns the first true result of `probe`. Connection errors count as false."""
+    deadline = time.monotonic() + timeout
+    while True:
+        try:
+            result = probe()
+            if result:
+                return result
+        except OSError as error:
+            result = error
+        if time.monotonic() > deadline:
+            raise AssertionError(f"timed out waiting for {description}; last result: {result!r}")
+        time.sleep(0.1)
+
+
+class Process:
+    """A background process in its own process group, which the cleanup kills."""
+
+    def __init__(self, add_cleanup, *command, **options):
+        self._log = tempfile.NamedTemporaryFile(prefix="boomerang-deploy-", suffix=".log")
+        self.child = subprocess.Popen(
+            [str(word) for word in command],
+            stdin=subprocess.DEVNULL,
+            stdout=self._log,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+            **options,
+        )
+        add_cleanup(self._log.close)
+        add_cleanup(self.stop, signal.SIGKILL)
+
+    def output(self):
+        """Everything that the process has written to stdout and stderr."""
+        return Path(self._log.name).read_text(errors="replace")
+
+    def stop(self, signal_number=signal.SIGTERM):
+        """Signals the process group, and returns the exit code."""
+        if self.child.poll() is None:
+            os.killpg(self.child.pid, signal_number)
+        return self.child.wait(TIMEOUT_SECONDS)

@@ -1,0 +1,32 @@
+#!/bin/sh
+# Tests the files in deploy/ and .github/ against the real tools, with the programs in $BIN (default:
+# the debug build). Needs root. Arguments select tests, for example 'test_helm'. With the argument
+# 'install', the script only installs the tools.
+set -eu
+cd "$(dirname "$0")/.."
+TARGET=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+TOOLS=${TOOLS:-$TARGET/deploy-tools}
+CONDA_PACKAGES="actionlint=1.7.12 docker-compose=5.5.1 kubernetes-client=1.34.3 kubernetes-helm=4.2.0 kubernetes-server=1.34.3"
+
+if [ "$(cat "$TOOLS/installed" 2>/dev/null)" != "$CONDA_PACKAGES" ]; then
+    command -v micromamba >/dev/null || { echo "error: install micromamba" >&2 && exit 1; }
+    echo "Installing: $CONDA_PACKAGES prometheus"
+    rm -rf "$TOOLS"
+    # shellcheck disable=SC2086
+    micromamba create --quiet --yes --prefix "$TOOLS" --channel conda-forge $CONDA_PACKAGES
+    # Unpack Prometheus instead of installing it, which would add a system service.
+    (
+        cd "$TOOLS"
+        apt-get update -q
+        apt-get download -q prometheus
+        apt-get download -q promtool 2>/dev/null || true
+        for package in *.deb; do dpkg -x "$package" .; done
+    )
+    echo "$CONDA_PACKAGES" >"$TOOLS/installed"
+fi
+[ "${1:-}" != install ] || exit 0
+
+BIN=$(realpath "${BIN:-$TARGET/debug}")
+export BIN PATH="$TOOLS/bin:$TOOLS/usr/bin:$PATH" PYTHONDONTWRITEBYTECODE=1
+cd deploy/tests
+exec python3 -m unittest --verbose "$@"
