@@ -15,6 +15,8 @@ use crate::common::node::{boomerang, free_address};
 
 /// The only section that may have a `bash` block: the example deployment, which the test replaces.
 const SETUP_SECTION: &str = "Before you start";
+/// The only section without commands: it says how to diagnose each alert.
+const ALERTS_SECTION: &str = "Respond to an alert";
 /// Time limit for the whole scenario. The runbooks' retry loops have none of their own.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(400);
 /// Two for etcd, and three for each node.
@@ -53,6 +55,9 @@ fn every_runbook_leaves_a_whole_cluster() {
     let sections_dir = temp.path().join("sections");
     std::fs::create_dir(&sections_dir).unwrap();
     for (heading, commands) in sections(&page) {
+        if heading == ALERTS_SECTION && commands.is_empty() {
+            continue;
+        }
         assert!(!commands.is_empty(), "'{heading}' should have commands");
         std::fs::write(sections_dir.join(heading), commands).unwrap();
     }
