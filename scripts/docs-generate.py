@@ -138,7 +138,7 @@ shutil.rmtree(OUT, ignore_errors=True)
 OUT.mkdir()
 pages = {
     "server-flags": server_flags(),
-    "server-commands": command_pages("boomerang", skip=["boomerang", "boomerang dev", "boomerang serve"]),
+    "server-commands": command_pages("boomerang", skip=["boomerang", "boomerang dev", "boomerang serve", "boomerang health"]),
     "worker": command_pages("boomerang-worker"),
     "boomtool": command_pages("boomtool"),
     "metrics": metrics(),

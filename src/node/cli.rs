@@ -135,6 +135,14 @@ Examples:
   boomerang recover --etcd http://etcd-1:2379 --yes \\
     --peer-cert certs/node-1.pem --peer-key certs/node-1.key --peer-ca certs/ca.pem")]
     Recover(RecoverOptions),
+    /// Check that the node on this machine is ready; exit with code 1 and the reason if it is not
+    #[command(after_help = "\
+Requests /readyz from --http-addr, with or without TLS. Accepts the flags, variables and config file
+of 'boomerang serve', and ignores the other settings.
+
+Examples:
+  boomerang health --config /etc/boomerang.toml")]
+    Health(NodeFlags),
 }
 
 /// Default data directory of `boomerang dev`.
@@ -169,6 +177,10 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
             (flags, true)
         }
         Command::Serve(flags) => (flags, false),
+        Command::Health(flags) => {
+            return crate::health_check::run(&flags.http_addr)
+                .map_or_else(|error| failure(&error), |()| ExitCode::SUCCESS);
+        }
         Command::Inspect(options) => return run_inspect(&options),
         Command::Restore(options) => return run_restore(&options),
         Command::Recover(options) => return run_recover(options),
@@ -215,7 +227,10 @@ fn parse_with_config() -> Result<(Cli, Arc<[SettingView]>), InvalidFlag> {
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match (&cli.config, matches.subcommand()) {
         (Some(path), Some((_, sub_matches)))
-            if matches!(cli.command, Command::Dev(_) | Command::Serve(_) | Command::Recover(_)) =>
+            if matches!(
+                cli.command,
+                Command::Dev(_) | Command::Serve(_) | Command::Recover(_) | Command::Health(_)
+            ) =>
         {
             let mut args: Vec<OsString> = std::env::args_os().collect();
             let end = args.iter().position(|arg| arg == "--").unwrap_or(args.len());

@@ -10,6 +10,7 @@
 
 pub mod cli;
 pub mod file_limits;
+mod health_check;
 mod internal_addresses;
 mod log_writer;
 mod lost_quorum;

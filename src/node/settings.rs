@@ -389,7 +389,7 @@ pub(crate) fn check_cluster_name(cluster: &str) -> Result<(), InvalidFlag> {
     Ok(())
 }
 
-fn resolve_address(flag: &str, text: &str) -> Result<SocketAddr, InvalidFlag> {
+pub(crate) fn resolve_address(flag: &str, text: &str) -> Result<SocketAddr, InvalidFlag> {
     let addresses = text
         .to_socket_addrs()
         .map_err(|error| invalid_flag(flag, format!("'{text}' is not host:port: {error}")))?;

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use serde_json::Value;
 
 use crate::common::cluster::Cluster;
-use crate::common::node::{NodeProcess, free_address};
+use crate::common::node::{NodeProcess, free_address, run_boomerang};
 use crate::common::{TIMEOUT, eventually, eventually_within, http_get};
 
 #[test]
@@ -31,7 +31,14 @@ fn starting_node_answers_health_checks_and_stops_on_sigterm() {
         assert_eq!(status, 503, "{body}");
         if body.contains("waiting for the other nodes") { Ok(()) } else { Err(body) }
     });
+    let check = || run_boomerang(&["health", "--http-addr", &http.to_string()]);
+    let starting = check();
+    assert_eq!(starting.code, Some(1), "{starting:?}");
+    assert!(starting.stderr.contains("waiting for the other nodes"), "{starting:?}");
     assert_eq!(node.terminate(), Some(0));
+    let stopped = check();
+    assert_eq!(stopped.code, Some(1), "{stopped:?}");
+    assert!(stopped.stderr.contains("cannot reach a node"), "{stopped:?}");
 }
 
 #[test]

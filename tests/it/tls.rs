@@ -113,6 +113,18 @@ fn tls_listeners_reject_plaintext() {
 }
 
 #[test]
+fn health_command_reads_config_file_and_detects_tls() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(&flags(&certs(dir.path(), &["node"]), "node"));
+    let config = dir.path().join("boomerang.toml");
+    std::fs::write(&config, format!("http-addr = '0.0.0.0:{}'", node.started.http.port())).unwrap();
+    eventually("the health check passes", || {
+        let output = run_boomerang(&["health", "--config", config.to_str().unwrap()]);
+        (output.code == Some(0)).then_some(())
+    });
+}
+
+#[test]
 fn insecure_plaintext_accepts_both_tls_and_plaintext() {
     let dir = tempfile::tempdir().unwrap();
     let node_certs = certs(dir.path(), &["node"]);

@@ -59,6 +59,8 @@ pub struct Worker {
     stopping: CancellationToken,
     /// Cancel this token to stop waiting for running jobs at shutdown.
     force_stop: CancellationToken,
+    /// Notified whenever the cluster accepts a registration or a worker heartbeat.
+    pub(crate) heartbeats: watch::Sender<()>,
 }
 
 impl Worker {
@@ -79,6 +81,7 @@ impl Worker {
             shared,
             polls: connection(),
             active: ActiveJobs::default(),
+            heartbeats: watch::Sender::new(()),
         })
     }
 
@@ -138,6 +141,7 @@ impl Worker {
             slots = profile.slots,
             "worker registered"
         );
+        self.heartbeats.send_replace(());
         Ok(())
     }
 
@@ -153,7 +157,7 @@ impl Worker {
             };
             match terminate {
                 Ok(true) => self.stop(),
-                Ok(false) => {}
+                Ok(false) => self.heartbeats.send_replace(()),
                 Err(error) => warn!(%error, "worker heartbeat rejected"),
             }
         }

@@ -106,6 +106,13 @@ pub(super) struct Flags {
     /// Maximum number of processes and threads per container
     #[arg(long, env = "BOOMERANG_WORKER_PIDS_LIMIT", value_name = "N", default_value = "4096")]
     pub pids_limit: std::num::NonZeroU32,
+    /// File in which the agent records its health for --check-health
+    #[arg(long, env = "BOOMERANG_WORKER_HEALTH_FILE", value_name = "FILE")]
+    pub health_file: Option<PathBuf>,
+    /// Instead of running jobs, check the agent that writes --health-file. Exit with code 0 if the
+    /// cluster accepted a heartbeat within 30s (or three heartbeat intervals, if longer), else 1
+    #[arg(long)]
+    pub check_health: bool,
     /// Log filter for the agent's own log
     #[arg(long, env = "BOOMERANG_WORKER_LOG", value_name = "FILTER", default_value = "info")]
     pub log: String,

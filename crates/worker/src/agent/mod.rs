@@ -12,6 +12,7 @@
 //! program, re-executed.
 //!
 //! - `flags`, `allow`: configuration
+//! - `health`: the health check for containers
 //! - `runner`: turns a job into a shim spec, and supervises the shim
 //! - `shim`, `exec`, `tree`, `cgroup`: process management
 //! - `engine`, `container`, `kubernetes`: container support
@@ -22,6 +23,7 @@ mod container;
 mod engine;
 mod exec;
 mod flags;
+mod health;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
 mod last_line;
@@ -72,12 +74,18 @@ fn block_on(work: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
 
 async fn serve() -> Result<ExitCode> {
     let flags = flags::Flags::read(std::env::args_os().collect())?;
+    if flags.check_health {
+        return health::check(flags.health_file.as_deref()).map(|()| ExitCode::SUCCESS);
+    }
     let logs = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::try_new(&flags.log)?)
         .with_target(false);
     logs.with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal()).init();
     let settings = flags.settings();
     let worker = Worker::new(flags.options()?, settings.clone())?;
+    if let Some(path) = flags.health_file.clone() {
+        health::start(path, settings.heartbeat_interval, worker.heartbeats.subscribe())?;
+    }
     let runner = runner::ProcessRunner::new(flags, settings)?;
     let (mut terminate, mut interrupt) =
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);

@@ -2,7 +2,9 @@
 
 use std::collections::HashSet;
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{
+    Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, waitpid,
+};
 
 struct Process {
     pid: Pid,
@@ -44,6 +46,11 @@ pub(super) fn signal(shim: Pid, signal: Signal) -> bool {
         for process in found {
             tree.insert(process.pid);
             any_alive |= !process.is_zombie;
+            // As process 1 of a container, the agent inherits the processes of a shim that died.
+            if process.is_zombie && process.parent.is_init() && getpid().is_init() {
+                let _ = waitpid(Some(process.pid), WaitOptions::NOHANG);
+                continue;
+            }
             // Signal whole process groups, which also reaches children forked after the scan. The
             // exception is the shim's own group, because the shim must survive.
             if process.group == shim {

@@ -183,6 +183,27 @@ async fn heartbeats_extend_lease() {
 }
 
 #[tokio::test]
+async fn health_check_passes_once_the_agent_has_registered() {
+    let fixture = Fixture::new().await;
+    fixture.node.send_modify(|node| node.failing_registrations = u32::MAX);
+    let flag = format!("--health-file={}", fixture.dir.path().join("health").display());
+    let check = || {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_boomerang-worker"));
+        command.args(["--check-health", flag.as_str()]).output().unwrap()
+    };
+    let _agent = fixture.agent(&["--allow-shell", flag.as_str()]);
+    fixture.wait_until("a registration", |node| node.failing_registrations < u32::MAX).await;
+    let output = check();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    fixture.node.send_modify(|node| node.failing_registrations = 0);
+    let deadline = Instant::now() + TIMEOUT;
+    while !check().status.success() {
+        assert!(Instant::now() < deadline, "{:?}\n{}", check(), fixture.read("log"));
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test]
 async fn agent_kills_job_if_shim_dies() {
     let fixture = Fixture::new().await;
     let _agent = fixture.agent(&["--allow-shell"]);
