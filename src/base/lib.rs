@@ -1,4 +1,4 @@
-//! Utilities shared by the server crates: clock, metrics, events, threads and certificates.
+//! Utilities for the server crates: clock, metrics, events, spans, threads and certificates.
 
 pub mod blocking;
 pub mod certs;
@@ -12,3 +12,4 @@ pub mod progress;
 pub mod random;
 pub mod rate_limit;
 pub mod threads;
+pub mod trace;

@@ -11,6 +11,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
 use crate::events::Events;
+use crate::trace::Tracer;
 
 /// Histogram buckets from 0.1 ms to a minute. The lateness target is a few milliseconds; the upper
 /// buckets show the tail.
@@ -23,6 +24,7 @@ pub struct Metrics {
     registry: Registry,
     /// Individual events, as opposed to aggregate counts.
     pub events: Events,
+    pub tracer: Tracer,
     /// Time from an attempt's due time to its dispatch.
     pub lateness: Histogram,
     /// Time from a registration request's arrival to its response.
@@ -113,6 +115,10 @@ impl Metrics {
         r.register("certificate_expiry_timestamp_seconds", help, certificate_expires.clone());
         Self {
             events: Events::default(),
+            tracer: Tracer::new(
+                counter(r, "spans_exported", "Trace spans sent to the OTLP collector"),
+                counter(r, "spans_dropped", "Trace spans lost to a full queue or a failed export"),
+            ),
             lateness: histogram(r, "lateness", "Time from an attempt's due time to its dispatch"),
             registration_latency: histogram(
                 r,

@@ -541,6 +541,11 @@ impl Name {
         }
     }
 
+    /// The host, and the port if the endpoint has one.
+    pub fn address(&self) -> &str {
+        &self.name
+    }
+
     pub fn matches(&self, callback: &Callback) -> bool {
         self.kind == TransportKind::from_callback(callback)
             && *self.name == *host_and_port(callback)

@@ -483,7 +483,10 @@ fn headers(delivery: &Delivery, body: &Bytes, secret: Option<&Secret>) -> Header
     if let Some(id) = task_headers.and_then(Headers::correlation_id) {
         put("x-boomerang-correlation-id", id);
     }
-    put("traceparent", &traceparent(task_headers.and_then(Headers::traceparent)));
+    match task_headers.and_then(Headers::traceparent) {
+        Some(traceparent) => put("traceparent", traceparent),
+        None => put("traceparent", &new_traceparent()),
+    }
     if let Some(secret) = secret {
         let now =
             SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -502,17 +505,11 @@ fn headers(delivery: &Delivery, body: &Bytes, secret: Option<&Secret>) -> Header
     headers
 }
 
-/// Creates a new span ID for the attempt. The span joins the trace in which the task was
-/// registered, if there is one.
-fn traceparent(registration_trace: Option<&str>) -> String {
-    // Set the lowest bit, because zero is not a valid span or trace ID.
-    let span = rand::random::<u64>() | 1;
-    match registration_trace.map(|parent| parent.split('-').collect::<Vec<_>>()).as_deref() {
-        Some([version, trace, _, flags]) => format!("{version}-{trace}-{span:016x}-{flags}"),
-        // Start a new trace. Set its sampled flag (`01`), or a receiver with parent-based sampling
-        // would drop the trace.
-        _ => format!("00-{:032x}-{span:016x}-01", rand::random::<u128>() | 1),
-    }
+/// Starts a trace for a delivery that belongs to none. Sets the sampled flag (`01`), or a receiver
+/// with parent-based sampling would drop the trace.
+fn new_traceparent() -> String {
+    // Set the lowest bits, because zero is not a valid trace or span ID.
+    format!("00-{:032x}-{:016x}-01", rand::random::<u128>() | 1, rand::random::<u64>() | 1)
 }
 
 /// Returns the `webhook-id` value, which is the same for all attempts of an occurrence. A dead

@@ -519,6 +519,9 @@ pub(crate) async fn attempt(
     if let Some(attempt_events) = outgoing.attempt_events {
         attempt_events.emit_outcome(clock.now_ms(), &outcome, job_retries, &metrics.events);
     }
+    if let Some(spans) = outgoing.spans {
+        spans.finish(&metrics.tracer, &outcome, clock.now_us());
+    }
     metrics.attempt_ended(protocol, !matches!(outcome, Outcome::Failed(_)));
     if let Outcome::Failed(failure) = &outcome {
         tracing::debug!(?attempt, %failure, "attempt failed");

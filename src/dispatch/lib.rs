@@ -45,6 +45,7 @@ pub mod propose;
 mod retention;
 mod row_cache;
 mod settle_replies;
+mod spans;
 mod steps;
 #[cfg(test)]
 mod tests;

@@ -48,6 +48,7 @@ use crate::propose::Proposal;
 use crate::propose::limiter::WorkKind;
 use crate::propose::planner::PlanInput;
 use crate::row_cache::is_cacheable;
+use crate::spans::AttemptSpans;
 
 /// Maximum number of waiting attempts that one [`DispatchStep::EndWait`] handles, under one
 /// acquisition of the shard lock.
@@ -159,6 +160,8 @@ pub(crate) struct OutgoingAttempt {
     pub delivery: Delivery,
     pub permit: Permit,
     pub attempt_events: Option<AttemptEvents>,
+    /// Set if the attempt is sampled for tracing.
+    pub spans: Option<Box<AttemptSpans>>,
     /// Set if the attempt targets a job queue or a workflow.
     pub job: Option<Box<JobOrigin>>,
     /// Set if the task has a timetable. The next plan is proposed together with the outcome.
@@ -511,7 +514,7 @@ impl Dispatcher {
                 // A leader transfer is in progress, or this attempt is no longer current.
                 self.pending.push_front(DispatchStep::Requeue(ready.id));
             }
-            DispatchStep::FailUnsent(ready, down) => {
+            DispatchStep::FailUnsent(mut ready, down) => {
                 let ReadyTask {
                     id,
                     ref task,
@@ -519,7 +522,9 @@ impl Dispatcher {
                     ref policy,
                     ..
                 } = *ready;
-                if leader_state.start_attempt(group, term, id, occurrence, attempt).is_some() {
+                if let Some(fence) =
+                    leader_state.start_attempt(group, term, id, occurrence, attempt)
+                {
                     self.context.metrics.attempt_ended(policy.callback.protocol, false);
                     let outcome = Outcome::Failed(down.failure.clone());
                     let (now_ms, events) =
@@ -528,6 +533,10 @@ impl Dispatcher {
                         AttemptEvents::for_attempt(id, task, &ready.cursor, policy, now_ms, events)
                     {
                         attempt_events.emit_outcome(now_ms, &outcome, 0, events);
+                    }
+                    if let Some(spans) = self.start_spans(&mut ready, fence) {
+                        let now_us = self.context.clock.now_us();
+                        spans.finish(&self.context.metrics.tracer, &outcome, now_us);
                     }
                     return Ok(Some(StepOutput::Failed(Settle {
                         id,
@@ -618,13 +627,19 @@ impl Dispatcher {
         }
     }
 
+    fn start_spans(&self, ready: &mut ReadyTask, fence: Fence) -> Option<Box<AttemptSpans>> {
+        let sampler = self.context.metrics.tracer.sampler()?;
+        AttemptSpans::start(sampler, ready, fence, self.context.clock.now_us())
+    }
+
     fn build_outgoing(
         &self,
-        ready: ReadyTask,
+        mut ready: ReadyTask,
         payload: Bytes,
         fence: Fence,
         mut permit: Permit,
     ) -> OutgoingAttempt {
+        let spans = self.start_spans(&mut ready, fence);
         let ReadyTask { id, due_ms, task, cursor, policy, .. } = ready;
         let CursorRow { occurrence, attempt, .. } = cursor;
         let plan_input = PlanInput::from_task(&task, &cursor);
@@ -688,6 +703,7 @@ impl Dispatcher {
             delivery,
             permit,
             attempt_events,
+            spans,
             job,
             plan_input,
             step_namespace,

@@ -16,9 +16,9 @@ use boomerang_task::workflow::StepState;
 use boomerang_task::{GroupId, InstantMs, Tags};
 use futures::future::join_all;
 
-use crate::DispatchDeps;
 use crate::leader_state::LeaderState;
 use crate::propose::Proposal;
+use crate::{DispatchDeps, spans};
 
 /// Maximum number of expired workflow runs removed per round.
 const PRUNE_BATCH_MAX: usize = 64;
@@ -55,6 +55,7 @@ impl RunReporter {
 
     fn report(&self, update: &RunUpdate) {
         let now_ms = self.leader_state.now_ms();
+        spans::record_run(&self.metrics.tracer, update);
         if update.is_new {
             self.metrics.runs_started.inc();
             self.emit(now_ms, EventType::RunStarted, update, "");

@@ -21,6 +21,7 @@ mod restore;
 pub mod scheduled_backups;
 pub mod settings;
 mod shutdown;
+pub mod telemetry;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -93,6 +94,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::settings::Settings;
+use crate::telemetry::Telemetry;
 
 /// Startup timeout of a single node. It normally elects itself in milliseconds and replays its log
 /// in seconds.
@@ -201,6 +203,7 @@ pub struct Node {
     /// The peer listener, if any.
     peers: ListenerGroup,
     background_tasks: JoinSet<()>,
+    telemetry: Option<Telemetry>,
     /// Declared last, so that the directory lock is released last.
     _data_dir: DataDir,
 }
@@ -272,6 +275,12 @@ impl Node {
         };
 
         let metrics = Arc::new(Metrics::new());
+        let telemetry = match &settings.telemetry {
+            Some(config) => {
+                Some(Box::pin(Telemetry::start(config, settings.node_id, &metrics)).await?)
+            }
+            None => None,
+        };
         let tls = Tls::load(&settings.server.tls, &metrics)?;
         let frontend_threads = Threads::frontend().map_err(NodeError::Threads)?;
         let (stop, stop_peers) = (CancellationToken::new(), CancellationToken::new());
@@ -575,6 +584,7 @@ impl Node {
             listeners,
             peers,
             background_tasks,
+            telemetry,
             _data_dir: data_dir,
         })
     }
@@ -605,6 +615,9 @@ impl Node {
         self.background_tasks.abort_all();
         self.proposer.shutdown(PROPOSER_STOP_TIMEOUT).await;
         self.groups.stop().await?;
+        if let Some(telemetry) = self.telemetry.take() {
+            telemetry.stop().await;
+        }
         let (store, writer, digests) = (self.store, self.writer, self.digests);
         let threads = [
             self.frontend_threads,

@@ -35,6 +35,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _};
 
 use crate::scheduled_backups::{BackupFlags, BackupSettings};
+use crate::telemetry;
 
 const SHARDS_DEFAULT: u16 = 16;
 
@@ -246,6 +247,8 @@ pub struct Settings {
     pub store: StoreSettings,
     /// `None` disables scheduled backups.
     pub backups: Option<BackupSettings>,
+    /// From the `OTEL_*` environment variables. `None` disables tracing.
+    pub telemetry: Option<Box<telemetry::Config>>,
     /// See [`boomerang_base::clock::SystemClock::follow_wall`].
     pub accept_clock_jump: bool,
     pub accept_data_loss: bool,
@@ -327,6 +330,7 @@ impl Settings {
             callback: flags.callback.settings(dispatch.in_flight_max),
             store: flags.store.settings(),
             backups: flags.backups.check()?,
+            telemetry: telemetry::Config::from_env()?.map(Box::new),
             accept_clock_jump: flags.accept_clock_jump,
             accept_data_loss: flags.accept_data_loss,
             test_clock: flags.test_clock,

@@ -7,6 +7,7 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use boomerang_base::trace::TraceContext;
 use boomerang_task::GroupId;
 use boomerang_wire::operations::Request;
 use boomerang_wire::proto::boomerang_envelope::Payload;
@@ -24,6 +25,7 @@ use crate::operation::{
 use crate::problem::Problem;
 use crate::routing::erased::{Erased, ErasedRequest, erase_response, typed};
 use crate::routing::leader;
+use crate::spans::RequestSpan;
 use crate::{Provides, Service};
 
 /// The error for a payload that is not a request. Its message explains why the server does not
@@ -87,15 +89,20 @@ for_each_operation!(dispatch);
 pub fn handle<'a>(
     service: &'a Service,
     session: Arc<Session>,
-    payload: Payload,
+    mut payload: Payload,
     disconnected: &CancellationToken,
     respond: impl FnOnce(Box<Payload>) + Send + 'static,
 ) -> Option<BoxFuture<'a, ()>> {
+    let span = RequestSpan::start(&service.node, &session, &mut payload, None);
     match operation_in(payload) {
         Ok(request) => {
             let reject = request.rejection_builder();
-            let respond =
-                Box::new(move |response: AnyResponse| respond(response.unwrap_or_else(reject)));
+            let respond = Box::new(move |response: AnyResponse| {
+                if let Some(mut span) = span {
+                    span.finish(&response);
+                }
+                respond(response.unwrap_or_else(reject));
+            });
             dispatch(service, session, request, disconnected, respond)
         }
         Err(problem) => {
@@ -199,8 +206,36 @@ pub fn call<O: Request>(
     session: Arc<Session>,
     request: O,
 ) -> impl Future<Output = Result<O::Response, Problem>> + Send {
-    let response = service.call(session, request.into());
+    call_in_trace(service, session, request, None)
+}
+
+/// Like [`call`], for a request that may have a `traceparent` header.
+pub fn call_in_trace<O: Request>(
+    service: &Service,
+    session: Arc<Session>,
+    request: O,
+    header: Option<TraceContext>,
+) -> impl Future<Output = Result<O::Response, Problem>> + Send {
+    let response = call_with_span(service, session, request.into(), header);
     async { typed::<O>(response.await) }
+}
+
+fn call_with_span(
+    service: &Service,
+    session: Arc<Session>,
+    mut request: Payload,
+    header: Option<TraceContext>,
+) -> BoxFuture<'_, AnyResponse> {
+    let span = RequestSpan::start(&service.node, &session, &mut request, header);
+    let response = service.call(session, request);
+    match span {
+        None => response,
+        Some(mut span) => Box::pin(async move {
+            let response = response.await;
+            span.finish(&response);
+            response
+        }),
+    }
 }
 
 impl Dispatcher for Service {

@@ -11,8 +11,8 @@
 //! 6. The features: [`audit`], [`login`], [`quotas`], [`jobs`], [`workflows`], [`targets`],
 //!    [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`], [`alerts`],
 //!    [`backup`]
-//! 7. The entry points ([`Service`], its request dispatcher [`api`], and [`peer`]) and the settings
-//!    ([`flags`])
+//! 7. The entry points ([`Service`], its request dispatcher [`api`], and [`peer`]), their tracing
+//!    ([`spans`]) and the settings ([`flags`])
 //!
 //! A handler receives [`Node`]. If it needs more state, it receives its feature's component
 //! instead, such as [`JobService`].
@@ -37,6 +37,7 @@ pub mod quotas;
 pub mod routing;
 mod scan;
 mod schedules;
+mod spans;
 mod targets;
 mod tasks;
 #[cfg(any(test, feature = "test-util"))]

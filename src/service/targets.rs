@@ -184,7 +184,9 @@ impl TaskTargets {
         delivery: Delivery,
     ) -> Result<AttemptOutcome, Problem> {
         let (task, step) = (delivery.task, origin.step);
+        let traceparent = delivery.headers.as_deref().and_then(Headers::traceparent);
         let request = PlaceRunRequest {
+            traceparent: traceparent.unwrap_or_default().to_owned(),
             name: delivery.policy.callback.endpoint.to_string(),
             version: step.map_or(0, |step| step.version),
             input: delivery.payload,

@@ -77,8 +77,8 @@ pub struct Received {
     /// The registered payload. It can keep the connection's whole read buffer allocated, so copy it
     /// if you keep it for long.
     pub payload: Bytes,
-    /// Payload metadata set by the client. Over HTTP, `traceparent` identifies the trace span of
-    /// this attempt.
+    /// Payload metadata set by the client. If the server records the trace, `traceparent`
+    /// identifies the span of this attempt.
     pub headers: Option<Box<Headers>>,
     /// The occurrence, counted from 0.
     pub occurrence: u64,

@@ -1,5 +1,7 @@
 //! Metadata delivered with a payload: content type, correlation ID and trace context.
 
+use std::fmt::{Display, Write};
+
 use serde::{Deserialize, Serialize};
 
 use super::Invalid;
@@ -39,7 +41,7 @@ impl Headers {
                 "content_type: '{content_type}' is not a media type like 'application/json'"
             )));
         }
-        if !traceparent.is_empty() && !is_traceparent(traceparent) {
+        if !traceparent.is_empty() && !Self::is_traceparent(traceparent) {
             let text = "traceparent: must be a W3C trace context like '00-<32 hex digits>-<16 hex \
                         digits>-01', with nonzero IDs";
             return Err(Invalid::new(text));
@@ -75,6 +77,33 @@ impl Headers {
     /// header.
     pub fn traceparent(&self) -> Option<&str> {
         self.traceparent.as_deref()
+    }
+
+    /// Replaces the trace context. `traceparent` must display as a valid value.
+    pub fn set_traceparent(headers: &mut Option<Box<Self>>, traceparent: impl Display) {
+        let empty =
+            || Box::new(Self { content_type: None, correlation_id: None, traceparent: None });
+        let text = headers.get_or_insert_with(empty).traceparent.get_or_insert_default();
+        text.clear();
+        write!(text, "{traceparent}").expect("writing to a string cannot fail");
+        debug_assert!(Self::is_traceparent(text), "{text}");
+    }
+
+    /// Whether `text` is a valid `traceparent`. Accepts only version 00, the only version defined
+    /// so far.
+    pub fn is_traceparent(text: &str) -> bool {
+        let is_hex = |part: &str| {
+            part.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte))
+        };
+        let mut parts = text.split('-');
+        let mut next =
+            |length: usize| parts.next().filter(|part| part.len() == length && is_hex(part));
+        let is_nonzero = |id: &str| id.bytes().any(|byte| byte != b'0');
+        text.len() == 55
+            && next(2) == Some("00")
+            && next(32).is_some_and(is_nonzero)
+            && next(16).is_some_and(is_nonzero)
+            && next(2).is_some()
     }
 
     /// Approximate size in bytes.
@@ -115,19 +144,6 @@ fn is_token(text: &str) -> bool {
         && text
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte))
-}
-
-/// Accepts only version 00, the only version defined so far.
-fn is_traceparent(text: &str) -> bool {
-    let parts: Vec<&str> = text.split('-').collect();
-    let is_hex = |part: &str| {
-        part.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte))
-    };
-    let lengths = [2, 32, 16, 2];
-    parts.len() == lengths.len()
-        && parts.iter().zip(lengths).all(|(part, length)| part.len() == length && is_hex(part))
-        && parts[0] == "00"
-        && parts[1..3].iter().all(|part| part.bytes().any(|byte| byte != b'0'))
 }
 
 #[cfg(test)]

@@ -138,6 +138,8 @@ pub struct RunSpec {
     pub timeout_ms: Option<u64>,
     /// Time limit of the `finally` step, including retries and the wait for a worker.
     pub finally_timeout_ms: u64,
+    /// The trace context in which the run was started. The tasks of its steps inherit it.
+    pub traceparent: Option<String>,
 }
 
 impl RunSpec {

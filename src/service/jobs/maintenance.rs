@@ -21,7 +21,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::state::{is_shard_paused, key_after, propose_and_wait, read, scan};
-use super::{pointers, queues, read};
+use super::{pointers, queues, read, spans};
 use crate::jobs::JobService;
 use crate::node::Node;
 use crate::problem::Problem;
@@ -129,6 +129,7 @@ async fn expire_leases_in_range(
                 WorkReply::Job { job, .. } => {
                     node.metrics.job_leases_expired.inc();
                     read::report_state_change(node, id, &job);
+                    spans::end_run(node, id, &job);
                 }
                 // The lease did not expire. For example, a lease granted by an earlier leader gets
                 // a grace period for clock skew. Check the lease again on the next tick.

@@ -36,7 +36,7 @@ use super::queues::Queue;
 use super::ready::{PartitionStore, ReadyJobs, WorkerOffer};
 use super::state::{is_shard_paused, propose_and_wait, read, scan};
 use super::workers::{self, resources_from_proto};
-use super::{WAIT_SLICE, millis, read};
+use super::{WAIT_SLICE, millis, read, spans};
 use crate::auth::sessions::Session;
 use crate::jobs::{JobService, JobTracker};
 use crate::node::Node;
@@ -449,11 +449,12 @@ impl PartitionContext {
             unreachable!("unexpected reply to a claim")
         };
         let (mut leases, mut works) = (Vec::with_capacity(claimed_jobs.len()), works.into_iter());
-        for (id, job) in claimed_jobs {
+        for (id, mut job) in claimed_jobs {
             let (_, work) = works
                 .find(|(requested, _)| *requested == id)
                 .expect("jobs are claimed in request order");
             read::report_state_change(node, id, &job);
+            spans::start_run(node, id, &mut job, &queue.name);
             let job = proto::Job {
                 work: Some(work),
                 ..read::job_to_proto(id, job, &queue.name, *number)

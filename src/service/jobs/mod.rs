@@ -21,6 +21,7 @@ pub(crate) mod poll;
 pub(crate) mod queues;
 pub(crate) mod read;
 mod ready;
+mod spans;
 pub(crate) mod state;
 pub(crate) mod submit;
 #[cfg(test)]

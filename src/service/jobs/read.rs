@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::state::{call_leader, propose, read, rejection_to_problem};
 use super::workers::resources_to_proto;
-use super::{WAIT_SLICE, millis, wait_duration};
+use super::{WAIT_SLICE, millis, spans, wait_duration};
 use crate::auth::sessions::Session;
 use crate::jobs::JobService;
 use crate::node::Node;
@@ -264,12 +264,16 @@ pub(crate) async fn change_job<A: 'static>(
         Err(problem) => return respond(Err(problem)),
     };
     let (id, callback_node) = (request.jobs()[0], node.clone());
+    let is_finish = matches!(request, WorkRequest::Finish(..));
     let to_response = move |reply| {
         let WorkReply::Job { job, changed } = reply else {
             unreachable!("unexpected reply to a job change: {reply:?}")
         };
         if changed && !job.cancelling {
             report_state_change(&callback_node, id, &job);
+        }
+        if changed && is_finish {
+            spans::end_run(&callback_node, id, &job);
         }
         to_response(&job, changed)
     };

@@ -301,6 +301,24 @@ async fn worker_gets_oldest_jobs_that_fit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn expired_lease_ends_the_span_of_its_run() {
+    let fixture =
+        Fixture::start(QueueSettings { lease_ms: Some(1_000), ..Default::default() }).await;
+    let sampler = boomerang_base::trace::Sampler { parent_based: true, ratio: 1.0 };
+    let mut queue = fixture.test_node.node.metrics.tracer.enable(sampler, 10);
+    fixture.submit([named("a")]).await;
+    let first = fixture.claim_one().await;
+    fixture.claim_one().await;
+    tokio::time::sleep(SECOND / 10).await;
+    let spans: Vec<_> = std::iter::from_fn(|| queue.try_recv().ok()).collect();
+    let run = spans.iter().find(|span| span.name == "process q").unwrap();
+    assert_eq!(run.error.as_deref(), Some("expired"));
+    assert_eq!(run.context.to_string(), job(&first).headers.as_ref().unwrap().traceparent);
+    let second_wait = spans.iter().rfind(|span| span.name == "wait q").unwrap();
+    assert_eq!(second_wait.start_us, run.end_us);
+}
+
+#[tokio::test(start_paused = true)]
 async fn expired_lease_frees_concurrency_and_unique_keys() {
     let settings =
         QueueSettings { concurrency_per_key: Some(1), lease_ms: Some(1_000), ..Default::default() };

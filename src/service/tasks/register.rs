@@ -496,8 +496,11 @@ fn with_default_retry(
 fn definition_hash(task: &Task, tags: &Tags, policy: PolicyId) -> [u8; 16] {
     // Exclude the trace context, which differs on each request. The policy is represented by its
     // ID. The labels are hashed separately, because a protobuf map has no defined order.
-    let headers =
-        task.headers.clone().map(|headers| Headers { traceparent: String::new(), ..headers });
+    let headers = task
+        .headers
+        .clone()
+        .map(|headers| Headers { traceparent: String::new(), ..headers })
+        .filter(|headers| *headers != Headers::default());
     let normalized = Task { headers, callback: None, retry: None, dlq: None, ..task.clone() };
     let mut hash = Sha256::new().chain_update(policy.0).chain_update(normalized.encode_to_vec());
     for text in tags.labels().iter().flat_map(|(key, value)| [key, value]) {
@@ -614,8 +617,11 @@ mod tests {
             first.scheduled_time_ms.abs_diff(fixture.node.clock.now_ms() + HOUR_MS) < 1_000,
             "{first:?}"
         );
-        let headers_with =
-            |traceparent: &str| Headers { traceparent: traceparent.into(), ..Headers::default() };
+        let headers_with = |traceparent: &str| Headers {
+            traceparent: traceparent.into(),
+            correlation_id: "c".into(),
+            ..Headers::default()
+        };
         let trace = |n| format!("00-4bf92f3577b34da6a3ce929d0e0e473{n}-00f067aa0ba902b7-01");
         let traced = |n: u8| Task { headers: Some(headers_with(&trace(n))), ..nightly.clone() };
         let replacement = fixture.call(&fixture.client(), traced(1)).await.unwrap();

@@ -12,7 +12,9 @@ use boomerang_schema::keys::workflows::hash_fields;
 use boomerang_schema::rows::workflows::{ConcurrencyLimit, RunSpec};
 use boomerang_shard::workflows::{ChunkedDefinition, NewRun, RunRejection, RunReply, RunRequest};
 use boomerang_task::workflow::{Budget, Document, Json, NESTING_MAX};
-use boomerang_task::{ClientNumber, DedupHash, GroupId, Owner, SLOTS, Slot, TaskId, WorkflowName};
+use boomerang_task::{
+    ClientNumber, DedupHash, GroupId, Headers, Owner, SLOTS, Slot, TaskId, WorkflowName,
+};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::detail::UsedUp;
@@ -228,6 +230,7 @@ pub(crate) async fn start(
     mut request: PlaceRunRequest,
 ) -> Result<StartWorkflowResponse, Problem> {
     check_field_size("dedup_key", request.dedup_key.len(), KEY_BYTES_MAX)?;
+    Headers::new("", "", &request.traceparent)?;
     sync_catalog(service, session).await?;
     let ValidatedStart { version, concurrency_limit, .. } =
         match validate(service, session, &request).await {
@@ -269,12 +272,20 @@ pub(crate) async fn by_request(
     session: &Arc<Session>,
     request: StartWorkflowRequest,
 ) -> Result<StartWorkflowResponse, Problem> {
-    let StartWorkflowRequest { name, version, input, dedup_key } = request;
+    let StartWorkflowRequest { name, version, input, dedup_key, traceparent } = request;
     let (input, started_by) = (input.into(), "request".to_owned());
     start(
         service,
         session,
-        PlaceRunRequest { name, version, input, dedup_key, started_by, ..Default::default() },
+        PlaceRunRequest {
+            name,
+            version,
+            input,
+            dedup_key,
+            started_by,
+            traceparent,
+            ..Default::default()
+        },
     )
     .await
 }
@@ -284,12 +295,13 @@ pub(crate) async fn by_event(
     session: &Arc<Session>,
     request: proto::PublishEventRequest,
 ) -> Result<proto::PublishEventResponse, Problem> {
-    let proto::PublishEventRequest { event, input, dedup_key } = request;
+    let proto::PublishEventRequest { event, input, dedup_key, traceparent } = request;
     event
         .parse::<WorkflowName>()
         .map_err(|invalid| Problem::invalid(invalid.0.replacen("workflow", "event", 1)))?;
     check_field_size("dedup_key", dedup_key.len(), KEY_BYTES_MAX)?;
     Json::value("input", input.as_bytes())?;
+    Headers::new("", "", &traceparent)?;
     sync_catalog(service, session).await?;
     let mut workflows = blocking::in_place(|| {
         scan_workflows(&service.node, session.caller.owner.namespace, None, usize::MAX)
@@ -299,6 +311,7 @@ pub(crate) async fn by_event(
         input: input.into(),
         dedup_key,
         started_by: format!("{BY_EVENT}{event}"),
+        traceparent,
         ..Default::default()
     };
     let mut runs = Vec::new();
@@ -450,6 +463,7 @@ async fn store(
         step_count: head.head.step_count,
         finally: head.head.finally,
         timeout_ms: head.head.timeout_ms,
+        traceparent: Some(request.traceparent).filter(|text| !text.is_empty() && !request.recalled),
     };
     let new_run = NewRun {
         spec,

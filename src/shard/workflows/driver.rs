@@ -22,7 +22,7 @@ use boomerang_task::workflow::{Json, Scope, StepNumber, StepResult, StepState};
 use boomerang_task::{ClientId, InstantMs, Invalid, TaskId};
 use bytes::Bytes;
 
-use super::RunUpdate;
+use super::{EndedStep, RunTrace, RunUpdate};
 use crate::{Effect, Shard};
 
 const UNIT_BYTES: usize = 4 * 1024;
@@ -80,6 +80,8 @@ pub(super) struct Driver<'s, 'a, 'b> {
     pub worklist: VecDeque<StepRef>,
     /// The portion of [`Progress::stored_bytes`] already included in the client's usage.
     pub counted_bytes: u64,
+    /// Becomes [`RunTrace::ended_steps`].
+    pub ended_steps: Vec<EndedStep>,
     phase_before: Phase,
     /// The current command stops when the units spent by the whole log entry reach this value.
     units_max: usize,
@@ -108,6 +110,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
             spec,
             run,
             worklist: VecDeque::new(),
+            ended_steps: Vec::new(),
             history: Vec::new(),
             cached_definition: None,
         }
@@ -303,7 +306,8 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
             );
             self.run.history_pages += 1;
         }
-        let Self { shard, id, spec, run, phase_before, counted_bytes, .. } = self;
+        let Self { shard, id, spec, run, now_ms, phase_before, counted_bytes, ended_steps, .. } =
+            self;
         shard.count_run(spec.owner, counted_bytes, run.stored_bytes)?;
         if has_changed && run.phase.is_visible() {
             shard.effects.push(Effect::Run(Box::new(RunUpdate {
@@ -318,6 +322,13 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
                     .verdict
                     .filter(|_| run.phase == Phase::Ended)
                     .map(|verdict| (verdict, run.reason.clone())),
+                trace: spec.traceparent.clone().map(|traceparent| RunTrace {
+                    traceparent,
+                    retries: run.retries,
+                    started_ms: run.started_ms,
+                    now_ms,
+                    ended_steps,
+                }),
             })));
         }
         shard.rows.put(

@@ -40,7 +40,7 @@ use boomerang_schema::rows::workflows::{
 };
 use boomerang_task::workflow::{Graph, StepNumber, StepState, Work};
 use boomerang_task::{
-    AccessScope, ClientId, DedupHash, NamespaceId, Owner, Slot, TaskId, WorkflowName,
+    AccessScope, ClientId, DedupHash, InstantMs, NamespaceId, Owner, Slot, TaskId, WorkflowName,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -173,6 +173,31 @@ pub struct RunUpdate {
     pub is_new: bool,
     /// The run's outcome and its reason, if the run just finished.
     pub end: Option<(StepState, String)>,
+    /// Set if the run has a trace context.
+    pub trace: Option<RunTrace>,
+}
+
+/// The data from which the leader builds the spans of a run and its steps.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RunTrace {
+    pub traceparent: String,
+    pub retries: u32,
+    pub started_ms: InstantMs,
+    /// The time of the command.
+    pub now_ms: InstantMs,
+    /// The steps that the command ended, excluding those that never started.
+    pub ended_steps: Vec<EndedStep>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EndedStep {
+    pub step_ref: StepRef,
+    /// The step's ID in the workflow definition.
+    pub id: String,
+    /// The task that delivered the step, if any. It was created at `started_ms`.
+    pub task: Option<TaskId>,
+    pub state: StepState,
+    pub started_ms: InstantMs,
 }
 
 impl RunRequest {

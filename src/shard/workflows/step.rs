@@ -10,6 +10,7 @@ use boomerang_schema::keys::workflows::{RunRowKind, StepRef};
 use boomerang_schema::rows::workflows::{Phase, StepDefinitionRow, StepRow, ValueRow};
 use boomerang_task::workflow::{NOTE_BYTES_MAX, OnFailure, Step, StepState};
 
+use super::EndedStep;
 use super::driver::{Driver, StepError, failure_reason};
 
 impl Driver<'_, '_, '_> {
@@ -162,6 +163,10 @@ impl Driver<'_, '_, '_> {
                     .and_then(|scope| self.start_step(step_ref, step, &mut scratch_row, &scope)),
             )?;
             self.run.counts = counts;
+        }
+        if self.spec.traceparent.is_some() && row.state == StepState::Running {
+            let (id, task, started_ms) = (step.id.clone(), row.task, row.started_ms);
+            self.ended_steps.push(EndedStep { step_ref, id, task, state, started_ms });
         }
         self.set_state(step_ref, row, state, reason);
         row.report = None;

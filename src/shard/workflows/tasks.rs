@@ -176,7 +176,7 @@ impl Driver<'_, '_, '_> {
             let headers = Headers::new(
                 if payload.is_empty() { "" } else { content_type },
                 &scope.run_id,
-                "",
+                self.spec.traceparent.as_deref().unwrap_or_default(),
             )?;
             let kind = WorkflowTaskKind::Deliver(StepTask {
                 run: self.id,

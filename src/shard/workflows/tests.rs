@@ -146,6 +146,7 @@ impl TestShard {
             step_count: head.head.step_count,
             finally: head.head.finally,
             timeout_ms: head.head.timeout_ms,
+            traceparent: Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".into()),
         };
         let mut new_run = NewRun {
             spec,

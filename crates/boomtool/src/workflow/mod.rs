@@ -66,7 +66,13 @@ pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(
         WorkflowCommand::Run { workflow: WorkflowRef { name, version }, start, watch } => {
             let (input, dedup_key) = input_and_key(start, context)?;
             let proto::StartWorkflowResponse { run_id, version, duplicate, .. } = client
-                .call(proto::StartWorkflowRequest { name, version, input, dedup_key })
+                .call(proto::StartWorkflowRequest {
+                    name,
+                    version,
+                    input,
+                    dedup_key,
+                    traceparent: String::new(),
+                })
                 .await?;
             output.line(
                 || format!("{run_id}  version {version}  {}", started_text(duplicate)),
@@ -137,7 +143,10 @@ async fn publish(
     context: &Context,
 ) -> Result<(), ToolError> {
     let (input, dedup_key) = input_and_key(start, context)?;
-    let runs = client.call(proto::PublishEventRequest { event, input, dedup_key }).await?.runs;
+    let runs = client
+        .call(proto::PublishEventRequest { event, input, dedup_key, traceparent: String::new() })
+        .await?
+        .runs;
     let row = |run: &Started| {
         let result = non_empty(&run.error).unwrap_or(started_text(run.duplicate));
         vec![or_dash(&run.run_id), run.workflow.clone(), result.to_owned()]

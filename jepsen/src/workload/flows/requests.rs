@@ -168,7 +168,13 @@ impl<D: Transport> Caller<D> {
                 let (input, dedup_key) = (messages::input(token), token.to_string());
                 WorkflowCallResult::Made {
                     id: transport
-                        .send(proto::StartWorkflowRequest { name, version, input, dedup_key })
+                        .send(proto::StartWorkflowRequest {
+                            name,
+                            version,
+                            input,
+                            dedup_key,
+                            traceparent: String::new(),
+                        })
                         .await?
                         .run_id,
                 }

@@ -17,6 +17,7 @@ use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::request::Parts;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_base::trace::TraceContext;
 use boomerang_service::auth::Origin;
 use boomerang_service::auth::sessions::{Counts, Session, Sessions};
 use boomerang_service::login::handshake::authenticate;
@@ -274,6 +275,8 @@ pub(crate) struct HttpCaller {
     closing: CancellationToken,
     /// Set if the request has `Prefer: redirect`.
     redirect: Option<RedirectPreference>,
+    /// The request's `traceparent` header, if it is valid.
+    trace: Option<TraceContext>,
 }
 
 /// How the caller authenticated. Long-running requests use it to check that the caller is still
@@ -390,6 +393,7 @@ impl HttpCaller {
             stream_limiter: rest.stream_limiter.clone(),
             closing: connection.closing.clone(),
             redirect: None,
+            trace: None,
         }
     }
 
@@ -463,7 +467,8 @@ impl HttpCaller {
     }
 
     pub async fn call<O: Operation>(&self, request: O) -> Result<O::Response, Failure> {
-        let result = api::call(&self.service, self.session.clone(), request).await;
+        let result =
+            api::call_in_trace(&self.service, self.session.clone(), request, self.trace).await;
         result.map_err(|problem| match self.redirect_location(&problem) {
             Some(location) => Failure::redirect(problem, location),
             None => problem.into(),
@@ -531,7 +536,9 @@ impl FromRequestParts<Rest> for HttpCaller {
             .extensions
             .get::<ConnectionInfo>()
             .expect("the listener attaches the connection info");
-        let http_caller = Self::authenticate_request(rest, connection, parts).await?;
+        let mut http_caller = Self::authenticate_request(rest, connection, parts).await?;
+        let traceparent = parts.headers.get("traceparent").and_then(|value| value.to_str().ok());
+        http_caller.trace = traceparent.and_then(TraceContext::parse);
         let redirect =
             RedirectPreference::from_request(parts, connection.scheme, &http_caller.session);
         let Some(redirect) = redirect else { return Ok(http_caller) };

@@ -154,6 +154,7 @@ pub(super) async fn start(
         version: run.version.map_or(0, u64::from),
         input: to_json_field(run.input),
         dedup_key: run.idempotency_key.unwrap_or_default(),
+        traceparent: String::new(),
     };
     let proto::StartWorkflowResponse { run_id: id, version, duplicate, .. } =
         caller.without_redirect().call(request).await?;
@@ -184,7 +185,7 @@ pub(super) async fn publish(
     let (input, dedup_key) = (to_json_field(body.input), body.idempotency_key.unwrap_or_default());
     let started = caller
         .without_redirect()
-        .call(proto::PublishEventRequest { event, input, dedup_key })
+        .call(proto::PublishEventRequest { event, input, dedup_key, traceparent: String::new() })
         .await?;
     Ok(ok(&WorkflowEventRuns { runs: started.runs.into_iter().map(Into::into).collect() }))
 }
