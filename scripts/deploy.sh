@@ -24,9 +24,14 @@ if [ "$(cat "$TOOLS/installed" 2>/dev/null)" != "$CONDA_PACKAGES" ]; then
     )
     echo "$CONDA_PACKAGES" >"$TOOLS/installed"
 fi
+if ! cmp -s deploy/tests/requirements.txt "$TOOLS/python/requirements.txt"; then
+    python3 -m venv --clear "$TOOLS/python"
+    "$TOOLS/python/bin/pip" install --quiet --requirement deploy/tests/requirements.txt
+    cp deploy/tests/requirements.txt "$TOOLS/python"
+fi
 [ "${1:-}" != install ] || exit 0
 
 BIN=$(realpath "${BIN:-$TARGET/debug}")
 export BIN PATH="$TOOLS/bin:$TOOLS/usr/bin:$PATH" PYTHONDONTWRITEBYTECODE=1
 cd deploy/tests
-exec python3 -m unittest --verbose "$@"
+exec "$TOOLS/python/bin/python" -m unittest --verbose "$@"

@@ -49,5 +49,8 @@ cd ../typescript
 "$NODE/node_modules/.bin/openapi-typescript" ../../docs/openapi.json --output src/openapi.ts --check
 rm -rf "$NODE/out"
 "$NODE/node_modules/.bin/tsc" --project tsconfig.build.json --noEmit
-"$NODE/node_modules/.bin/tsc" --project tsconfig.json --typeRoots "$NODE/node_modules/@types" --outDir "$NODE/out"
+# Compile a copy beside the installed packages, which the tests import.
+rm -rf "$NODE/src" "$NODE/tests"
+cp -r src tests tsconfig*.json "$NODE"
+"$NODE/node_modules/.bin/tsc" --project "$NODE/tsconfig.json" --outDir "$NODE/out"
 with_timeout node --test --test-reporter spec "$NODE"/out/tests/*.test.js

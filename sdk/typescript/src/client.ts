@@ -50,6 +50,7 @@ import {
   parseWorkflowRun,
 } from "./runs.js";
 import { type Duration, type Instant, toMillis } from "./times.js";
+import { type OpenTelemetry, requestHeaders } from "./tracing.js";
 import {
   type Changed,
   type DeadLetter,
@@ -96,6 +97,8 @@ const LONG_POLL_MS = 20_000;
 
 /** Key of the internal method that workers use to send requests. Not exported by the package. */
 export const SEND = Symbol("send");
+/** Key of the `opentelemetry` option, for workers. Not exported by the package. */
+export const OPENTELEMETRY = Symbol("opentelemetry");
 
 export interface BoomerangOptions extends Credentials {
   /**
@@ -129,6 +132,11 @@ export interface BoomerangOptions extends Credentials {
   onRetry?: (error: BoomerangError, delay: number) => void;
   /** Replaces the global `fetch`, for example to configure certificates or a proxy. */
   fetch?: typeof fetch;
+  /**
+   * The `@opentelemetry/api` module. With it, requests carry the active span's trace context, and
+   * the job handlers of this client's workers continue each job's trace.
+   */
+  opentelemetry?: OpenTelemetry;
 }
 
 export interface CallOptions {
@@ -196,6 +204,7 @@ export class Boomerang {
   readonly #redirects: boolean;
   readonly #onRetry: (error: BoomerangError, delay: number) => void;
   readonly #fetch: typeof fetch;
+  readonly [OPENTELEMETRY]: OpenTelemetry | undefined;
 
   constructor(options: BoomerangOptions = {}) {
     const { url = "http://127.0.0.1:9974", namespace, timeout = 30_000, attemptTimeout = 10_000 } = options;
@@ -207,6 +216,7 @@ export class Boomerang {
     this.#onRetry = options.onRetry ?? (({ detail }, delay) => console.warn(`${detail}; retrying in ${Math.round(delay)} ms`));
     // Browsers throw if `fetch` is called as a method of any object other than `window`.
     this.#fetch = options.fetch ?? ((...request) => fetch(...request));
+    this[OPENTELEMETRY] = options.opentelemetry;
   }
 
   /**
@@ -777,9 +787,11 @@ export class Boomerang {
     const target = path + queryString({ ...request.query, namespace: this.#namespace });
     const init: RequestInit = { method, redirect: "manual" };
     if (body !== undefined) init.body = typeof body === "string" ? body : JSON.stringify(body);
+    // Single attempts are a worker's polls and heartbeats, which would clutter the trace.
+    const trace = singleAttemptTimeout === undefined && requestHeaders(this[OPENTELEMETRY]);
     for (;;) {
       let error: BoomerangError;
-      const headers = { ...this.#headers, ...request.headers, ...(retries.prefersRedirect && { Prefer: "redirect" }) };
+      const headers = { ...this.#headers, ...trace, ...request.headers, ...(retries.prefersRedirect && { Prefer: "redirect" }) };
       const timer = abortAfter(Math.min(retries.timeout, singleAttemptTimeout ?? Infinity), signal);
       try {
         const response = await this.#fetch(retries.url + target, { ...init, headers, signal: timer.signal });

@@ -51,6 +51,7 @@ export type {
 } from "./runs.js";
 export { type Claim, MemoryStore, type Store } from "./store.js";
 export type { Duration, Instant } from "./times.js";
+export type { OpenTelemetry } from "./tracing.js";
 export type {
   Callback,
   Changed,

@@ -1,4 +1,4 @@
-import { type Boomerang, SEND } from "./client.js";
+import { type Boomerang, OPENTELEMETRY, SEND } from "./client.js";
 import { StaleLease, isRetryable } from "./errors.js";
 import { type Job, parseJob } from "./jobs.js";
 import type { components } from "./openapi.js";
@@ -16,6 +16,7 @@ import {
 import { pathTo } from "./requests.js";
 import { backoff } from "./retries.js";
 import { type Duration, toMillis } from "./times.js";
+import { continueTrace } from "./tracing.js";
 import { Monitor } from "./waiting.js";
 
 type Wire = components["schemas"];
@@ -175,7 +176,8 @@ export class ActiveLease implements Lease {
       this.check();
       const handler = this.#context.handlers.get(name);
       if (!handler) throw new JobFailure(`this worker has no handler '${name}'`);
-      this.#report = successReport(await handler(this.job, this));
+      const result = continueTrace(this.#context.client[OPENTELEMETRY], this.job.traceparent, () => handler(this.job, this));
+      this.#report = successReport(await result);
     } catch (error) {
       this.#report = failureReport(error, this.stopped);
       if (!this.stopped && !(error instanceof JobFailure)) this.#context.onError(error, this.job);

@@ -1,6 +1,7 @@
 import { Delivery, Refused, signingKey, verify } from "./delivery.js";
 import { MemoryStore, type Store } from "./store.js";
 import { type Duration, toMillis } from "./times.js";
+import { type OpenTelemetry, continueTrace } from "./tracing.js";
 
 export interface ReceiverOptions {
   /** The signing secret, as set in the task's `callback`. Pass several during a secret rotation. */
@@ -15,6 +16,8 @@ export interface ReceiverOptions {
    * fails. Default: logs with `console.error`.
    */
   onError?: (error: unknown, delivery?: Delivery) => void;
+  /** The `@opentelemetry/api` module. With it, the handler continues the task's trace. */
+  opentelemetry?: OpenTelemetry;
 }
 
 /** The HTTP response to send for a delivery. */
@@ -56,7 +59,7 @@ export class Receiver {
 
   constructor(handler: (delivery: Delivery) => unknown, options: ReceiverOptions) {
     const { secrets, store = new MemoryStore(), tolerance = 300_000, onError = (error) => console.error(error) } = options;
-    this.#handler = handler;
+    this.#handler = (delivery) => continueTrace(options.opentelemetry, delivery.traceparent, () => handler(delivery));
     this.#keys = (typeof secrets === "string" ? [secrets] : secrets).map(signingKey);
     if (!this.#keys.length) throw new TypeError("secrets is empty; at least one is required to verify deliveries");
     this.#store = store;

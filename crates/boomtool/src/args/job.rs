@@ -141,7 +141,7 @@ pub struct Submit {
     #[arg(hide_short_help = true)]
     correlation_id: Option<String>,
     /// W3C traceparent value of the trace that the job belongs to
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, value_name = "TEXT", env = "TRACEPARENT")]
     #[arg(hide_short_help = true)]
     traceparent: Option<String>,
 

@@ -245,6 +245,10 @@ pub struct TaskSpec {
     #[arg(long, value_name = "TEXT")]
     #[arg(hide_short_help = true)]
     pub correlation_id: Option<String>,
+    /// W3C traceparent value of the trace that the task belongs to
+    #[arg(long, value_name = "TEXT", env = "TRACEPARENT")]
+    #[arg(hide_short_help = true)]
+    pub traceparent: Option<String>,
     #[command(flatten)]
     pub policy: PolicyArgs,
 }
@@ -277,7 +281,7 @@ impl TaskSpec {
             headers: Headers::new(
                 self.content_type.as_deref().unwrap_or_default(),
                 self.correlation_id.as_deref().unwrap_or_default(),
-                "",
+                self.traceparent.as_deref().unwrap_or_default(),
             )?,
             settings: self.policy.settings()?,
         })

@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import httpx
 
-from . import _requests, _stream
+from . import _requests, _stream, _tracing
 from ._events_async import AsyncEvents
 from ._requests import resource_path
 from ._retries import Attempts, Nodes
@@ -605,6 +605,9 @@ class AsyncBoomerang:
             seconds. For callers that have their own retry loop.
         """
         content = None if body is None else _requests.encode(body)
+        # Single attempts are a worker's polls and heartbeats, which would clutter the trace.
+        if single_attempt_timeout is None:
+            headers = {**_tracing.request_headers(), **headers}
         attempts = self._attempts(idempotent=idempotent or method == "GET", redirects=self._redirects and path != _BATCH_PATH, wait=wait)
         while True:
             prefer = {"Prefer": "redirect"} if attempts.prefers_redirect else {}

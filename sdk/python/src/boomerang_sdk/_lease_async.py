@@ -5,7 +5,7 @@ import math
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Callable, Mapping, Optional
 
-from . import _output
+from . import _output, _tracing
 from ._concurrency import AsyncBackground, AsyncMonitor
 from ._output import JobFailure, Stopped, StopReason
 from ._requests import resource_path
@@ -128,7 +128,8 @@ class AsyncLease:
             self.check()
             if name not in handlers:
                 raise JobFailure(f"this worker has no handler '{name}'")
-            report = _output.completion(await handlers[name](self.job, self))
+            with _tracing.continue_trace(self.job.traceparent):
+                report = _output.completion(await handlers[name](self.job, self))
         except BaseException as error:
             report = _output.failure(error, self.stopped)
             if not self.stopped and not isinstance(error, JobFailure):

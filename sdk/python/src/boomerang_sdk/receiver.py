@@ -9,6 +9,7 @@ from http.client import responses
 from typing import Any, Callable, Iterable, NamedTuple, Optional, Protocol, Sequence, Union
 
 from ._times import Duration, to_seconds
+from ._tracing import continue_trace
 from .delivery import Delivery, Refused, signing_key, verify
 from .store import MemoryStore, Store
 
@@ -100,7 +101,8 @@ class Receiver:
             return _rejection(Refused("an earlier attempt of this occurrence is still being handled", status=503, retry_after=1))
         succeeded = False
         try:
-            await _maybe_await(self._handler(delivery))
+            with continue_trace(delivery.traceparent):
+                await _maybe_await(self._handler(delivery))
             succeeded = True
             return _ACKNOWLEDGED
         except Refused as refused:

@@ -1,0 +1,295 @@
+"""Follows traces from the Python SDK through real nodes and workers into a real OTLP receiver.
+
+The receiver is Rotel. It has no query API, so it forwards the spans that it accepted to the test.
+"""
+
+import gzip
+import http.server
+import importlib.util
+import os
+import re
+import signal
+import socket
+import sys
+import threading
+import unittest
+import urllib.request
+from pathlib import Path
+
+from harness import BIN, ROOT, Process, free_port, run, temp_dir, until
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+from opentelemetry.proto.trace.v1.trace_pb2 import Status
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+
+sys.path.insert(0, str(ROOT / "sdk/python/src"))
+from boomerang_sdk import Boomerang, JobFailure, Receiver, Refused, Worker  # noqa: E402
+
+ROTEL = Path(importlib.util.find_spec("rotel").origin).with_name("rotel-agent")
+PASSWORD = "tracing-test"
+SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
+RETRY = {"attempts": 20, "interval": 0.1}
+
+
+def serve(add_cleanup, respond):
+    """Serves POST requests with `respond(headers, body)`, which returns the status."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            status = respond(self.headers, self.rfile.read(int(self.headers["Content-Length"])))
+            self.send_response(status)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+        def log_message(self, *_):
+            pass
+
+    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    add_cleanup(server.server_close)
+    add_cleanup(server.shutdown)
+    return f"http://127.0.0.1:{server.server_port}"
+
+
+class Node:
+    def __init__(self, add_cleanup, *flags, **variables):
+        self.tcp, self.http = (f"127.0.0.1:{free_port()}" for _ in range(2))
+        self.url = f"http://{self.http}"
+        self.process = Process(
+            add_cleanup,
+            *(BIN / "boomerang", "serve", "--data-dir", temp_dir(add_cleanup), "--shards", 2),
+            *("--tcp-addr", self.tcp, "--http-addr", self.http, "--admin-password", PASSWORD),
+            *("--callback-allow", "127.0.0.1", *flags),
+            env={**os.environ, "OTEL_BSP_SCHEDULE_DELAY": "100", **variables},
+        )
+
+    def wait_until_ready(self):
+        def is_ready():
+            assert self.process.child.poll() is None, self.process.output()
+            return urllib.request.urlopen(f"{self.url}/readyz").status == 200
+
+        until("the node to be ready", is_ready)
+        return self
+
+    def metric(self, name):
+        text = urllib.request.urlopen(f"{self.url}/metrics").read().decode()
+        return float(re.search(rf"^boomerang_{name} (\S+)", text, re.M)[1])
+
+
+class TracingTest(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.spans = []
+        sink = serve(cls.addClassCleanup, cls.collect)
+        cls.grpc, cls.http = (f"127.0.0.1:{free_port()}" for _ in range(2))
+        Process(
+            cls.addClassCleanup,
+            *(ROTEL, "start", "--otlp-grpc-endpoint", cls.grpc, "--otlp-http-endpoint", cls.http),
+            *("--otlp-exporter-endpoint", sink, "--otlp-exporter-protocol", "http"),
+            *("--otlp-exporter-compression", "gzip", "--batch-timeout", "50ms"),
+        )
+        until("Rotel", lambda: not socket.create_connection(cls.http.split(":")).close())
+        provider = TracerProvider()
+        exporter = OTLPSpanExporter(f"http://{cls.http}/v1/traces")
+        provider.add_span_processor(SimpleSpanProcessor(exporter))
+        cls.tracer = provider.get_tracer("application")
+        cls.node = Node(cls.addClassCleanup, OTEL_EXPORTER_OTLP_ENDPOINT=f"http://{cls.http}")
+        cls.node.wait_until_ready()
+
+    @classmethod
+    def collect(cls, _, body):
+        request = ExportTraceServiceRequest.FromString(gzip.decompress(body))
+        for resource in request.resource_spans:
+            cls.spans.extend(span for scope in resource.scope_spans for span in scope.spans)
+        return 200
+
+    def client(self, *nodes):
+        client = Boomerang([node.url for node in nodes], client="admin", password=PASSWORD)
+        self.addCleanup(client.close)
+        return client
+
+    def webhook(self, handler):
+        """Returns the callback of a receiver that calls `handler` inside a span."""
+
+        def traced(delivery):
+            with self.tracer.start_as_current_span("webhook"):
+                handler(delivery)
+
+        receiver = Receiver(traced, secrets=SECRET)
+        url = serve(self.addCleanup, lambda headers, body: receiver.answer(headers, body).status)
+        return {"url": f"{url}/hook?token=private", "secret": SECRET}
+
+    def work(self, client, queue, handler):
+        def traced(job, _):
+            with self.tracer.start_as_current_span("handler"):
+                handler(job)
+
+        worker = Worker(client, {"": traced}, queues=queue, poll_wait=0.2)
+        thread = threading.Thread(target=worker.run)
+        thread.start()
+        self.addCleanup(thread.join)
+        self.addCleanup(worker.stop, 0)
+
+    def traced(self, call):
+        """Calls `call` in a new trace, and returns the trace's ID."""
+        with self.tracer.start_as_current_span("app") as span:
+            call()
+            return span.get_span_context().trace_id.to_bytes(16, "big")
+
+    def paths(self, trace_id):
+        """Describes each span by its ancestors' names. '!' marks an error, '?' a missing parent."""
+        spans = [span for span in self.spans if span.trace_id == trace_id]
+        by_id = {span.span_id: span for span in spans}
+
+        def path(span):
+            name = span.name + "!" * (span.status.code == Status.STATUS_CODE_ERROR)
+            if not span.parent_span_id:
+                return name
+            parent = by_id.get(span.parent_span_id)
+            return f"{path(parent) if parent else '?'} > {name}"
+
+        return sorted(map(path, spans))
+
+    def assert_trace(self, trace_id, *expected, exact=True):
+        def actual():
+            return [path for path in self.paths(trace_id) if exact or path in expected]
+
+        try:
+            until("the trace", lambda: actual() == sorted(expected), timeout=30)
+        except AssertionError:
+            self.fail("the trace has these spans:\n" + "\n".join(self.paths(trace_id)))
+
+    def test_task_is_traced_across_retries_over_http_and_grpc(self):
+        grpc_node = Node(
+            self.addCleanup,
+            OTEL_EXPORTER_OTLP_ENDPOINT=f"http://{self.grpc}",
+            OTEL_EXPORTER_OTLP_PROTOCOL="grpc",
+            OTEL_EXPORTER_OTLP_COMPRESSION="gzip",
+        )
+
+        def fail_once(delivery):
+            if delivery.attempt == 1:
+                raise Refused("try again", status=503)
+
+        task = {"delay": 0.05, "callback": self.webhook(fail_once), "retry": RETRY}
+        for node in self.node, grpc_node.wait_until_ready():
+            self.assert_trace(
+                self.traced(lambda: self.client(node).schedule("private", **task)),
+                "app",
+                "app > Registration",
+                "app > Registration > wait task",
+                "app > Registration > deliver http!",
+                "app > Registration > deliver http! > webhook!",
+                "app > Registration > wait task",
+                "app > Registration > deliver http",
+                "app > Registration > deliver http > webhook",
+            )
+        self.assertFalse([span for span in self.spans if b"private" in span.SerializeToString()])
+
+    def test_job_is_traced_across_retries(self):
+        def fail_once(job):
+            if job.attempt == 1:
+                raise JobFailure("try again")
+
+        client = self.client(self.node)
+        self.work(client, "mail", fail_once)
+        self.assert_trace(
+            self.traced(lambda: client.submit_job(queue="mail", retry=RETRY)),
+            "app",
+            "app > SubmitJobs",
+            "app > SubmitJobs > wait mail",
+            "app > SubmitJobs > process mail!",
+            "app > SubmitJobs > process mail! > handler!",
+            "app > SubmitJobs > wait mail",
+            "app > SubmitJobs > process mail",
+            "app > SubmitJobs > process mail > handler",
+        )
+
+    def test_workflow_is_traced_through_a_command_that_calls_boomtool(self):
+        directory = temp_dir(self.addCleanup)
+        login = ["--addr", self.node.tcp, "--client", "admin", "--password", PASSWORD]
+        boomtool = [str(BIN / "boomtool"), *login]
+        callback = self.webhook(lambda _: None)
+        (directory / "ship.yaml").write_text(
+            f"""steps:
+              - {{id: pack, queue: shell, command: "{" ".join(boomtool)} job submit --queue label x"}}
+              - {{id: notify, after: [pack], callback: "{callback["url"]}", signed: true}}"""
+        )
+        run(*boomtool, "workflow", "apply", directory / "ship.yaml", "--secret", SECRET)
+        key = run(*boomtool, "client", "key", "admin").stdout
+        Process(
+            self.addCleanup,
+            *(BIN / "boomerang-worker", "--server", self.node.tcp, "--queue", "shell"),
+            "--allow-shell",
+            env={**os.environ, "BOOMERANG_WORKER_TOKEN": re.search(r"\S{30,}", key)[0]},
+        )
+        workflow = "app > StartWorkflow > run ship"
+        self.assert_trace(
+            self.traced(lambda: self.client(self.node).start_workflow("ship")),
+            f"{workflow} > step pack > process shell > SubmitJobs",
+            f"{workflow} > step notify > deliver http > webhook",
+            exact=False,
+        )
+
+    def test_each_occurrence_has_its_own_trace_with_a_link(self):
+        task = {"every": 0.2, "count": 2, "callback": self.webhook(lambda _: None)}
+        origin = self.traced(lambda: self.client(self.node).schedule(**task))
+
+        def linked():
+            links = ((span, link) for span in self.spans for link in span.links)
+            return {span.trace_id for span, link in links if link.trace_id == origin}
+
+        until("two linked traces", lambda: len(linked()) == 2)
+        for trace_id in linked():
+            delivery = "wait task > deliver http"
+            self.assert_trace(trace_id, "wait task", delivery, f"{delivery} > webhook")
+
+    def test_trace_survives_failover(self):
+        certs = temp_dir(self.addCleanup)
+        run(BIN / "boomerang", "certs", "--out", certs, "--node", "node,127.0.0.1")
+        addresses = {node_id: f"127.0.0.1:{free_port()}" for node_id in (1, 2, 3)}
+        peers = ",".join(f"{node_id}={address}" for node_id, address in addresses.items())
+        nodes = [
+            Node(
+                self.addCleanup,
+                *("--node-id", node_id, "--peers", peers, "--peer-addr", address),
+                *("--peer-cert", certs / "node.pem", "--peer-key", certs / "node.key"),
+                *("--peer-ca", certs / "ca.pem"),
+                OTEL_EXPORTER_OTLP_ENDPOINT=f"http://{self.http}",
+            )
+            for node_id, address in addresses.items()
+        ]
+        client = self.client(*(node.wait_until_ready() for node in nodes))
+        killed = threading.Event()
+        self.work(client, "slow", lambda _: killed.wait(90))
+        trace_id = self.traced(lambda: client.submit_job(queue="slow"))
+        self.assert_trace(trace_id, "app > SubmitJobs", exact=False)
+
+        # The leader grants the lease and dies. Its successor must finish the same span.
+        until("a lease", lambda: any(node.metric("jobs_claimed_total") for node in nodes))
+        (leader,) = (node for node in nodes if node.metric("jobs_claimed_total"))
+        until("a running job", lambda: list(client.list_jobs({"state": "running"})))
+        leader.process.stop(signal.SIGKILL)
+        killed.set()
+        self.assert_trace(trace_id, "app > SubmitJobs > process slow > handler", exact=False)
+
+    def test_unresponsive_collector_affects_nothing(self):
+        collector = socket.create_server(("127.0.0.1", 0))
+        self.addCleanup(collector.close)
+        for protocol in "http/protobuf", "grpc":
+            node = Node(
+                self.addCleanup,
+                OTEL_EXPORTER_OTLP_ENDPOINT=f"http://127.0.0.1:{collector.getsockname()[1]}",
+                OTEL_EXPORTER_OTLP_PROTOCOL=protocol,
+                OTEL_EXPORTER_OTLP_TIMEOUT="600000",
+                OTEL_BSP_MAX_QUEUE_SIZE="16",
+                OTEL_BSP_MAX_EXPORT_BATCH_SIZE="8",
+            ).wait_until_ready()
+            client, delivered = self.client(node), []
+            callback = self.webhook(delivered.append)
+            for _ in range(30):
+                client.schedule(delay=0.01, callback=callback)
+            until("all deliveries", lambda: len(delivered) == 30)
+            self.assertGreater(node.metric("spans_dropped_total"), 0)
+            self.assertEqual(node.process.stop(), 0)
