@@ -1,23 +1,46 @@
 //! Definitions of all of a node's metrics. Counters start at zero when the process starts.
+//!
+//! Only a shard's leader reports the shard's data, so that sums across nodes are true totals. The
+//! help text of a gauge that must not be summed says how to combine it. No label takes an unbounded
+//! set of values.
 
+use std::fmt::Debug;
 use std::sync::atomic::AtomicU64;
 
 use boomerang_task::Protocol;
+use prometheus_client::encoding::EncodeGaugeValue;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
 use crate::events::Events;
+use crate::metric_types::{Histogram, LabeledGauge, RequestDurations, Requests};
 use crate::trace::Tracer;
 
-/// Histogram buckets from 0.1 ms to a minute. The lateness target is a few milliseconds; the upper
-/// buckets show the tail.
-const LATENESS_SECONDS: [f64; 15] = [
-    0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 15.0,
-    60.0,
+/// Bucket bounds from 0.1 ms to an hour. Lateness and fsyncs normally take a few milliseconds; the
+/// upper buckets show failovers and outages.
+const BOUNDS_US: &[u64] = &[
+    100,
+    250,
+    500,
+    1_000,
+    2_500,
+    5_000,
+    10_000,
+    25_000,
+    50_000,
+    100_000,
+    250_000,
+    500_000,
+    1_000_000,
+    2_500_000,
+    5_000_000,
+    15_000_000,
+    60_000_000,
+    300_000_000,
+    3_600_000_000,
 ];
 
 pub struct Metrics {
@@ -25,10 +48,9 @@ pub struct Metrics {
     /// Individual events, as opposed to aggregate counts.
     pub events: Events,
     pub tracer: Tracer,
-    /// Time from an attempt's due time to its dispatch.
+    /// Recorded through [`LatenessTimer`](crate::metric_types::LatenessTimer).
     pub lateness: Histogram,
-    /// Time from a registration request's arrival to its response.
-    pub registration_latency: Histogram,
+    pub requests: Requests,
     pub registrations: Counter,
     pub registrations_rejected: Counter,
     /// Quota checks made with incomplete usage counts, which may let a quota be exceeded.
@@ -44,6 +66,7 @@ pub struct Metrics {
     attempts_ended: Family<[(&'static str, &'static str); 2], Counter>,
     pub attempts_relayed: Counter,
     pub leader_leases_lost: Counter,
+    pub leader_changes: Counter,
     pub jobs_submitted: Counter,
     pub jobs_claimed: Counter,
     pub jobs_succeeded: Counter,
@@ -53,23 +76,32 @@ pub struct Metrics {
     pub runs_succeeded: Counter,
     pub runs_failed: Counter,
     pub runs_cancelled: Counter,
+    pub runs_active: Gauge,
     pub backup_failures: Counter,
     /// Also raises the alarm.
     pub backup_failing: Gauge,
     pub backup_last_success_timestamp_seconds: Gauge,
+    pub backup_interval_seconds: Gauge,
     pub dead_letters: Gauge,
     pub tasks_pending: Gauge,
+    pub tasks_overdue: Gauge,
+    pub oldest_overdue_task_age_seconds: Gauge<f64, AtomicU64>,
+    pub store_metrics_age_seconds: Gauge<f64, AtomicU64>,
     pub wheel_timers: Gauge,
     pub wheel_bytes: Gauge,
     pub attempts_in_flight: Gauge,
     pub attempts_waiting: Gauge,
-    pub occurrences_missed: Gauge,
-    pub dead_letters_expired: Gauge,
+    pub occurrences_missed: Counter,
+    pub dead_letters_expired: Counter,
     pub dead_letters_limit_usage_ratio: Gauge<f64, AtomicU64>,
     pub dead_letters_retention_usage_ratio: Gauge<f64, AtomicU64>,
     pub history_limit_usage_ratio: Gauge<f64, AtomicU64>,
     pub destinations_down: Gauge,
     pub destinations_relayed: Gauge,
+    pub shards: Gauge,
+    pub shards_leaderless: Gauge,
+    pub shards_under_replicated: Gauge,
+    pub shards_quorum_lost: Gauge,
     pub shards_led: Gauge,
     pub shards_suspended: Gauge,
     pub shards_paused: Gauge,
@@ -82,6 +114,8 @@ pub struct Metrics {
     pub peer_messages: Counter,
     pub leader_lease_age_seconds: Gauge<f64, AtomicU64>,
     pub disk_free_bytes: Gauge,
+    pub disk_low: Gauge,
+    pub disk_sync_duration: Histogram,
     pub clock_offset_seconds: Gauge<f64, AtomicU64>,
     pub store_corrupt: Gauge,
     pub scrubbed_bytes: Counter,
@@ -90,21 +124,63 @@ pub struct Metrics {
     pub disk_write_age_seconds: Gauge<f64, AtomicU64>,
     pub disk_sync_age_seconds: Gauge<f64, AtomicU64>,
     certificate_expires: Family<[(&'static str, &'static str); 1], Gauge>,
-    namespace_tasks: Family<[(&'static str, String); 1], Gauge>,
-    namespace_dead_letters: Family<[(&'static str, String); 1], Gauge>,
+    pub namespace_tasks: LabeledGauge,
+    pub namespace_dead_letters: LabeledGauge,
+    pub queue_jobs: LabeledGauge,
+    pub queue_oldest_ready_job_age_seconds: LabeledGauge<f64>,
+    pub workers: LabeledGauge,
+    pub worker_slots: Gauge,
+    pub quota_usage_ratio: LabeledGauge<f64>,
+    pub replication_lag_entries: LabeledGauge,
+    pub peer_up: LabeledGauge,
+    pub peer_clock_offset_seconds: LabeledGauge<f64>,
+    /// Has one series without labels, or none on a node that does not use etcd.
+    pub etcd_up: LabeledGauge,
+    pub ready: Gauge,
+    pub build_info: LabeledGauge,
+    pub process: ProcessMetrics,
+}
+
+/// The standard metrics of Prometheus clients, which have no `boomerang` prefix.
+pub struct ProcessMetrics {
+    pub cpu_seconds: Counter<f64, AtomicU64>,
+    pub resident_memory_bytes: Gauge,
+    pub open_fds: Gauge,
+    pub max_fds: Gauge,
+    pub start_time_seconds: Gauge,
+}
+
+impl ProcessMetrics {
+    fn new(r: &mut Registry) -> Self {
+        let cpu_seconds = Counter::<f64, AtomicU64>::default();
+        r.register("process_cpu_seconds", "User and system CPU time", cpu_seconds.clone());
+        Self {
+            cpu_seconds,
+            resident_memory_bytes: gauge(r, "process_resident_memory_bytes", "Resident memory"),
+            open_fds: gauge(r, "process_open_fds", "Open file descriptors"),
+            max_fds: gauge(r, "process_max_fds", "Limit on open file descriptors"),
+            start_time_seconds: gauge(
+                r,
+                "process_start_time_seconds",
+                "Start time, in Unix seconds",
+            ),
+        }
+    }
 }
 
 impl Metrics {
     #[allow(clippy::new_without_default, reason = "a registry is not a default")]
     pub fn new() -> Self {
-        let mut registry = Registry::with_prefix("boomerang");
-        let r = &mut registry;
+        let mut registry = Registry::default();
+        let process = ProcessMetrics::new(&mut registry);
+        let r = registry.sub_registry_with_prefix("boomerang");
         let certificate_expires = Family::default();
-        let (namespace_tasks, namespace_dead_letters) = (Family::default(), Family::default());
-        let help = "Pending tasks in the shards that this node leads, for at most 100 namespaces";
-        r.register("namespace_tasks", help, namespace_tasks.clone());
-        let help = "Dead letters in the shards that this node leads, by namespace";
-        r.register("namespace_dead_letters", help, namespace_dead_letters.clone());
+        let requests = Requests::default();
+        let help = "Responses to authenticated clients that called this node, over any protocol";
+        r.register("requests", help, requests.clone());
+        let help = "Time to respond to a request, by operation. Excludes long polls";
+        let durations = RequestDurations(requests.clone());
+        r.register_with_unit("request_duration", help, Unit::Seconds, durations);
         let attempts_ended = Family::default();
         r.register(
             "attempts_ended",
@@ -119,11 +195,10 @@ impl Metrics {
                 counter(r, "spans_exported", "Trace spans sent to the OTLP collector"),
                 counter(r, "spans_dropped", "Trace spans lost to a full queue or a failed export"),
             ),
-            lateness: histogram(r, "lateness", "Time from an attempt's due time to its dispatch"),
-            registration_latency: histogram(
+            lateness: histogram(
                 r,
-                "registration_latency",
-                "Time from a registration's arrival to its response",
+                "lateness",
+                "Time from a task's due time until its first attempt is sent to the receiver",
             ),
             registrations: counter(r, "registrations", "Tasks accepted"),
             registrations_rejected: counter(
@@ -186,14 +261,18 @@ impl Metrics {
             backup_last_success_timestamp_seconds: gauge(
                 r,
                 "backup_last_success_timestamp_seconds",
-                "Time of the cluster's newest backup in --backup-to, in Unix seconds, or 0",
+                "Time of the cluster's newest backup in --backup-to, in Unix seconds, or 0. Use \
+                 max() across nodes",
             ),
-            dead_letters: gauge(r, "dead_letters", "Dead letters stored"),
-            dead_letters_expired: gauge(
+            dead_letters: gauge(
+                r,
+                "dead_letters",
+                "Dead letters in the shards that this node leads",
+            ),
+            dead_letters_expired: counter(
                 r,
                 "dead_letters_expired",
-                "Dead letters removed by the age or count limits, over the lifetime of this \
-                 node's shards",
+                "Dead letters removed by the age or count limits",
             ),
             dead_letters_limit_usage_ratio: float_gauge(
                 r,
@@ -213,7 +292,11 @@ impl Metrics {
                 "Highest usage of --history-per-client-max by any client; above 1 history is not \
                  recorded",
             ),
-            tasks_pending: gauge(r, "tasks_pending", "Pending tasks stored on disk"),
+            tasks_pending: gauge(
+                r,
+                "tasks_pending",
+                "Pending tasks in the shards that this node leads",
+            ),
             wheel_timers: gauge(
                 r,
                 "wheel_timers",
@@ -226,11 +309,10 @@ impl Metrics {
                 "attempts_waiting",
                 "Due attempts waiting for their destination",
             ),
-            occurrences_missed: gauge(
+            occurrences_missed: counter(
                 r,
                 "occurrences_missed",
-                "Occurrences of recurring tasks skipped or merged, over the lifetime of this \
-                 node's shards",
+                "Occurrences of recurring tasks skipped or merged",
             ),
             destinations_down: gauge(
                 r,
@@ -310,17 +392,131 @@ impl Metrics {
                 "When the scrub last finished reading all stored data, in Unix seconds, or 0",
             ),
             certificate_expires,
-            namespace_tasks,
-            namespace_dead_letters,
+            namespace_tasks: labeled_gauge(
+                r,
+                "namespace_tasks",
+                "Pending tasks and unfinished jobs in the shards that this node leads",
+            ),
+            namespace_dead_letters: labeled_gauge(
+                r,
+                "namespace_dead_letters",
+                "Dead letters in the shards that this node leads",
+            ),
+            tasks_overdue: gauge(
+                r,
+                "tasks_overdue",
+                "Tasks not sent a second after their due time, in the shards that this node leads. \
+                 Counts at most 200,000",
+            ),
+            oldest_overdue_task_age_seconds: float_gauge(
+                r,
+                "oldest_overdue_task_age_seconds",
+                "Time since the oldest overdue task was due, or 0. Use max() across nodes",
+            ),
+            store_metrics_age_seconds: float_gauge(
+                r,
+                "store_metrics_age_seconds",
+                "Age of the metrics that are read from the store; grows while reads hang",
+            ),
+            queue_jobs: labeled_gauge(
+                r,
+                "queue_jobs",
+                "Jobs in the shards that this node leads, by namespace, queue and state. Waiting \
+                 jobs include delayed ones, and finished jobs count until they are removed",
+            ),
+            queue_oldest_ready_job_age_seconds: labeled_gauge(
+                r,
+                "queue_oldest_ready_job_age_seconds",
+                "Time since the oldest waiting job became due, or 0, by namespace and queue. Use \
+                 max() across nodes",
+            ),
+            workers: labeled_gauge(
+                r,
+                "workers",
+                "Registered workers; 0 unless this node leads the system shard",
+            ),
+            worker_slots: gauge(
+                r,
+                "worker_slots",
+                "Jobs that the active workers can run at once; 0 unless this node leads the \
+                 system shard",
+            ),
+            runs_active: gauge(
+                r,
+                "workflow_runs_active",
+                "Workflow runs that have not ended, in the shards that this node leads",
+            ),
+            quota_usage_ratio: labeled_gauge(
+                r,
+                "quota_usage_ratio",
+                "Highest usage of any client or namespace quota; 0 unless this node leads the \
+                 system shard",
+            ),
+            backup_interval_seconds: gauge(
+                r,
+                "backup_interval_seconds",
+                "The value of --backup-interval, or 0 if scheduled backups are off",
+            ),
+            shards: gauge(
+                r,
+                "shards",
+                "Shards in the cluster, including the system shard. Use max() across nodes",
+            ),
+            shards_leaderless: gauge(
+                r,
+                "shards_leaderless",
+                "Shards without a leader that this node can reach. Use max() across nodes",
+            ),
+            shards_under_replicated: gauge(
+                r,
+                "shards_under_replicated",
+                "Shards with a leader but too few working replicas. Use max() across nodes",
+            ),
+            shards_quorum_lost: gauge(
+                r,
+                "shards_quorum_lost",
+                "Shards that lost the data of too many replicas to elect a leader. Use max() \
+                 across nodes",
+            ),
+            leader_changes: counter(
+                r,
+                "leader_changes",
+                "Times that this node became a shard's leader, excluding the system shard",
+            ),
+            replication_lag_entries: labeled_gauge(
+                r,
+                "replication_lag_entries",
+                "Most log entries that a peer lacks in any shard that this node leads, by peer. \
+                 Use max() across nodes",
+            ),
+            peer_up: labeled_gauge(
+                r,
+                "peer_up",
+                "1 if a peer has responded in the last 3 s, by peer. Omits drained nodes",
+            ),
+            peer_clock_offset_seconds: labeled_gauge(
+                r,
+                "peer_clock_offset_seconds",
+                "How far a reachable peer's clock is ahead of this node's, by peer",
+            ),
+            etcd_up: labeled_gauge(
+                r,
+                "etcd_up",
+                "1 if this node is connected to an etcd member that has a leader. Absent without \
+                 --etcd",
+            ),
+            disk_low: gauge(r, "disk_low", "1 while the node rejects new tasks for lack of space"),
+            disk_sync_duration: histogram(
+                r,
+                "disk_sync_duration",
+                "Duration of syncs of the Raft log to disk",
+            ),
+            ready: gauge(r, "ready", "1 if /readyz succeeds"),
+            build_info: labeled_gauge(r, "build_info", "Always 1. Identifies the node"),
+            requests,
+            process,
             registry,
         }
-    }
-
-    /// Sets the gauges of one namespace.
-    pub fn set_namespace(&self, name: &str, tasks: i64, dead_letters: i64) {
-        let label = [("namespace", name.to_owned())];
-        self.namespace_tasks.get_or_create(&label).set(tasks);
-        self.namespace_dead_letters.get_or_create(&label).set(dead_letters);
     }
 
     /// Counts a completed attempt.
@@ -349,6 +545,11 @@ impl Metrics {
     }
 }
 
+/// Converts a count to a gauge's value, saturating.
+pub fn to_gauge(number: impl TryInto<i64>) -> i64 {
+    number.try_into().unwrap_or(i64::MAX)
+}
+
 fn counter(registry: &mut Registry, name: &str, help: &str) -> Counter {
     let metric = Counter::default();
     registry.register(name, help, metric.clone());
@@ -367,8 +568,17 @@ fn float_gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge<f64, At
     metric
 }
 
+fn labeled_gauge<V>(registry: &mut Registry, name: &str, help: &str) -> LabeledGauge<V>
+where
+    V: EncodeGaugeValue + Clone + Debug + Default + Send + Sync + 'static,
+{
+    let metric = LabeledGauge::<V>::default();
+    registry.register(name, help, metric.clone());
+    metric
+}
+
 fn histogram(registry: &mut Registry, name: &str, help: &str) -> Histogram {
-    let metric = Histogram::new(LATENESS_SECONDS);
+    let metric = Histogram::new(BOUNDS_US);
     registry.register_with_unit(name, help, Unit::Seconds, metric.clone());
     metric
 }

@@ -12,14 +12,21 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use boomerang_base::metric_types::LatenessTimer;
 use boomerang_task::locks::Mutex;
 use boomerang_task::{Delivery, Endpoint, Failure, FailureClass};
 use boomerang_wire::convert::callback_request;
 use boomerang_wire::proto::boomerang_callback_client::BoomerangCallbackClient;
+use bytes::Bytes;
 use futures::FutureExt;
+use http_body_util::BodyExt;
+use hyper::body::Frame;
 use tokio::time::{Instant, timeout};
+use tonic::body::Body;
+use tonic::codegen::Service;
 use tonic::transport::{Channel, ClientTlsConfig};
 use tonic::{Code, ConnectError, Request, Status, TimeoutExpired};
 
@@ -49,6 +56,31 @@ struct CachedChannel {
     users: Arc<()>,
 }
 
+/// Records the attempt's lateness when the request is written to a connection.
+struct TimedChannel {
+    channel: Channel,
+    lateness: LatenessTimer,
+}
+
+impl Service<hyper::Request<Body>> for TimedChannel {
+    type Response = hyper::Response<Body>;
+    type Error = tonic::transport::Error;
+    type Future = tonic::transport::channel::ResponseFuture;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Service::poll_ready(&mut self.channel, context)
+    }
+
+    fn call(&mut self, request: hyper::Request<Body>) -> Self::Future {
+        let lateness = self.lateness.clone();
+        let record = move |frame: Frame<Bytes>| {
+            lateness.record();
+            frame
+        };
+        Service::call(&mut self.channel, request.map(|body| Body::new(body.map_frame(record))))
+    }
+}
+
 impl GrpcTransport {
     pub fn new(settings: CallbackSettings, connector: Connector, trust: TrustStore) -> Self {
         Self { settings, connector, trust, channels: Mutex::default() }
@@ -58,9 +90,11 @@ impl GrpcTransport {
         &self,
         delivery: &Delivery,
         time_limit: Duration,
+        lateness: &LatenessTimer,
     ) -> Result<(), SendError> {
         let endpoint = &delivery.policy.callback.endpoint;
         let (channel, _in_use) = self.channel(endpoint)?;
+        let channel = TimedChannel { channel, lateness: lateness.clone() };
         let mut client =
             BoomerangCallbackClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let mut request = Request::new(callback_request(delivery));

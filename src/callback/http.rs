@@ -13,13 +13,16 @@
 //! Proxy environment variables are ignored: they belong to the node's operator, not to the client
 //! that owns the callback.
 
+use std::convert::Infallible;
 use std::fmt::Write as _;
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use boomerang_base::metric_types::LatenessTimer;
 use boomerang_schema::sealing::Keyring;
 use boomerang_task::workflow::VALUE_BYTES_MAX;
 use boomerang_task::{Delivery, Failure, FailureClass, Headers, Secret};
@@ -27,7 +30,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit, Mac};
 use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{
     ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION, RETRY_AFTER,
     USER_AGENT,
@@ -58,7 +61,35 @@ const BODY_EXCERPT_CHARS_MAX: usize = 300;
 const STREAM_WINDOW_BYTES: u32 = 64 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
 
-type Client = legacy::Client<TimeoutConnector, Full<Bytes>>;
+type Client = legacy::Client<TimeoutConnector, TimedBody>;
+
+/// A request body that records the attempt's lateness when the request is written to a connection.
+struct TimedBody {
+    body: Full<Bytes>,
+    lateness: LatenessTimer,
+}
+
+impl Body for TimedBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        Pin::new(&mut self.body).poll_frame(context)
+    }
+
+    /// hyper first calls this just before it writes the headers. It never polls an empty body.
+    fn is_end_stream(&self) -> bool {
+        self.lateness.record();
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
 
 /// The HTTP transport and its connection pools.
 pub struct HttpTransport {
@@ -103,6 +134,7 @@ impl HttpTransport {
         &self,
         delivery: &Delivery,
         time_limit: Duration,
+        lateness: &LatenessTimer,
         mut output: Option<&mut Bytes>,
     ) -> Result<(), SendError> {
         let callback = &delivery.policy.callback;
@@ -131,11 +163,11 @@ impl HttpTransport {
             let target = redacted_url(url.as_str());
             let client = self.client(&url, callback.options.http2);
             let exchange = async {
-                let first_result = client.request(request(&url, &headers, &body)?).await;
+                let first_result = client.request(request(&url, &headers, &body, lateness)?).await;
                 match first_result {
                     // Safe to resend: the receiver reported that it did not process the request.
                     Err(error) if was_not_processed(&error) => {
-                        Ok(client.request(request(&url, &headers, &body)?).await)
+                        Ok(client.request(request(&url, &headers, &body, lateness)?).await)
                     }
                     first_result => Ok(first_result),
                 }
@@ -244,7 +276,8 @@ fn request(
     url: &Url,
     headers: &HeaderMap,
     payload: &Bytes,
-) -> Result<Request<Full<Bytes>>, Failure> {
+    lateness: &LatenessTimer,
+) -> Result<Request<TimedBody>, Failure> {
     let target = redacted_url(url.as_str());
     // Strip the credentials, which go in a header, and the fragment, which is never sent.
     let mut request_url = url.clone();
@@ -254,7 +287,8 @@ fn request(
     let uri: Uri = request_url.as_str().parse().map_err(|error| {
         Failure::new(FailureClass::Unreachable, format!("{target}: invalid URL: {error}"))
     })?;
-    let mut request = Request::new(Full::new(payload.clone()));
+    let mut request =
+        Request::new(TimedBody { body: Full::new(payload.clone()), lateness: lateness.clone() });
     (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
         (Method::POST, uri, headers.clone());
     if let Some(credentials) = credentials(url) {

@@ -42,6 +42,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boomerang_base::critical;
+use boomerang_base::metric_types::LatenessTimer;
 use boomerang_faults::Fault;
 use boomerang_schema::rows::workflows::Delegation;
 use boomerang_schema::sealing::Keyring;
@@ -178,6 +179,8 @@ pub struct Attempt {
     pub time_limit: Duration,
     /// Whether the outcome includes the response body.
     pub wants_output: bool,
+    /// Recorded when the request is passed to an open connection, or to a relay.
+    pub lateness: LatenessTimer,
 }
 
 struct SendReport {
@@ -478,7 +481,7 @@ impl Callbacks {
 
     /// Makes one attempt and discards the response body.
     pub async fn deliver(&self, permit: Permit, delivery: Delivery) -> Outcome {
-        self.attempt(permit, delivery, false).await
+        self.attempt(permit, delivery, false, LatenessTimer::default()).await
     }
 
     /// Makes one attempt, through a [`Relay`] if this node cannot connect. Workflow steps set
@@ -488,11 +491,13 @@ impl Callbacks {
         mut permit: Permit,
         delivery: Delivery,
         wants_output: bool,
+        lateness: LatenessTimer,
     ) -> Outcome {
         let inner = &self.inner;
         let timeout_ms = delivery.policy.callback.options.timeout_ms;
         let time_limit = timeout_ms.map_or(inner.settings.response_timeout, Duration::from_millis);
-        let attempt = Attempt { namespace: permit.namespace(), delivery, time_limit, wants_output };
+        let attempt =
+            Attempt { namespace: permit.namespace(), delivery, time_limit, wants_output, lateness };
         let callback = &attempt.delivery.policy.callback;
         let routed = inner
             .router
@@ -520,14 +525,14 @@ impl Transports {
         let (delivery, time_limit) = (&attempt.delivery, attempt.time_limit);
         let mut output = attempt.wants_output.then(Bytes::new);
         let (result, pipelined) = match self {
-            Transports::Sockets(sockets) => {
-                sockets.deliver(attempt.namespace, delivery, time_limit, output.as_mut()).await
-            }
+            Transports::Sockets(sockets) => sockets.deliver(attempt, output.as_mut()).await,
             Transports::Custom(transport) if attempt.wants_output => {
+                attempt.lateness.record();
                 let result = transport.send_with_output(delivery.clone(), time_limit).await;
                 (result.map(|body| output = Some(body)).map_err(SendError::from_class), true)
             }
             Transports::Custom(transport) => {
+                attempt.lateness.record();
                 let result = transport.send(delivery.clone(), time_limit).await;
                 (result.map_err(SendError::from_class), true)
             }
@@ -566,23 +571,24 @@ impl SocketTransport {
     /// Returns the result, and whether the receiver supports pipelining.
     async fn deliver(
         &self,
-        namespace: NamespaceId,
-        delivery: &Delivery,
-        time_limit: Duration,
+        attempt: &Attempt,
         output: Option<&mut Bytes>,
     ) -> (Result<(), SendError>, bool) {
+        let Attempt { namespace, ref delivery, time_limit, ref lateness, .. } = *attempt;
         let callback = &delivery.policy.callback;
         let result = match callback.protocol {
             Protocol::Tcp => {
                 let destination = self.tcp_destination(namespace, &callback.endpoint);
-                let result = destination.deliver(delivery, time_limit).await;
+                let result = destination.deliver(delivery, time_limit, lateness).await;
                 return (result, destination.is_pipelined());
             }
             // Boxed because these futures are large and would inflate the future of every TCP
             // attempt.
-            Protocol::Grpc => Box::pin(self.grpc.deliver(delivery, time_limit)).await,
-            Protocol::Http => Box::pin(self.http.deliver(delivery, time_limit, output)).await,
-            Protocol::Udp => Box::pin(self.udp.deliver(delivery, time_limit))
+            Protocol::Grpc => Box::pin(self.grpc.deliver(delivery, time_limit, lateness)).await,
+            Protocol::Http => {
+                Box::pin(self.http.deliver(delivery, time_limit, lateness, output)).await
+            }
+            Protocol::Udp => Box::pin(self.udp.deliver(delivery, time_limit, lateness))
                 .await
                 .map_err(SendError::from_class),
             Protocol::Queue | Protocol::Workflow => {

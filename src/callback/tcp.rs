@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use boomerang_base::metric_types::LatenessTimer;
 use boomerang_task::locks::Mutex;
 use boomerang_task::{Delivery, Endpoint, Failure, FailureClass};
 use boomerang_wire::convert::callback_request;
@@ -135,8 +136,9 @@ impl Destination {
         self: &Arc<Self>,
         delivery: &Delivery,
         time_limit: Duration,
+        lateness: &LatenessTimer,
     ) -> Result<(), SendError> {
-        let request = self.encode_request(delivery);
+        let request = self.encode_request(delivery, lateness.clone());
         if self.pipelined().is_some() {
             // Pick the connection only after acquiring capacity, so that a connection that breaks
             // during the wait does not fail this request.
@@ -172,6 +174,7 @@ impl Destination {
         // will find it.
         let in_flight = InFlightGuard::new(&self.in_flight);
         let mut connection = Box::pin(self.get_connection(waiting_since)).await?;
+        request.lateness.record();
         let result = timeout(time_limit, connection.call(request.frame, self.target())).await;
         drop(in_flight);
         let (echoed_id, response) = result.map_err(|_| {
@@ -235,7 +238,7 @@ impl Destination {
         });
     }
 
-    fn encode_request(&self, delivery: &Delivery) -> Request {
+    fn encode_request(&self, delivery: &Delivery, lateness: LatenessTimer) -> Request {
         let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let payload = Some(Payload::CallbackRequest(callback_request(delivery)));
         let mut frame = BytesMut::new();
@@ -243,7 +246,7 @@ impl Destination {
             &BoomerangEnvelope { session_id: String::new(), request_id: id, payload },
             &mut frame,
         );
-        Request { request_id: id, frame: frame.freeze() }
+        Request { request_id: id, frame: frame.freeze(), lateness }
     }
 
     fn pipelined(&self) -> Option<Arc<PipelinedConnection>> {
@@ -260,7 +263,7 @@ impl Destination {
         request: Request,
         time_limit: Duration,
     ) -> AttemptResult {
-        let Request { request_id, frame } = request;
+        let Request { request_id, frame, lateness } = request;
         let (response_tx, response_rx) = oneshot::channel();
         let sent_at = Instant::now();
         pipelined.pending.lock().insert(request_id, response_tx);
@@ -268,6 +271,7 @@ impl Destination {
         let exchange = async {
             // Closing the connection drops the response senders, which wakes the waiting requests.
             let _ = pipelined.frames.send(frame).await;
+            lateness.record();
             if pipelined.closed.load(Ordering::Acquire) {
                 pipelined.fail_all();
             }
@@ -364,6 +368,7 @@ impl Drop for InFlightGuard<'_> {
 struct Request {
     request_id: u64,
     frame: Bytes,
+    lateness: LatenessTimer,
 }
 
 /// `None` if the receiver sent an envelope that is not a callback response.

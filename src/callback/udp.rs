@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use boomerang_base::metric_types::LatenessTimer;
 use boomerang_task::{Delivery, Failure, FailureClass};
 use boomerang_wire::convert::callback_request;
 use boomerang_wire::proto::CallbackResponse;
@@ -40,7 +41,12 @@ impl UdpTransport {
         Self { connector, v4: OnceCell::new(), v6: OnceCell::new() }
     }
 
-    pub async fn deliver(&self, delivery: &Delivery, time_limit: Duration) -> AttemptResult {
+    pub async fn deliver(
+        &self,
+        delivery: &Delivery,
+        time_limit: Duration,
+        lateness: &LatenessTimer,
+    ) -> AttemptResult {
         let callback = &delivery.policy.callback;
         let target = callback.endpoint.address();
         let wants_envelope = callback.endpoint.wants_envelope();
@@ -70,10 +76,12 @@ impl UdpTransport {
                     check_bare_response(target, body)
                 }
             };
+            lateness.record();
             timeout_at(deadline, call(target, &addresses, &datagram))
                 .await
                 .map(|body| body.and_then(check))
         } else {
+            lateness.record();
             timeout_at(deadline, self.send(target, addresses[0], &datagram)).await
         };
         result.unwrap_or_else(|_| Err(failures::response_timeout(target, time_limit)))

@@ -122,6 +122,8 @@ fn from_request(request: RelayRequest) -> Result<Attempt, StoreError> {
         delivery,
         time_limit: Duration::from_millis(request.time_limit_ms.into()),
         wants_output: request.wants_output,
+        // The leader records the lateness.
+        lateness: Default::default(),
     })
 }
 
@@ -364,7 +366,13 @@ mod tests {
             }),
         };
         let time_limit = Duration::from_secs(3_600);
-        Attempt { namespace: NamespaceId(11), delivery, time_limit, wants_output: true }
+        Attempt {
+            namespace: NamespaceId(11),
+            delivery,
+            time_limit,
+            wants_output: true,
+            lateness: Default::default(),
+        }
     }
 
     #[test]

@@ -508,10 +508,18 @@ pub(crate) async fn attempt(
     // Move out only the needed fields. The rest stay in the box, which keeps this future small.
     let (attempt, protocol) = (outgoing.attempt, outgoing.delivery.policy.callback.protocol);
     let (outcome, job_retries) = match outgoing.job {
-        Some(origin) => callbacks.run_job(outgoing.permit, *origin, outgoing.delivery).await,
+        Some(origin) => {
+            outgoing.lateness.record();
+            callbacks.run_job(outgoing.permit, *origin, outgoing.delivery).await
+        }
         None => (
             callbacks
-                .attempt(outgoing.permit, outgoing.delivery, outgoing.step_namespace.is_some())
+                .attempt(
+                    outgoing.permit,
+                    outgoing.delivery,
+                    outgoing.step_namespace.is_some(),
+                    outgoing.lateness,
+                )
                 .await,
             0,
         ),

@@ -48,8 +48,8 @@ pub struct DispatchFlags {
     #[arg(long, value_name = "N", env = "BOOMERANG_HISTORY_PER_CLIENT_MAX", value_parser = range::<u64>(1, 1 << 40))]
     pub history_per_client_max: Option<u64>,
     /// How long to keep dead letters; forever if unset. Must match on all nodes. The audit log and
-    /// the dead_letters_retention_usage_ratio metric warn before expiry, and dead_letters_expired
-    /// counts the removals
+    /// the dead_letters_retention_usage_ratio metric warn before expiry, and
+    /// dead_letters_expired_total counts the removals
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_DEAD_LETTERS_RETENTION", value_parser = duration("1s", "36500d"))]
     pub dead_letters_retention: Option<DurationMs>,
     /// Maximum number of dead letters per client and shard. Beyond it the oldest are removed, with

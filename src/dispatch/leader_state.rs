@@ -25,7 +25,7 @@
 //! the store before sending it. A missing timer is not: a task that is not in the wheel is never
 //! dispatched.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -403,6 +403,10 @@ pub struct LeaderState {
     first_group: AtomicUsize,
     /// The minute, counted from the Unix epoch, of the last warning about paused delivery.
     paused_warning_minute: AtomicU64,
+    /// See [`Counts::missed`].
+    missed: AtomicU64,
+    /// See [`Counts::expired`].
+    expired: AtomicU64,
     /// Locked only by the driver, for a whole iteration.
     throttle: Mutex<BurstThrottle>,
     sleep: DriverSleep,
@@ -433,6 +437,8 @@ impl LeaderState {
             timers: AtomicUsize::new(0),
             first_group: AtomicUsize::new(0),
             paused_warning_minute: AtomicU64::new(0),
+            missed: AtomicU64::new(0),
+            expired: AtomicU64::new(0),
             throttle: Mutex::new(BurstThrottle::new(settings.burst_rate)),
             sleep: DriverSleep::new(),
             activity: DispatchActivity::default(),
@@ -1383,18 +1389,35 @@ impl LeaderState {
         self.shard(group).led(term).is_some_and(|leading| leading.slots.contains(slot))
     }
 
+    /// The shard's last applied metadata. `None` if nothing was applied since startup.
+    pub fn meta(&self, group: GroupId) -> Option<ShardMetaRow> {
+        self.shard(group).meta
+    }
+
+    /// The shard's tasks that have an attempt that was sent and is not settled yet.
+    pub fn sent_tasks(&self, group: GroupId) -> HashSet<TaskId> {
+        let mut sent: Vec<TaskId> = Vec::new();
+        if let Some(leading) = &self.shard(group).leading {
+            let in_flight = leading.in_flight.iter();
+            let dispatched =
+                in_flight.filter(|(_, stage)| matches!(stage, AttemptStage::Dispatched { .. }));
+            sent.extend(dispatched.map(|(id, _)| *id));
+            sent.extend(leading.long_running.keys().copied());
+        }
+        // Hash the IDs after releasing the shard lock.
+        sent.into_iter().collect()
+    }
+
     /// Locks one shard at a time, so the result is not an atomic snapshot.
     pub fn counts(&self) -> Counts {
-        let mut counts =
-            Counts { timers: self.timers.load(Ordering::Relaxed), ..Counts::default() };
+        let mut counts = Counts {
+            timers: self.timers.load(Ordering::Relaxed),
+            missed: self.missed.load(Ordering::Relaxed),
+            expired: self.expired.load(Ordering::Relaxed),
+            ..Counts::default()
+        };
         for shard in self.shards().iter().filter_map(OnceLock::get) {
             let shard = shard.lock();
-            if let Some(meta) = &shard.meta {
-                counts.missed += meta.missed;
-                counts.expired += meta.expired;
-                counts.pending += meta.pending;
-                counts.dead_letters += meta.dead_letters;
-            }
             let Some(leading) = &shard.leading else { continue };
             match leading.suspended {
                 Some(_) => counts.suspended += 1,
@@ -1427,12 +1450,10 @@ pub struct Counts {
     pub in_flight: usize,
     /// Tasks waiting for a destination.
     pub waiting: usize,
-    /// Occurrences that were skipped or merged.
+    /// Occurrences that were skipped or merged while this process led their shard.
     pub missed: u64,
-    /// Number of dead letters removed by the age or size limits.
+    /// Dead letters that the age or size limits removed while this process led their shard.
     pub expired: u64,
-    pub pending: u64,
-    pub dead_letters: u64,
     /// Highest usage of the per-shard dead letter limit by any client, in percent.
     pub dead_letters_limit_percent: u64,
     /// Age of the oldest dead letter, in percent of the retention period.
@@ -1444,6 +1465,12 @@ pub struct Counts {
 impl Observer for LeaderState {
     fn applied(&self, group: GroupId, meta: &ShardMetaRow, effects: &[Effect]) {
         let mut shard = self.shard(group);
+        if let (Some(before), Some(_)) = (&shard.meta, &shard.leading)
+            && (meta.missed != before.missed || meta.expired != before.expired)
+        {
+            self.missed.fetch_add(meta.missed.saturating_sub(before.missed), Ordering::Relaxed);
+            self.expired.fetch_add(meta.expired.saturating_sub(before.expired), Ordering::Relaxed);
+        }
         shard.meta = Some(*meta);
         let Shard { leading, held, owned, awaited, .. } = &mut *shard;
         for effect in effects {

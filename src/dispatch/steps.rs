@@ -18,11 +18,11 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use boomerang_base::blocking;
 use boomerang_base::clock::Clock;
 use boomerang_base::events::{Details, EventType, Events, Subject};
+use boomerang_base::metric_types::LatenessTimer;
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::{
     Callbacks, DestinationName, JobOrigin, Permit, StepOrigin, WaitingAttempt,
@@ -36,6 +36,7 @@ use boomerang_schema::rows::{ClientRow, CursorRow, Payload, PolicyRow, TaskKind,
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::{CatchUp, Plan, Request, Settle};
 use boomerang_store::Store;
+use boomerang_task::timetable::BACKFILL_BASE;
 use boomerang_task::{
     DeadLetterNotice, Delivery, Failure, FailureClass, Fence, GroupId, InstantMs, NamespaceId,
     Outcome, Owner, Policy, PolicyId, TaskId,
@@ -159,6 +160,7 @@ pub(crate) struct OutgoingAttempt {
     pub attempt: Attempt,
     pub delivery: Delivery,
     pub permit: Permit,
+    pub lateness: LatenessTimer,
     pub attempt_events: Option<AttemptEvents>,
     /// Set if the attempt is sampled for tracing.
     pub spans: Option<Box<AttemptSpans>>,
@@ -646,12 +648,16 @@ impl Dispatcher {
         let StepContext { clock, metrics, .. } = &self.context;
         permit.start();
         let now_us = clock.now_us();
-        let lateness = Duration::from_micros(now_us.saturating_sub(due_ms * 1000));
-        metrics.lateness.observe(lateness.as_secs_f64());
         metrics.dispatches.inc();
         let (delivered_id, delivered_occurrence) =
             boomerang_shard::delivered_as(id, &task, occurrence);
         let now_ms = now_us / 1000;
+        let lateness = match on_time_ms(&task, &cursor, delivered_id, delivered_occurrence) {
+            Some(at_ms) => {
+                LatenessTimer::new(metrics.lateness.clone(), clock.clone(), at_ms * 1000)
+            }
+            None => LatenessTimer::default(),
+        };
         let attempt_events =
             AttemptEvents::for_attempt(id, &task, &cursor, &policy, now_ms, &metrics.events);
         if let Some(AttemptEvents { owner, subject, details, .. }) = &attempt_events {
@@ -702,6 +708,7 @@ impl Dispatcher {
             attempt,
             delivery,
             permit,
+            lateness,
             attempt_events,
             spans,
             job,
@@ -736,6 +743,31 @@ impl Attempt {
         let Self { id, occurrence, attempt, dispatched_ms } = self;
         Settle { id, occurrence, attempt, outcome, job_retries, dispatched_ms, plan: None }
     }
+}
+
+/// The time from which the attempt's lateness is measured: the due time that the receiver is told,
+/// plus a timetable's spread, but not before the task was created. The cursor's due time would hide
+/// delays, because catching up moves it.
+///
+/// `None` for an attempt that is late by design: a retry, a backfill, a copy of a dead letter or a
+/// job cancellation.
+fn on_time_ms(
+    task: &TaskRow,
+    cursor: &CursorRow,
+    delivered_id: TaskId,
+    delivered_occurrence: u64,
+) -> Option<InstantMs> {
+    if cursor.attempt > 1
+        || delivered_occurrence >= BACKFILL_BASE
+        || matches!(task.kind, TaskKind::Copy(_) | TaskKind::CancelJob(_))
+    {
+        return None;
+    }
+    let due_ms = match &cursor.timing {
+        Some(timing) => timing.start_ms(),
+        None => boomerang_shard::delivered_due(task, cursor),
+    };
+    Some(due_ms.min(cursor.due_ms).max(delivered_id.created_at()))
 }
 
 fn step_origin(task: &TaskRow) -> Option<StepOrigin> {
@@ -841,6 +873,8 @@ impl PolicyCache {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use boomerang_base::clock::ManualClock;
     use boomerang_callback::{CallbackSettings, CallbackTransport};
     use boomerang_raft::Observer;

@@ -150,6 +150,7 @@ async fn lead(group: &Group, term: u64, server: &mut ServerMetrics, deps: &Arc<D
         }
     };
     tracing::debug!(shard = %group.id, term, "dispatch started");
+    deps.metrics.leader_changes.inc();
     deps.metrics.events.emit_group_event(
         deps.clock.now_ms(),
         EventType::LeadershipGained,

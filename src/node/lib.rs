@@ -15,6 +15,7 @@ mod internal_addresses;
 mod log_writer;
 mod lost_quorum;
 mod probes;
+mod process_metrics;
 mod recovery;
 mod repair;
 mod restore;
@@ -31,7 +32,7 @@ use std::time::Duration;
 use boomerang_base::clock::{Clock, SystemClock};
 use boomerang_base::critical;
 use boomerang_base::flags::InvalidFlag;
-use boomerang_base::metrics::Metrics;
+use boomerang_base::metrics::{Metrics, to_gauge};
 use boomerang_base::threads::{READER_THREADS, Threads};
 use boomerang_callback::Callbacks;
 use boomerang_callback::guard::AddressGuard;
@@ -275,6 +276,7 @@ impl Node {
         };
 
         let metrics = Arc::new(Metrics::new());
+        process_metrics::init(&metrics, &settings.cluster, settings.node_id);
         let telemetry = match &settings.telemetry {
             Some(config) => {
                 Some(Box::pin(Telemetry::start(config, settings.node_id, &metrics)).await?)
@@ -300,6 +302,7 @@ impl Node {
         let recovery::OpenedStore { store, damaged } =
             recovery::open(&settings, &data_dir, files.sst_files).await?;
         let (writer, writer_threads) = Writer::start(store.clone());
+        writer.time_syncs(metrics.disk_sync_duration.clone());
         let system_clock = Arc::new(match &settings.test_clock {
             None => SystemClock::new(),
             Some(file) => {
@@ -508,6 +511,7 @@ impl Node {
             disk,
             service: service.clone(),
             metrics: metrics.clone(),
+            metrics_names_max: settings.service.metrics_names_max,
         });
         assert!(http_service.set(service.clone()).is_ok(), "the HTTP service is only set here");
         let tcp_listener =
@@ -980,10 +984,7 @@ struct Monitor {
     disk: watch::Receiver<DiskState>,
     service: Arc<Service>,
     metrics: Arc<Metrics>,
-}
-
-fn to_gauge(number: impl TryInto<i64>) -> i64 {
-    number.try_into().unwrap_or(i64::MAX)
+    metrics_names_max: usize,
 }
 
 impl Monitor {
@@ -997,14 +998,13 @@ impl Monitor {
     fn refresh_metrics(&self) {
         let metrics = &self.metrics;
         let counts = self.leader_state.counts();
-        metrics.tasks_pending.set(to_gauge(counts.pending));
-        metrics.dead_letters.set(to_gauge(counts.dead_letters));
+        metrics.ready.set(i64::from(self.not_ready().is_none()));
+        let is_low = matches!(*self.disk.borrow(), DiskState::Low(_) | DiskState::Full(_));
+        metrics.disk_low.set(i64::from(is_low));
         metrics.wheel_timers.set(to_gauge(counts.timers));
         metrics.wheel_bytes.set(to_gauge(counts.wheel_bytes));
         metrics.attempts_in_flight.set(to_gauge(counts.in_flight));
         metrics.attempts_waiting.set(to_gauge(counts.waiting));
-        metrics.occurrences_missed.set(to_gauge(counts.missed));
-        metrics.dead_letters_expired.set(to_gauge(counts.expired));
         metrics
             .dead_letters_limit_usage_ratio
             .set(counts.dead_letters_limit_percent as f64 / 100.0);
@@ -1020,18 +1020,16 @@ impl Monitor {
         metrics.sessions.set(to_gauge(self.service.sessions().count()));
         let (syncs, appends) = self.writer.counts();
         // `fetch_max` keeps the counters monotonic when scrapes overlap.
+        metrics.occurrences_missed.inner().fetch_max(counts.missed, Ordering::Relaxed);
+        metrics.dead_letters_expired.inner().fetch_max(counts.expired, Ordering::Relaxed);
         metrics.log_syncs.inner().fetch_max(syncs, Ordering::Relaxed);
         metrics.log_appends.inner().fetch_max(appends, Ordering::Relaxed);
         if self.store.latent_corruption().reason().is_some() {
             metrics.store_corrupt.set(1);
         }
-        metrics.cache_bytes.set(to_gauge(self.store.cache_bytes()));
         let messages = self.service.router().cluster().network().messages();
         metrics.peer_messages.inner().fetch_max(messages, Ordering::Relaxed);
         metrics.leader_lease_age_seconds.set(self.groups.lease_age().as_secs_f64());
-        metrics.memtable_bytes.set(to_gauge(self.store.memtable_bytes()));
-        for (namespace, tasks, dead_letters) in self.service.namespace_usage() {
-            metrics.set_namespace(namespace.as_str(), to_gauge(tasks), to_gauge(dead_letters));
-        }
+        self.service.refresh_metrics(self.metrics_names_max);
     }
 }

@@ -6,8 +6,9 @@ use boomerang_base::metrics::Metrics;
 use boomerang_cluster::Placement;
 use boomerang_server::http::NodeMonitor;
 use boomerang_task::locks::Mutex;
+use futures::future::BoxFuture;
 
-use crate::Monitor;
+use crate::{Monitor, process_metrics};
 
 pub(crate) struct Probes {
     /// What the node is doing while it starts.
@@ -53,7 +54,15 @@ impl NodeMonitor for Probes {
         stall.needs_restart().then(|| stall.to_string())
     }
 
+    fn survey_store(&self) -> BoxFuture<'static, ()> {
+        match self.monitor.get() {
+            Some(monitor) => monitor.service.survey_store(),
+            None => Box::pin(async {}),
+        }
+    }
+
     fn refresh_metrics(&self) {
+        process_metrics::refresh(&self.metrics.process);
         if let Some(monitor) = self.monitor.get() {
             monitor.refresh_metrics();
         }

@@ -18,6 +18,7 @@ use boomerang_backup::{
     BackupError, Entry, Kind, Progress, Repository, Source, SourceError, State,
 };
 use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range};
+use boomerang_base::metrics::to_gauge;
 use boomerang_raft::Groups;
 use boomerang_service::Service;
 use boomerang_task::{GroupId, InstantMs};
@@ -85,6 +86,7 @@ impl BackupScheduler {
     pub async fn run(self) {
         let metrics = self.service.metrics().clone();
         let BackupSettings { repository, interval_ms, .. } = &self.settings;
+        metrics.backup_interval_seconds.set(to_gauge(*interval_ms / 1000));
         if repository.is_local() && !self.service.router().is_single_node() {
             tracing::warn!(url = repository.url(), "--backup-to must be shared by all nodes");
         }
@@ -130,7 +132,7 @@ impl BackupScheduler {
         let origin = origin.map_err(|error| BackupError::Source(error.into()))?;
         let metrics = self.service.metrics();
         let record_success = |taken_ms: InstantMs| {
-            metrics.backup_last_success_timestamp_seconds.set(crate::to_gauge(taken_ms / 1000));
+            metrics.backup_last_success_timestamp_seconds.set(to_gauge(taken_ms / 1000));
         };
         repository.ensure_exists().await?;
         let entries = repository.list().await?;

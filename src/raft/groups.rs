@@ -332,6 +332,11 @@ impl Group {
         self.snapshot_rows.load(Ordering::Relaxed)
     }
 
+    /// The index of the last entry in this replica's log.
+    pub fn last_index(&self) -> u64 {
+        self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0)
+    }
+
     /// The latest term that this replica knows of.
     pub fn term(&self) -> u64 {
         self.raft.metrics().borrow_watched().current_term

@@ -29,6 +29,7 @@ use boomerang_task::locks::Mutex;
 use boomerang_task::{GroupId, ShardId};
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -37,6 +38,7 @@ use hyper_util::service::TowerToHyperService;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{SetOnce, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -70,6 +72,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const UNSENT_METRICS_MAX: usize = 64;
 /// How long `/metrics` waits for current values. After that, it responds with the previous ones.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Rendering the metrics takes at most about one part in this many of the time, however often they
+/// are requested.
+const RENDER_COST_FACTOR: u32 = 10;
+/// How far rendering may run ahead of that rate, so that occasional scrapes do not wait. It is also
+/// the longest wait.
+const RENDER_BURST: Duration = Duration::from_secs(1);
 
 /// The node state that the operational endpoints expose. Only [`NodeMonitor::refresh_metrics`] may
 /// block.
@@ -78,6 +86,11 @@ pub trait NodeMonitor: Send + Sync + 'static {
     fn not_ready(&self) -> Option<String>;
     /// Returns the problem that a restart would fix, if there is one.
     fn needs_restart(&self) -> Option<String>;
+    /// Reads the values that [`NodeMonitor::refresh_metrics`] needs from the store. Must return
+    /// promptly even if the disk hangs.
+    fn survey_store(&self) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
     /// Updates the metrics that are computed on demand.
     fn refresh_metrics(&self);
     fn metrics(&self) -> String;
@@ -372,11 +385,54 @@ async fn ready(State(node): State<Arc<dyn NodeMonitor>>) -> impl IntoResponse {
 #[derive(Default)]
 struct Scrapes {
     unsent: UnsentMetrics,
-    /// Held during a refresh, so that a hung disk blocks one thread and not one per request.
+    /// Held during a refresh, so that a hung one blocks one thread and not one per request.
     refreshing: Arc<tokio::sync::Mutex<()>>,
+    /// Held while the next page is rendered.
+    last_page: Arc<tokio::sync::Mutex<Option<Arc<MetricsPage>>>>,
+}
+
+/// The metrics in both formats.
+struct MetricsPage {
+    /// No value is older than this.
+    refreshed_at: Instant,
+    /// When the cost of this page and of the earlier ones is paid off. See [`RENDER_COST_FACTOR`].
+    paid_off_at: Instant,
+    openmetrics: String,
+    prometheus: String,
 }
 
 impl Scrapes {
+    /// Returns a page that was rendered after this call. Concurrent requests share one page.
+    /// Returns `None` if rendering panicked.
+    async fn page(self: Arc<Self>, node: Arc<dyn NodeMonitor>) -> Option<Arc<MetricsPage>> {
+        let arrived_at = Instant::now();
+        let mut last_page = self.last_page.clone().lock_owned().await;
+        let paid_off_at = match &*last_page {
+            Some(page) if page.refreshed_at > arrived_at => return Some(page.clone()),
+            Some(page) => page.paid_off_at,
+            None => arrived_at,
+        };
+        // Spawned, so that a client cannot avoid the rate limit by disconnecting.
+        let render = tokio::spawn(async move {
+            let debt = paid_off_at.saturating_duration_since(Instant::now());
+            if debt > RENDER_BURST {
+                tokio::time::sleep(debt - RENDER_BURST).await;
+            }
+            node.survey_store().await;
+            let refreshed_at = Instant::now();
+            self.refresh(node.clone()).await;
+            let openmetrics = node.metrics();
+            let prometheus = to_prometheus_text(&openmetrics);
+            let cost = refreshed_at.elapsed() * RENDER_COST_FACTOR;
+            let paid_off_at =
+                (paid_off_at.max(refreshed_at) + cost).min(Instant::now() + RENDER_BURST * 2);
+            let page = Arc::new(MetricsPage { refreshed_at, paid_off_at, openmetrics, prometheus });
+            *last_page = Some(page.clone());
+            page
+        });
+        render.await.ok()
+    }
+
     /// Calls [`NodeMonitor::refresh_metrics`], and waits for it up to [`REFRESH_TIMEOUT`].
     async fn refresh(&self, node: Arc<dyn NodeMonitor>) {
         let refreshing = self.refreshing.clone();
@@ -398,15 +454,17 @@ async fn metrics(
     State((node, scrapes)): State<(Arc<dyn NodeMonitor>, Arc<Scrapes>)>,
     Extension(connection): Extension<Disconnect>,
     headers: HeaderMap,
-) -> impl IntoResponse {
-    scrapes.refresh(node.clone()).await;
+) -> Response {
+    let Some(page) = scrapes.clone().page(node).await else {
+        return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+    };
     let accept = header_text(&headers, header::ACCEPT).unwrap_or_default();
     let (format, body) = if accept.contains("text/plain") && !accept.contains("openmetrics") {
-        ("text/plain; version=0.0.4; charset=utf-8", to_prometheus_text(&node.metrics()))
+        ("text/plain; version=0.0.4; charset=utf-8", page.prometheus.clone())
     } else {
-        ("application/openmetrics-text; version=1.0.0; charset=utf-8", node.metrics())
+        ("application/openmetrics-text; version=1.0.0; charset=utf-8", page.openmetrics.clone())
     };
-    ([(header::CONTENT_TYPE, format)], scrapes.unsent.track(body, connection))
+    ([(header::CONTENT_TYPE, format)], scrapes.unsent.track(body, connection)).into_response()
 }
 
 /// Converts OpenMetrics text to the Prometheus text format, in which a counter's name includes the
@@ -546,6 +604,38 @@ mod tests {
         let scrapes = Scrapes::default();
         futures::future::join(scrapes.refresh(node.clone()), scrapes.refresh(node.clone())).await;
         assert!(node.0.load(Ordering::Relaxed) <= 1, "only one thread should be blocked");
+    }
+
+    #[tokio::test]
+    async fn concurrent_scrapes_share_a_page_and_later_ones_are_fresh() {
+        /// Its page is the number of refreshes.
+        struct CountingNode(AtomicUsize);
+
+        impl NodeMonitor for CountingNode {
+            fn not_ready(&self) -> Option<String> {
+                None
+            }
+
+            fn needs_restart(&self) -> Option<String> {
+                None
+            }
+
+            fn refresh_metrics(&self) {
+                self.0.fetch_add(1, Ordering::Relaxed);
+            }
+
+            fn metrics(&self) -> String {
+                self.0.load(Ordering::Relaxed).to_string()
+            }
+        }
+
+        let node: Arc<dyn NodeMonitor> = Arc::new(CountingNode(AtomicUsize::new(0)));
+        let scrapes = Arc::new(Scrapes::default());
+        let scrape = || scrapes.clone().page(node.clone());
+        for page in futures::future::join_all((0..20).map(|_| scrape())).await {
+            assert_eq!(page.unwrap().openmetrics, "1");
+        }
+        assert_eq!(scrape().await.unwrap().openmetrics, "2");
     }
 
     #[test]

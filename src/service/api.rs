@@ -19,6 +19,7 @@ use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::sessions::Session;
+use crate::metrics::requests::RequestTimer;
 use crate::operation::{
     AnyRespond, AnyResponse, Dispatcher, Operation, PartFuture, Respond, response_channel,
 };
@@ -94,10 +95,16 @@ pub fn handle<'a>(
     respond: impl FnOnce(Box<Payload>) + Send + 'static,
 ) -> Option<BoxFuture<'a, ()>> {
     let span = RequestSpan::start(&service.node, &session, &mut payload, None);
+    let timer = RequestTimer::start(&payload);
     match operation_in(payload) {
         Ok(request) => {
-            let reject = request.rejection_builder();
+            let (reject, metrics) = (request.rejection_builder(), service.node.metrics.clone());
+            // A long poll that its client abandons is not a failure of the server.
+            let abandoned = timer.is_long_poll().then(|| disconnected.clone());
             let respond = Box::new(move |response: AnyResponse| {
+                if !abandoned.is_some_and(|abandoned| abandoned.is_cancelled()) {
+                    timer.finish(&metrics, &response);
+                }
                 if let Some(mut span) = span {
                     span.finish(&response);
                 }
@@ -216,8 +223,14 @@ pub fn call_in_trace<O: Request>(
     request: O,
     header: Option<TraceContext>,
 ) -> impl Future<Output = Result<O::Response, Problem>> + Send {
-    let response = call_with_span(service, session, request.into(), header);
-    async { typed::<O>(response.await) }
+    let request: Payload = request.into();
+    let timer = RequestTimer::start(&request);
+    let response = call_with_span(service, session, request, header);
+    async move {
+        let response = response.await;
+        timer.finish(&service.node.metrics, &response);
+        typed::<O>(response)
+    }
 }
 
 fn call_with_span(

@@ -65,6 +65,11 @@ pub struct StateFlags {
     #[arg(long, value_name = "DURATION", env = "BOOMERANG_SESSION_TIMEOUT")]
     #[arg(default_value = "30m", value_parser = duration("100ms", "365d"))]
     pub session_timeout: DurationMs,
+    /// Number of queues, and of namespaces, that /metrics names; the busiest are chosen and the
+    /// rest are combined. /metrics needs no credentials, so use 0 to keep all names private
+    #[arg(long, value_name = "N", env = "BOOMERANG_METRICS_NAMES_MAX")]
+    #[arg(default_value_t = 100, value_parser = range::<usize>(0, 1_000))]
+    pub metrics_names_max: usize,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -97,6 +102,7 @@ pub struct ServiceSettings {
     pub admin_password: Option<String>,
     pub session_lifetime_ms: u64,
     pub sessions_max: usize,
+    pub metrics_names_max: usize,
     pub limits: Limits,
     pub callback_retry: Retry,
     pub audit: AuditLimits,
@@ -128,6 +134,7 @@ impl ServiceSettings {
             admin_password,
             session_lifetime_ms: state.session_timeout.0,
             sessions_max: SESSIONS_MAX,
+            metrics_names_max: state.metrics_names_max,
             limits,
             callback_retry: Retry::CALLBACK.spanning(tasks.callback_retry_window.0),
             audit: AuditLimits {

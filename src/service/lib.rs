@@ -10,7 +10,7 @@
 //! 5. [`routing`]: gets a request to the leader
 //! 6. The features: [`audit`], [`login`], [`quotas`], [`jobs`], [`workflows`], [`targets`],
 //!    [`admin`], [`tasks`], [`schedules`], [`dead_letters`], [`events`], [`bulk`], [`alerts`],
-//!    [`backup`]
+//!    [`backup`], [`metrics`]
 //! 7. The entry points ([`Service`], its request dispatcher [`api`], and [`peer`]), their tracing
 //!    ([`spans`]) and the settings ([`flags`])
 //!
@@ -29,6 +29,7 @@ mod events;
 pub mod flags;
 pub mod jobs;
 pub mod login;
+mod metrics;
 pub mod node;
 mod operation;
 pub mod peer;
@@ -79,6 +80,7 @@ use crate::bulk::BulkService;
 use crate::jobs::logs::local::Logs;
 use crate::jobs::{JobService, JobTracker};
 use crate::login::LoginService;
+use crate::metrics::Surveyor;
 use crate::node::read_pool::ReadPool;
 use crate::node::router::Router;
 use crate::node::{Config, Node};
@@ -123,6 +125,7 @@ pub struct Service {
     backup: Arc<BackupService>,
     admin: Arc<AdminService>,
     alerts: Arc<Alerts>,
+    surveyor: Arc<Surveyor>,
 }
 
 /// Selects the component that an [`operation::Operation`] needs.
@@ -164,6 +167,7 @@ impl Service {
             settings,
             ..
         } = deps;
+        metrics::requests::define(&deps.metrics);
         Arc::new_cyclic(|this: &Weak<Self>| {
             let node = Arc::new(Node {
                 directory: Directory::new(deps.store.clone()),
@@ -229,6 +233,7 @@ impl Service {
                 backup,
                 admin: Arc::new(admin),
                 alerts: deps.alerts,
+                surveyor: Arc::default(),
             }
         })
     }
@@ -333,9 +338,16 @@ impl Service {
         &self.login.sessions
     }
 
-    /// Task and dead letter counts in the shards that this node leads, for metrics.
-    pub fn namespace_usage(&self) -> Vec<quotas::NamespaceCounts> {
-        quotas::namespace_counts(&self.node, &self.tasks.quotas)
+    /// Reads the store for [`Service::refresh_metrics`], unless that was done in the last few
+    /// seconds. Returns within about a second, even if the disk hangs.
+    pub fn survey_store(&self) -> BoxFuture<'static, ()> {
+        self.surveyor.clone().survey_if_due(self.node.clone(), self.tasks.quotas.clone()).boxed()
+    }
+
+    /// Sets the gauges of stored data and of the cluster, from memory. At most `names_max`
+    /// namespaces and as many queues get their own series.
+    pub fn refresh_metrics(&self, names_max: usize) {
+        metrics::refresh(&self.admin, &self.surveyor, names_max);
     }
 
     /// Reads a queue's settings from the local replica.

@@ -293,6 +293,7 @@ impl Shard<'_, '_> {
                 Parsed::Run(RunKey::Row(RunRowKind::Run, ..)) => {
                     let run: RunRow = codec::decode(&value)?;
                     self.count_run(run.spec.owner, 0, run.progress.stored_bytes)?;
+                    self.meta.active_runs += u64::from(run.progress.phase.is_live());
                 }
                 Parsed::DueIndex(due_ms, _) => self.meta.due_index_start.schedule(*due_ms),
                 Parsed::ByLabel(owner, label, due_ms, _) => {
@@ -341,6 +342,10 @@ impl Shard<'_, '_> {
                 Parsed::Run(RunKey::Row(RunRowKind::Run, ..)) => {
                     let run: RunRow = self.rows.get(&key)?.expect("row exists");
                     self.count_run(run.spec.owner, run.progress.stored_bytes, 0)?;
+                    self.meta.active_runs = self
+                        .meta
+                        .active_runs
+                        .saturating_sub(u64::from(run.progress.phase.is_live()));
                 }
                 Parsed::DeadLetter(_) => {
                     self.uncount_dead_letter(&self.rows.get(&key)?.expect("row exists"))?;

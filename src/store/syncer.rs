@@ -9,11 +9,13 @@
 //! has dequeued the round's callbacks. So when a callback runs, all earlier log writes of every
 //! group are durable too.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use boomerang_base::critical;
+use boomerang_base::metric_types::Histogram;
 use boomerang_schema::StoreError;
 use boomerang_task::locks::{Condvar, Mutex};
 use tokio::sync::Notify;
@@ -40,6 +42,8 @@ struct Shared {
     requests: AtomicU64,
     /// Number of `requests` whose sync has finished.
     completed: AtomicU64,
+    /// Unset in simulations, which must not read the real clock.
+    durations: OnceLock<Histogram>,
 }
 
 /// A handle to the syncer; cheap to clone.
@@ -78,6 +82,10 @@ impl Syncer {
             self.shared.arrived.notify_one();
             self.shared.arrived_async.notify_one();
         }
+    }
+
+    pub(crate) fn time_syncs(&self, durations: Histogram) {
+        let _ = self.shared.durations.set(durations);
     }
 
     fn stop(&self) {
@@ -132,7 +140,11 @@ fn run(store: &Store, shared: &Shared) {
 }
 
 fn sync_round(store: &Store, shared: &Shared, round: Vec<Callback>) {
+    let timer = shared.durations.get().map(|durations| (durations, Instant::now()));
     let result = store.sync_log().map_err(Arc::new);
+    if let Some((durations, started)) = timer {
+        durations.observe(started.elapsed());
+    }
     shared.syncs.fetch_add(1, Ordering::Relaxed);
     shared.completed.fetch_add(round.len() as u64, Ordering::Relaxed);
     if let Err(error) = &result {

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use boomerang_base::critical;
+use boomerang_base::metric_types::Histogram;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{Write, Writes, sort_writes};
@@ -255,6 +256,11 @@ impl Writer {
             Some(_) => self.write_state(Writes::default()).await,
             None => Ok(()),
         }
+    }
+
+    /// Records the duration of each later log sync in `durations`.
+    pub fn time_syncs(&self, durations: Histogram) {
+        self.syncer.time_syncs(durations);
     }
 
     /// Returns the total number of log syncs and of appends.

@@ -10,7 +10,12 @@ use crate::common::{self, http_get};
 /// Names and types of the metrics that dashboards and alerts depend on. Removing one breaks them.
 const METRICS: &[(&str, &str)] = &[
     ("boomerang_lateness_seconds", "histogram"),
-    ("boomerang_registration_latency_seconds", "histogram"),
+    ("boomerang_request_duration_seconds", "histogram"),
+    ("boomerang_disk_sync_duration_seconds", "histogram"),
+    ("boomerang_requests", "counter"),
+    ("boomerang_occurrences_missed", "counter"),
+    ("boomerang_dead_letters_expired", "counter"),
+    ("process_cpu_seconds", "counter"),
     ("boomerang_registrations", "counter"),
     ("boomerang_registrations_rejected", "counter"),
     ("boomerang_cancellations", "counter"),
@@ -69,6 +74,7 @@ fn node_with_full_disk_is_healthy_but_not_ready() {
         status == 503 && body.contains("disk"),
         "/readyz must report the full disk: {status} {body}"
     );
+    assert_eq!((node.metric("boomerang_disk_low"), node.metric("boomerang_ready")), (1.0, 0.0));
     common::eventually("the node logs the cause", || {
         node.log().contains("the disk is nearly full").then_some(())
     });
@@ -142,7 +148,28 @@ fn metrics_are_exported_and_updated() {
     assert_eq!(rejected.status, INVALID_REQUEST, "{rejected:?}");
     assert_eq!(node.metric("boomerang_registrations_total"), 2.0);
     assert_eq!(node.metric("boomerang_registrations_rejected_total"), 1.0);
-    assert_eq!(node.metric("boomerang_registration_latency_seconds_count"), 2.0);
+    for (series, expected) in [
+        (r#"requests_total{operation="registration",code="ok"}"#, 2.0),
+        (r#"requests_total{operation="registration",code="invalid_request"}"#, 1.0),
+        (r#"request_duration_seconds_count{operation="registration"}"#, 3.0),
+        ("shards", 5.0),
+        ("shards_leaderless", 0.0),
+        ("leader_changes_total", 4.0),
+        ("ready", 1.0),
+        ("disk_low", 0.0),
+    ] {
+        assert_eq!(node.metric(&format!("boomerang_{series}")), expected, "{series}");
+    }
+    for name in [
+        "boomerang_disk_sync_duration_seconds_count",
+        "process_cpu_seconds_total",
+        "process_resident_memory_bytes",
+        "process_open_fds",
+        "process_max_fds",
+        "process_start_time_seconds",
+    ] {
+        assert!(node.metric(name) > 0.0, "{name}");
+    }
     assert_eq!(node.metric("boomerang_tasks_pending"), 2.0);
     // The node keeps timers only for the next 30 minutes, so only the task due in ten minutes has
     // one.

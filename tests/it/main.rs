@@ -30,6 +30,7 @@ mod job_logs;
 mod legacy;
 mod lifecycle;
 mod liveness;
+mod metrics;
 mod panel;
 mod panics;
 mod peer_network;

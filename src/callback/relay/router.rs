@@ -239,10 +239,12 @@ impl Router {
                 return no_lease();
             }
             let time_limit = self.relay_timeout() + attempt.time_limit;
+            let sent_at = Instant::now();
             let result = timeout(time_limit, self.relay.send(node, attempt)).await;
             drop(reservation);
             match result.unwrap_or_else(|_| RelayResult::Unknown("timed out".to_owned())) {
                 RelayResult::Finished(outcome) => {
+                    attempt.lateness.record_earlier(sent_at.elapsed());
                     if is_response(&outcome) {
                         self.report_relayed(destination, node);
                     }

@@ -17,7 +17,7 @@ use crate::test_util::serve_tls;
 
 /// Chooses its response based on the request payload.
 #[derive(Clone, Default)]
-struct Receiver {
+pub(super) struct Receiver {
     connections: Arc<AtomicUsize>,
 }
 
@@ -47,7 +47,7 @@ impl BoomerangCallback for Receiver {
     }
 }
 
-async fn receiver() -> (SocketAddr, Receiver) {
+pub(super) async fn receiver() -> (SocketAddr, Receiver) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, receiver) = (listener.local_addr().unwrap(), Receiver::default());
     let connections = receiver.connections.clone();

@@ -636,7 +636,7 @@ async fn step_gets_full_response_body_or_fails() {
         let permit = callbacks
             .admit(&delivery.policy.callback, waiting_attempt(0))
             .expect("the attempt should be admitted immediately");
-        match callbacks.attempt(permit, delivery, true).await {
+        match callbacks.attempt(permit, delivery, true, Default::default()).await {
             Outcome::AcknowledgedWithOutput(output) => Ok(output.len()),
             Outcome::Failed(failure) => Err(failure.class),
             Outcome::Acknowledged => panic!("expected the step output"),

@@ -3,6 +3,7 @@
 mod grpc;
 mod guard;
 pub mod http;
+mod lateness;
 mod queueing;
 mod relay;
 mod socket;

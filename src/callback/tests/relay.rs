@@ -178,6 +178,7 @@ fn relayed_attempt(url: &str) -> Attempt {
         delivery: delivery(callback(url), 1),
         time_limit: TIMEOUT,
         wants_output: false,
+        lateness: Default::default(),
     }
 }
 

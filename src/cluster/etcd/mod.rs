@@ -27,6 +27,7 @@ pub mod view;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use access::Access;
@@ -115,11 +116,18 @@ pub struct EtcdConnector {
     endpoints: Arc<Vec<String>>,
     access: Arc<Access>,
     pub keys: Keys,
+    /// Whether [`watch_all`] has an open watch stream.
+    is_watching: Arc<AtomicBool>,
 }
 
 impl EtcdConnector {
     pub fn new(endpoints: Vec<String>, access: Access, cluster: &str) -> Self {
-        Self { endpoints: Arc::new(endpoints), access: Arc::new(access), keys: Keys::new(cluster) }
+        Self {
+            endpoints: Arc::new(endpoints),
+            access: Arc::new(access),
+            keys: Keys::new(cluster),
+            is_watching: Arc::default(),
+        }
     }
 
     async fn connect(&self) -> Result<Client, EtcdError> {
@@ -175,6 +183,7 @@ pub async fn watch_all(link: EtcdConnector, views: watch::Sender<Arc<View>>) {
             Ok(()) => EtcdError::Failed("the watch stream ended".into()),
             Err(error) => error,
         };
+        link.is_watching.store(false, Ordering::Relaxed);
         if !outage_logged {
             tracing::warn!(%error, "etcd unavailable, placement is frozen but the node keeps serving");
             outage_logged = true;
@@ -207,6 +216,7 @@ async fn watch_once(
     let next_revision = response.header().map_or(0, |header| header.revision()) + 1;
     let options = WatchOptions::new().with_prefix().with_start_revision(next_revision);
     let mut stream = with_timeout(client.watch(link.keys.prefix(), Some(options))).await?;
+    link.is_watching.store(true, Ordering::Relaxed);
     if std::mem::take(outage_logged) {
         tracing::info!("etcd is available again");
     }
@@ -398,6 +408,11 @@ impl EtcdControl {
 
     pub fn view(&self) -> Arc<View> {
         self.views.borrow().clone()
+    }
+
+    /// Whether this node is connected to an etcd member that has a leader.
+    pub fn is_reachable(&self) -> bool {
+        self.link.is_watching.load(Ordering::Relaxed)
     }
 
     /// Requests that all replicas be moved off the node and that no new ones be assigned to it.

@@ -1541,3 +1541,18 @@ fn adjacent_shards_share_capacity_equally() {
     }
     assert_eq!(dispatch_counts, [50, 50], "both shards should dispatch equally often");
 }
+
+#[test]
+fn only_the_leader_counts_missed_occurrences_and_expired_dead_letters() {
+    let fixture = Fixture::new(DispatchSettings::default(), 0);
+    let apply = |missed: u64, expired: u64| {
+        let meta = ShardMetaRow { missed, expired, ..ShardMetaRow::default() };
+        fixture.leader_state.applied(GROUP, &meta, &[]);
+        let counts = fixture.leader_state.counts();
+        (counts.missed, counts.expired)
+    };
+    assert_eq!(apply(100, 100), (0, 0), "totals from before the start should not count");
+    assert_eq!(apply(103, 101), (3, 1));
+    fixture.leader_state.step_down(GROUP, TERM);
+    assert_eq!(apply(110, 110), (3, 1));
+}

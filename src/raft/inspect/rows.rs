@@ -728,6 +728,7 @@ fn shard_meta_text(row: ShardMetaRow) -> String {
         expired,
         due_index_start,
         restore,
+        active_runs,
         test_field: _,
     } = row;
     let restore = restore.map_or_else(String::new, |restore| {
@@ -740,7 +741,8 @@ fn shard_meta_text(row: ShardMetaRow) -> String {
     });
     format!(
         "now={now_ms} watermark={watermark_ms} pending={pending} dead-letters={dead_letters} \
-         missed={missed} expired={expired} format={} due-index-start={}{restore}",
+         missed={missed} expired={expired} active-runs={active_runs} format={} \
+         due-index-start={}{restore}",
         format.0, due_index_start.due_ms
     )
 }

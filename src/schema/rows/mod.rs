@@ -529,6 +529,8 @@ pub struct ShardMetaRow {
     pub due_index_start: DueIndexStart,
     /// Set if the shard, or a shard that it acquired slots from, was restored from a backup.
     pub restore: Option<RestoreState>,
+    /// Number of workflow runs that have started and not ended.
+    pub active_runs: u64,
     pub test_field: TestField,
 }
 

@@ -64,15 +64,7 @@ pub enum Severity {
 /// administration), and task and quota alarms require [`Permission::See`].
 pub(crate) async fn list(node: &Node, session: &Arc<Session>) -> Result<Vec<Alarm>, Problem> {
     let mut collector = AlarmCollector::default();
-    let groups = node.router.all_shards().chain([GroupId::SYSTEM]);
-    let cluster = node.router.cluster();
-    // A follower remembers its last leader until another one is elected.
-    let is_down = |node_id: u64| {
-        cluster.status(node_id).is_some_and(|peer| peer.received_at.elapsed() > LIVENESS_TIMEOUT)
-    };
-    let leaderless_count = groups
-        .filter(|group| cluster.leader(*group).is_none_or(|leader| is_down(leader.node_id)))
-        .count();
+    let leaderless_count = leaderless_shards(node);
     if leaderless_count > 0 {
         let groups = pluralize(leaderless_count as u64, "shard has", "shards have");
         collector.raise(
@@ -106,6 +98,30 @@ pub(crate) async fn list(node: &Node, session: &Arc<Session>) -> Result<Vec<Alar
     }
     collector.alarms.sort_by_key(|alarm| alarm.severity);
     Ok(collector.alarms)
+}
+
+/// The number of shards, including the system shard, whose leader is unknown or down.
+pub(crate) fn leaderless_shards(node: &Node) -> usize {
+    let groups = node.router.all_shards().chain([GroupId::SYSTEM]);
+    let cluster = node.router.cluster();
+    // A follower remembers its last leader until another one is elected.
+    let is_down = |node_id: u64| {
+        cluster.status(node_id).is_some_and(|peer| peer.received_at.elapsed() > LIVENESS_TIMEOUT)
+    };
+    groups
+        .filter(|group| cluster.leader(*group).is_none_or(|leader| is_down(leader.node_id)))
+        .count()
+}
+
+/// The number of shards that have lost the data of too many voters to elect a leader.
+pub(crate) fn shards_without_quorum(groups: &[proto::ClusterGroup]) -> u64 {
+    let mut count = 0;
+    for group in groups.iter().filter(|group| group.state() == cluster_group::State::NoLeader) {
+        let voters = || group.replicas.iter().filter(|replica| replica.voter);
+        let lost_voters = voters().filter(|replica| replica.lost).count();
+        count += u64::from(lost_voters > 0 && 2 * lost_voters >= voters().count());
+    }
+    count
 }
 
 async fn query_cluster(node: &Node, session: &Arc<Session>, query: Ask) -> Result<Answer, Problem> {
@@ -192,12 +208,7 @@ impl AlarmCollector {
     }
 
     fn check_quorums(&mut self, groups: &[proto::ClusterGroup]) {
-        let mut count = 0;
-        for group in groups.iter().filter(|group| group.state() == cluster_group::State::NoLeader) {
-            let voters = || group.replicas.iter().filter(|replica| replica.voter);
-            let lost_voters = voters().filter(|replica| replica.lost).count();
-            count += u64::from(lost_voters > 0 && 2 * lost_voters >= voters().count());
-        }
+        let count = shards_without_quorum(groups);
         if count > 0 {
             let groups = pluralize(count, "shard has", "shards have");
             let text = format!("{groups} lost the data of too many replicas to elect a leader.");

@@ -297,7 +297,7 @@ fn is_placement_applied(node: &Node, group: GroupId) -> bool {
     table.get(&group).is_none_or(|row| leader.is_some_and(|leader| has_converged(leader, row)))
 }
 
-fn nodes(service: &AdminService) -> proto::ClusterNodes {
+pub(crate) fn nodes(service: &AdminService) -> proto::ClusterNodes {
     let (cluster, statuses) = (&service.node.cluster, statuses(&service.node));
     let table = cluster.table().borrow().clone();
     let view = match &service.control {
@@ -364,7 +364,7 @@ fn nodes(service: &AdminService) -> proto::ClusterNodes {
     }
 }
 
-fn groups(service: &AdminService) -> proto::ClusterGroups {
+pub(crate) fn groups(service: &AdminService) -> proto::ClusterGroups {
     let statuses = statuses(&service.node);
     let table = service.node.cluster.table().borrow().clone();
     let target_voters = target_voter_count(service);

@@ -28,12 +28,12 @@ use std::time::Duration;
 
 use boomerang_raft::Observer;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
-use boomerang_schema::rows::{NamespaceRow, QuotaRow, ShardMetaRow};
+use boomerang_schema::rows::{QuotaRow, ShardMetaRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_shard::Effect;
 use boomerang_store::Store;
 use boomerang_task::locks::{Mutex, RwLock};
-use boomerang_task::{GroupId, NamespaceName, Owner, Quota, QuotaResource};
+use boomerang_task::{GroupId, Owner, Quota, QuotaResource};
 use boomerang_wire::peer;
 use boomerang_wire::peer::grant_quota_response;
 use boomerang_wire::problems::Code;
@@ -61,12 +61,6 @@ const COORDINATOR_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of registration requests that this node handles at once. Only requests that are
 /// subject to a quota count.
 const REGISTERING_MAX: usize = 4_096;
-
-/// Maximum number of namespaces that get their own metrics. This bounds the label cardinality.
-const METRICS_NAMESPACES_MAX: usize = 100;
-/// How long per-namespace counts are cached. Counting takes many reads, and anyone can scrape the
-/// metrics.
-const METRICS_CACHE_TTL: Duration = Duration::from_secs(5);
 
 impl From<QuotaShortfall> for Problem {
     fn from(shortfall: QuotaShortfall) -> Self {
@@ -125,12 +119,7 @@ pub struct Quotas {
     request_lock: tokio::sync::Mutex<u64>,
     registration_permits: Arc<Semaphore>,
     coordinator: Coordinator,
-    /// The cached result of [`namespace_counts`], and when it was computed.
-    metrics_cache: Mutex<Option<(Instant, Vec<NamespaceCounts>)>>,
 }
-
-/// A namespace's name, task count and dead letter count.
-pub(crate) type NamespaceCounts = (NamespaceName, u64, u64);
 
 /// Capacity granted to this node for registrations that are not yet stored or rejected.
 #[derive(Default)]
@@ -233,7 +222,6 @@ impl Quotas {
             request_lock: tokio::sync::Mutex::default(),
             registration_permits: Arc::new(Semaphore::new(REGISTERING_MAX)),
             coordinator: Coordinator::default(),
-            metrics_cache: Mutex::default(),
         };
         quotas.reload()?;
         Ok(Arc::new(quotas))
@@ -269,6 +257,11 @@ impl Quotas {
             by_owner.keys().filter(|owner| owner.namespace == namespace).copied().collect();
         owners.sort();
         owners
+    }
+
+    /// All owners that have a quota, in no particular order.
+    pub(crate) fn owners(&self) -> Vec<Owner> {
+        self.by_owner.read().keys().copied().collect()
     }
 
     /// Whether the cluster has no quotas.
@@ -447,45 +440,6 @@ impl Quotas {
     ) -> Option<Vec<QuotaGrant>> {
         self.coordinator.grant(node, self, node_id, sequence, demands).await
     }
-}
-
-/// Task and dead letter counts for up to [`METRICS_NAMESPACES_MAX`] namespaces, in the shards that
-/// this node leads. The result is cached, so it may not reflect a recent leader change.
-pub(crate) fn namespace_counts(node: &Node, quotas: &Quotas) -> Vec<NamespaceCounts> {
-    let now = Instant::now();
-    let mut metrics_cache = quotas.metrics_cache.lock();
-    let (_, counts) = match metrics_cache.take().filter(|(at, _)| now < *at + METRICS_CACHE_TTL) {
-        Some(cached) => metrics_cache.insert(cached),
-        None => metrics_cache.insert((now, count_namespaces(node, quotas))),
-    };
-    counts.clone()
-}
-
-fn count_namespaces(node: &Node, quotas: &Quotas) -> Vec<NamespaceCounts> {
-    let name_and_owner =
-        |(name, row): (NamespaceName, NamespaceRow)| (name, Owner::whole_namespace(row.id));
-    // A storage error can be ignored here, because other code will hit it too and stop the node.
-    let namespaces = node
-        .directory
-        .namespaces()
-        .unwrap_or_default()
-        .into_iter()
-        .take(METRICS_NAMESPACES_MAX)
-        .map(name_and_owner);
-    let (names, owners): (Vec<_>, Vec<_>) = namespaces.unzip();
-    let led_shards = usage::local_usage(node, quotas, &owners)
-        .unwrap_or_default()
-        .shards
-        .into_iter()
-        .filter(|shard| shard.is_leader);
-    let mut counts: Vec<_> = names.into_iter().map(|name| (name, 0, 0)).collect();
-    for shard in led_shards {
-        for ((_, tasks, dead_letters), usage) in counts.iter_mut().zip(shard.by_owner) {
-            *tasks += usage.amount.tasks;
-            *dead_letters += usage.dead_letters;
-        }
-    }
-    counts
 }
 
 impl Observer for Quotas {

@@ -1,7 +1,6 @@
 //! Registers a task.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use boomerang_base::events::{Details, EventType, Events, Subject};
 use boomerang_dispatch::propose::{Admission, Proposal, ProposeError};
@@ -260,11 +259,11 @@ pub(crate) async fn register(
         Ok(found) => found,
         Err(problem) => return respond(Err(problem)),
     };
-    let arrived_us = service.node.clock.now_us();
+    let now_ms = service.node.clock.now_ms();
     let owner = session.caller.owner;
     let event_subject = match &proposal {
         Proposal::Register { client, tags, .. }
-            if service.node.metrics.events.has_capacity(arrived_us / 1_000, owner) =>
+            if service.node.metrics.events.has_capacity(now_ms, owner) =>
         {
             Some((client.clone(), tags.clone()))
         }
@@ -287,13 +286,8 @@ pub(crate) async fn register(
         respond(match result {
             Ok(Reply::Registered { id, due_ms, duplicate }) => {
                 metrics.registrations.inc();
-                let now_us = clock.now_us();
-                let latency_us = now_us.saturating_sub(arrived_us);
-                metrics
-                    .registration_latency
-                    .observe(Duration::from_micros(latency_us).as_secs_f64());
                 if !duplicate {
-                    emit_event(id, due_ms, now_us / 1_000, &metrics.events);
+                    emit_event(id, due_ms, clock.now_ms(), &metrics.events);
                 }
                 let (task_id, scheduled_time_ms) = (id.to_string(), due_or_zero(due_ms));
                 Ok(RegistrationResponse {
@@ -512,6 +506,8 @@ fn definition_hash(task: &Task, tags: &Tags, policy: PolicyId) -> [u8; 16] {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use boomerang_task::{ClientLimits, ShardId, Slot, Slots};
     use boomerang_wire::proto::{CancellationRequest, GetTaskRequest};
 

@@ -309,6 +309,8 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         let Self { shard, id, spec, run, now_ms, phase_before, counted_bytes, ended_steps, .. } =
             self;
         shard.count_run(spec.owner, counted_bytes, run.stored_bytes)?;
+        shard.meta.active_runs = (shard.meta.active_runs + u64::from(run.phase.is_live()))
+            .saturating_sub(u64::from(phase_before.is_live()));
         if has_changed && run.phase.is_visible() {
             shard.effects.push(Effect::Run(Box::new(RunUpdate {
                 id,

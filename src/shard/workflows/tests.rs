@@ -259,6 +259,7 @@ impl TestShard {
                 "{key:?} should belong to slot 0, so that it migrates with the run"
             );
         }
+        assert_eq!(self.meta.active_runs, 0, "every run has ended");
         self.now_ms += RETENTION_MS;
         for &id in ids {
             while self.row::<RunRow>(RunRowKind::Run, id, StepRef::default()).is_some() {
@@ -760,6 +761,7 @@ fn runs_with_same_concurrency_key_execute_in_order() {
         ids.map(|id| shard.run(id).phase),
         [Phase::Running, Phase::Ended, Phase::Queued, Phase::Queued]
     );
+    assert_eq!(shard.meta.active_runs, 3);
     assert_eq!(shard.run_until_idle(&[]), ["a", "finally"].repeat(3));
     assert!(
         shard.run(ids[2]).ended_ms <= shard.run(ids[3]).started_ms,

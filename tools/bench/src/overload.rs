@@ -93,9 +93,6 @@ const CHANGEABLE_MAX: usize = 200_000;
 /// while the node's follower replicas catch up with their leaders.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Largest cluster in which every node hosts every shard. In a larger one, no node's pending task
-/// count covers all tasks.
-const FULLY_REPLICATED_NODES_MAX: u16 = 3;
 /// Deliveries per second to preallocate space for.
 const DELIVERIES_PER_SECOND: u64 = 5_000;
 /// Maximum number of distinct warnings in the report. The most frequent are kept.
@@ -639,11 +636,7 @@ pub(super) async fn run(args: OverloadBench, global: &Global) -> Result<Report, 
     let tracker = std::mem::take(&mut *generator.tracker());
     let delivery_stats = generator.bench.wait_for_deliveries(&tracker.expected, wait).await;
     let (lower_bound, upper_bound) = tracker.pending_bounds();
-    let pending = if nodes <= FULLY_REPLICATED_NODES_MAX {
-        wait_for_pending(&cluster, lower_bound).await
-    } else {
-        None
-    };
+    let pending = wait_for_pending(&cluster, lower_bound).await;
     let missing =
         pending.map_or(0, |pending| lower_bound.saturating_sub(pending)).max(tracker.not_found);
 
@@ -796,14 +789,15 @@ fn handled_all_load(stats_by_kind: &[(RequestKind, RequestStats)]) -> bool {
             .all(|(_, stats)| stats.rejected + stats.failed + stats.not_sent == 0)
 }
 
-/// Waits until the highest pending task count of any node reaches `lower_bound`, or until the
-/// timeout, and returns that count. `None` if the metric cannot be read.
+/// Waits until the cluster's pending task count reaches `lower_bound`, or until the timeout, and
+/// returns that count. `None` if the metric cannot be read.
 pub(super) async fn wait_for_pending(cluster: &LocalCluster, lower_bound: u64) -> Option<u64> {
     let deadline = Instant::now() + PENDING_TIMEOUT;
     loop {
-        let highest = cluster.metric("boomerang_tasks_pending").await.ok()?.into_iter().max()?;
-        if highest >= lower_bound || Instant::now() > deadline {
-            return Some(highest);
+        let counts = cluster.metric("boomerang_tasks_pending").await.ok()?;
+        let pending = counts.into_iter().reduce(|total, count| total + count)?;
+        if pending >= lower_bound || Instant::now() > deadline {
+            return Some(pending);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -1,0 +1,40 @@
+//! Metrics of the process: its identity, CPU time, memory and file descriptors.
+
+use std::sync::atomic::Ordering;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use boomerang_base::metrics::{Metrics, ProcessMetrics, to_gauge};
+use rustix::process::{Resource, getrlimit};
+use rustix::time::{ClockId, clock_gettime};
+
+/// Sets the values that never change. Call at startup.
+pub(crate) fn init(metrics: &Metrics, cluster: &str, node_id: u64) {
+    let labels = vec![
+        ("version", env!("CARGO_PKG_VERSION").to_owned()),
+        ("node_id", node_id.to_string()),
+        ("cluster", cluster.to_owned()),
+    ];
+    metrics.build_info.replace([(labels, 1)]);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    metrics.process.start_time_seconds.set(to_gauge(now.as_secs()));
+}
+
+/// A value that cannot be read, for example because no file descriptor is free, stays unchanged.
+pub(crate) fn refresh(process: &ProcessMetrics) {
+    let cpu = clock_gettime(ClockId::ProcessCPUTime);
+    let cpu_seconds = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
+    process.cpu_seconds.inner().store(cpu_seconds.to_bits(), Ordering::Relaxed);
+    process.max_fds.set(to_gauge(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)));
+    if let Ok(fds) = std::fs::read_dir("/proc/self/fd") {
+        process.open_fds.set(to_gauge(fds.count()));
+    }
+    if let Some(kib) = resident_kib() {
+        process.resident_memory_bytes.set(kib * 1024);
+    }
+}
+
+fn resident_kib() -> Option<i64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let value = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    value.split_whitespace().next()?.parse().ok()
+}

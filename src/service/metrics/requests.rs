@@ -1,0 +1,82 @@
+//! Counts and times the requests of clients, on the node that the client called. Forwarded requests
+//! and the node's own requests do not pass through here, so each request counts once.
+
+use boomerang_base::metrics::Metrics;
+use boomerang_wire::for_each_operation;
+use boomerang_wire::operations::wait_ms;
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::responses::ResponseStatus;
+use tokio::time::Instant;
+
+use crate::operation::AnyResponse;
+
+macro_rules! number_operations {
+    ($($request:ident: $message:ident => $response:ident $(($mark:ident))?, $effect:expr, $permission:ident, $target:expr;)*) => {
+        const OPERATIONS: &[&str] = &[$(stringify!($request)),*];
+
+        /// The discriminants index [`OPERATIONS`].
+        enum OperationIndex {
+            $($request),*
+        }
+
+        fn operation_index(payload: &Payload) -> Option<usize> {
+            match payload {
+                $(Payload::$request(_) => Some(OperationIndex::$request as usize),)*
+                _ => None,
+            }
+        }
+    };
+}
+
+for_each_operation!(number_operations);
+
+/// Sets the label values of the request metrics.
+pub(crate) fn define(metrics: &Metrics) {
+    let operations = OPERATIONS.iter().map(|variant| operation_label(variant)).collect();
+    let codes = std::iter::once("ok").chain(Code::ALL.iter().map(|code| code.name())).collect();
+    metrics.requests.define(operations, codes);
+}
+
+/// Converts `ListTasksRequest` to `list_tasks`.
+fn operation_label(variant: &str) -> String {
+    let mut label = String::new();
+    for letter in variant.trim_end_matches("Request").chars() {
+        if letter.is_ascii_uppercase() && !label.is_empty() {
+            label.push('_');
+        }
+        label.push(letter.to_ascii_lowercase());
+    }
+    label
+}
+
+/// A request that awaits its response.
+pub(crate) struct RequestTimer {
+    /// `None` if the payload is not a request.
+    operation: Option<usize>,
+    /// `None` for a long poll, whose duration says nothing about the server.
+    started: Option<Instant>,
+}
+
+impl RequestTimer {
+    pub fn start(request: &Payload) -> Self {
+        let started = if wait_ms(request) == 0 { Some(Instant::now()) } else { None };
+        Self { operation: operation_index(request), started }
+    }
+
+    pub fn is_long_poll(&self) -> bool {
+        self.started.is_none()
+    }
+
+    pub fn finish(self, metrics: &Metrics, response: &AnyResponse) {
+        let Some(operation) = self.operation else { return };
+        let code = match response {
+            Ok(payload) => {
+                ResponseStatus::from_payload(payload).and_then(|status| Code::from_status(&status))
+            }
+            Err(problem) => Some(problem.code),
+        };
+        let code = code.map_or(0, |code| code as usize + 1);
+        metrics.requests.count(operation, code, self.started.map(|started| started.elapsed()));
+    }
+}

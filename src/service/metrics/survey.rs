@@ -1,0 +1,236 @@
+//! Reads the metric values that are in the store. Every scan has a row limit, so the cost of a
+//! survey does not grow with the backlog.
+
+use std::ops::ControlFlow;
+
+use boomerang_schema::keys::jobs::{WorkKey, WorkPrefix};
+use boomerang_schema::keys::{Key, Parsed, parse_state};
+use boomerang_schema::overlay::get_row;
+use boomerang_schema::rows::jobs::{PartitionRow, WorkerRow};
+use boomerang_schema::rows::{ShardMetaRow, UsageRow};
+use boomerang_schema::{StoreError, codec};
+use boomerang_task::{GroupId, InstantMs, NamespaceId, Owner, Partition, QueueName};
+use boomerang_wire::proto::worker::State;
+
+use super::reported_shards;
+use crate::jobs::state::scan;
+use crate::jobs::workers;
+use crate::node::Node;
+use crate::quotas::{Quotas, usage};
+
+/// Limits per node. The first three are divided evenly among its shards.
+const DUE_TASKS_MAX: usize = 200_000;
+const PARTITIONS_MAX: usize = 50_000;
+const LANES_MAX: usize = 10_000;
+const WORKERS_MAX: usize = 50_000;
+const QUOTAS_MAX: usize = 10_000;
+/// Keeps the peers' responses well below the message size limit.
+const QUOTAS_PER_REQUEST: usize = 250;
+const LANES_PER_PARTITION_MAX: usize = 64;
+/// How many tasks that are not due yet are read per shard, and how far ahead. If the node stalls,
+/// they become overdue without another read.
+const UPCOMING_TASKS_MAX: usize = 1_000;
+const UPCOMING_MS: u64 = 3_600_000;
+
+/// The store's contents at one time.
+#[derive(Default)]
+pub(super) struct Survey {
+    pub taken_ms: InstantMs,
+    pub namespaces: Vec<(NamespaceId, String)>,
+    pub shards: Vec<ShardSurvey>,
+    /// All zeros unless this node reports the system shard.
+    pub system: SystemSurvey,
+}
+
+pub(super) struct ShardSurvey {
+    pub group: GroupId,
+    /// The due times of the earliest tasks that have not been sent, in ascending order.
+    pub unsent_due_ms: Vec<InstantMs>,
+    /// Indexed like [`Survey::namespaces`].
+    pub usage: Vec<UsageRow>,
+    pub partitions: Vec<PartitionSurvey>,
+}
+
+pub(super) struct PartitionSurvey {
+    pub namespace: NamespaceId,
+    pub queue: QueueName,
+    /// Indexed by job state.
+    pub jobs: [u64; 5],
+    /// When the first waiting job became ready, or will.
+    pub first_ready_ms: Option<InstantMs>,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct SystemSurvey {
+    /// Active, draining and dead workers.
+    pub workers: [u64; 3],
+    pub worker_slots: u64,
+    /// The highest quota usage for tasks, payload bytes and dead letters.
+    pub quota_ratios: [f64; 3],
+}
+
+/// Reads everything except quota usage. Blocks on the disk.
+pub(super) fn read(node: &Node) -> Result<Survey, StoreError> {
+    let (taken_ms, groups) = (node.clock.now_ms(), reported_shards(node));
+    let namespaces: Vec<(NamespaceId, String)> = node
+        .directory
+        .namespaces()?
+        .into_iter()
+        .map(|(name, row)| (row.id, name.as_str().to_owned()))
+        .collect();
+    let mut survey = Survey { taken_ms, namespaces, ..Survey::default() };
+    let share = |limit: usize| limit.div_ceil(groups.len());
+    for &group in &groups {
+        if group == GroupId::SYSTEM {
+            survey.system = read_workers(node)?;
+            continue;
+        }
+        let usage_key = |id: NamespaceId| Key::usage(group, Owner::whole_namespace(id));
+        let keys: Vec<Key> = survey.namespaces.iter().map(|(id, _)| usage_key(*id)).collect();
+        let mut usage = Vec::new();
+        for row in node.store.get_state_many(&keys)? {
+            let row = row.map(|row| codec::decode::<UsageRow>(&row)).transpose()?;
+            usage.push(row.unwrap_or_default());
+        }
+        survey.shards.push(ShardSurvey {
+            group,
+            unsent_due_ms: read_unsent(node, group, taken_ms, share(DUE_TASKS_MAX))?,
+            usage,
+            partitions: read_partitions(node, group, share(PARTITIONS_MAX), share(LANES_MAX))?,
+        });
+    }
+    Ok(survey)
+}
+
+/// Reads the due-time index rather than the wheel, which may lack tasks that are due.
+pub(super) fn read_unsent(
+    node: &Node,
+    group: GroupId,
+    now_ms: InstantMs,
+    limit: usize,
+) -> Result<Vec<InstantMs>, StoreError> {
+    // Take this set before the scan. Otherwise an attempt that is settled in between would be in
+    // the scan but not in the set, and would appear overdue.
+    let sent = node.cluster.leader_state().sent_tasks(group);
+    let owned = node.proposer.slots().owned(group)?;
+    let meta: Option<ShardMetaRow> = get_row(&node.store, &Key::shard_meta(group))?;
+    let from = Key::due_index_from(group, meta.unwrap_or_default().due_index_start.due_ms);
+    let until = Key::due_index_from(group, now_ms + UPCOMING_MS);
+    let (mut due_times, mut rows, mut upcoming) = (Vec::new(), 0, 0);
+    if from < until {
+        node.store.visit_state(&from, &until, |(key, _)| {
+            if let Some((_, Parsed::DueIndex(due_ms, id))) = parse_state(key)
+                && !sent.contains(&id)
+            {
+                rows += 1;
+                upcoming += usize::from(due_ms > now_ms);
+                if owned.contains(id.slot()) {
+                    due_times.push(due_ms);
+                }
+            }
+            if rows < limit && upcoming < UPCOMING_TASKS_MAX {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        })?;
+    }
+    Ok(due_times)
+}
+
+fn read_partitions(
+    node: &Node,
+    group: GroupId,
+    limit: usize,
+    lanes_max: usize,
+) -> Result<Vec<PartitionSurvey>, StoreError> {
+    let owned = node.proposer.slots().owned(group)?;
+    let range = Key::work_range(group, WorkPrefix::Partitions(None));
+    let rows = scan::<PartitionRow>(&node.store, &range, limit)?;
+    let with_lanes = rows.iter().filter(|(_, row)| row.lanes > 0).count();
+    let lanes_max = (lanes_max / with_lanes.max(1)).clamp(1, LANES_PER_PARTITION_MAX);
+    let mut partitions = Vec::new();
+    for (key, row) in rows {
+        if let WorkKey::Partition(partition) = key
+            && owned.contains(partition.slot)
+        {
+            let lanes = lanes_max.min(row.lanes as usize);
+            partitions.push(PartitionSurvey {
+                namespace: partition.namespace,
+                queue: row.queue,
+                jobs: row.counts,
+                first_ready_ms: first_ready_ms(node, group, partition, lanes)?,
+            });
+        }
+    }
+    Ok(partitions)
+}
+
+/// Reads the first job of each of the partition's first `lanes` lanes. Lanes are sorted by hash, so
+/// those are a random sample if there are more.
+fn first_ready_ms(
+    node: &Node,
+    group: GroupId,
+    partition: Partition,
+    lanes: usize,
+) -> Result<Option<InstantMs>, StoreError> {
+    let lane_range = |lane: [u8; 16]| Key::work_range(group, WorkPrefix::Waiting(partition, lane));
+    let mut range = (lane_range([0; 16]).0, lane_range([u8::MAX; 16]).1);
+    let mut earliest: Option<InstantMs> = None;
+    for _ in 0..lanes {
+        let first = scan::<u64>(&node.store, &range, 1)?.pop();
+        let Some((WorkKey::Waiting(_, lane, position), _)) = first else { break };
+        // A job can be submitted with a due time in the past.
+        let ready_ms = position.due_ms.max(position.id.created_at());
+        earliest = Some(earliest.map_or(ready_ms, |earliest| earliest.min(ready_ms)));
+        range.0 = lane_range(lane).1;
+    }
+    Ok(earliest)
+}
+
+fn read_workers(node: &Node) -> Result<SystemSurvey, StoreError> {
+    let (from, until) = Key::work_range(GroupId::SYSTEM, WorkPrefix::Workers(None));
+    let mut system = SystemSurvey::default();
+    let mut result: Result<(), StoreError> = Ok(());
+    let mut rows = 0;
+    node.store.visit_state(&from, &until, |(_, value)| {
+        match codec::decode::<WorkerRow>(value) {
+            Ok(worker) => match workers::state(Some(&worker)) {
+                State::Dead => system.workers[2] += 1,
+                State::Draining => system.workers[1] += 1,
+                _ => {
+                    system.workers[0] += 1;
+                    system.worker_slots += u64::from(worker.profile.slots);
+                }
+            },
+            Err(error) => result = Err(error),
+        }
+        rows += 1;
+        if rows < WORKERS_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    result.map(|()| system)
+}
+
+/// Computes [`SystemSurvey::quota_ratios`] from the usage of all nodes.
+pub(super) async fn quota_ratios(node: &Node, quotas: &Quotas) -> [f64; 3] {
+    let mut ratios = [0.0_f64; 3];
+    let mut owners = quotas.owners();
+    owners.truncate(QUOTAS_MAX);
+    for owners in owners.chunks(QUOTAS_PER_REQUEST) {
+        let stored = Box::pin(usage::cluster_usage(node, quotas, owners)).await.stored;
+        for (owner, used) in owners.iter().zip(stored) {
+            let quota = quotas.get(*owner);
+            let resources = [
+                (used.amount.tasks, quota.tasks),
+                (used.amount.bytes, quota.payload_bytes),
+                (used.dead_letters, quota.dead_letters),
+            ];
+            for (ratio, (used, limit)) in ratios.iter_mut().zip(resources) {
+                if let Some(limit) = limit {
+                    *ratio = ratio.max(used as f64 / limit.max(1) as f64);
+                }
+            }
+        }
+    }
+    ratios
+}

@@ -1,0 +1,185 @@
+use std::time::Duration;
+
+use boomerang_task::{GroupId, Role};
+use boomerang_wire::proto;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use tokio::time::sleep;
+
+use super::{SURVEY_PAUSE_MIN, ShardSurvey, count_overdue, survey};
+use crate::test_util::{
+    LOCAL_SHARD, ReceiverBehavior, ScriptedResponse, TestNode, local_task, remote_task,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The response to a scrape.
+struct Page(String);
+
+impl Page {
+    async fn scrape(fixture: &TestNode, names_max: usize) -> Self {
+        fixture.service.survey_store().await;
+        fixture.service.refresh_metrics(names_max);
+        Self(fixture.service.metrics().text())
+    }
+
+    #[track_caller]
+    fn assert(&self, series: &str, expected: Option<f64>) {
+        assert_eq!(self.get(series), expected, "{series} in:\n{}", self.0);
+    }
+
+    fn get(&self, series: &str) -> Option<f64> {
+        let prefix = format!("boomerang_{series} ");
+        self.0.lines().find_map(|line| line.strip_prefix(prefix.as_str())?.parse().ok())
+    }
+}
+
+async fn submit(fixture: &TestNode, queue: &str, delays_ms: &[u64]) {
+    let job = |delay_ms: &u64| proto::NewJob { delay_ms: *delay_ms, ..Default::default() };
+    let jobs = delays_ms.iter().map(job).collect();
+    let request = proto::SubmitJobsRequest { queue: queue.into(), jobs };
+    fixture.call(&fixture.client(), request).await.unwrap();
+}
+
+fn waiting(namespace: &str, queue: &str) -> String {
+    format!(r#"queue_jobs{{namespace="{namespace}",queue="{queue}",state="waiting"}}"#)
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_disk_makes_tasks_overdue() {
+    let fixture = TestNode::start().await;
+    for delay_ms in [60_000, 70_000, 3_000_000] {
+        fixture.call(&fixture.client(), proto::Task { delay_ms, ..local_task() }).await.unwrap();
+    }
+    Page::scrape(&fixture, 100).await.assert("tasks_overdue", Some(0.0));
+    fixture.hang_disk();
+    sleep(100 * SECOND).await;
+    let page = Page::scrape(&fixture, 100).await;
+    page.assert("tasks_overdue", Some(2.0));
+    page.assert("tasks_pending", Some(3.0));
+    let age = page.get("oldest_overdue_task_age_seconds").unwrap();
+    assert!((40.0..42.0).contains(&age), "the first task is 40 s late, not {age} s");
+
+    let (group, now_ms) = (GroupId::of_shard(LOCAL_SHARD), fixture.service.now_ms());
+    let limited = survey::read_unsent(&fixture.node, group, now_ms, 1).unwrap();
+    assert_eq!(limited.len(), 1, "the scan should stop at its limit");
+}
+
+#[tokio::test(start_paused = true)]
+async fn attempt_in_flight_is_not_overdue() {
+    let fixture = TestNode::start().await;
+    fixture.register_and_dispatch(ReceiverBehavior::Wait).await;
+    sleep(5 * SECOND).await;
+    let page = Page::scrape(&fixture, 100).await;
+    page.assert("tasks_pending", Some(1.0));
+    page.assert("tasks_overdue", Some(0.0));
+}
+
+#[test]
+fn old_survey_shows_a_growing_backlog() {
+    let shard = ShardSurvey {
+        group: GroupId(1),
+        unsent_due_ms: vec![10_000, 20_000],
+        usage: Vec::new(),
+        partitions: Vec::new(),
+    };
+    for (at_ms, expected) in [(11_000, (0, 0.0)), (15_000, (1, 5.0)), (70_000, (2, 60.0))] {
+        assert_eq!(count_overdue(&[&shard], at_ms), expected, "at {at_ms}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn busiest_queues_are_named_and_the_rest_are_merged() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    submit(&fixture, "a", &[0]).await;
+    submit(&fixture, "b", &[0, 0, 3_600_000]).await;
+    submit(&fixture, "c", &[3_600_000]).await;
+    sleep(30 * SECOND).await;
+    let page = Page::scrape(&fixture, 100).await;
+    let age = |queue: &str| {
+        let labels = format!(r#"namespace="default",queue="{queue}""#);
+        page.get(&format!("queue_oldest_ready_job_age_seconds{{{labels}}}")).unwrap()
+    };
+    assert!((30.0..32.0).contains(&age("b")), "{}", age("b"));
+    assert_eq!(age("c"), 0.0, "a delayed job is not ready");
+
+    let page = Page::scrape(&fixture, 1).await;
+    page.assert(&waiting("default", "a"), None);
+    page.assert(&waiting("default", "b"), Some(3.0));
+    page.assert(&waiting("(other)", "(other)"), Some(2.0));
+
+    let page = Page::scrape(&fixture, 0).await;
+    page.assert(r#"namespace_tasks{namespace="(other)"}"#, Some(5.0));
+    assert!(!page.0.contains("\"default\""), "no name should be disclosed:\n{}", page.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn frequent_scrapes_share_one_survey() {
+    const SERIES: &str = r#"namespace_tasks{namespace="default"}"#;
+    let fixture = TestNode::start().await;
+    Page::scrape(&fixture, 100).await.assert(SERIES, Some(0.0));
+    fixture.register().await;
+    Page::scrape(&fixture, 100).await.assert(SERIES, Some(0.0));
+    sleep(SURVEY_PAUSE_MIN).await;
+    Page::scrape(&fixture, 100).await.assert(SERIES, Some(1.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn workers_and_quota_usage_are_reported() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    fixture.register().await;
+    let quota = Some(proto::Quota { tasks: 4, ..Default::default() });
+    let request = proto::QuotaRequest { quota, ..Default::default() };
+    fixture.call(&fixture.admin(), request).await.unwrap();
+    let profile =
+        Some(proto::WorkerProfile { slots: 3, beat_interval_ms: 5_000, ..Default::default() });
+    let beat = proto::WorkerBeatRequest { worker_id: "w".into(), profile, ..Default::default() };
+    fixture.call(&fixture.with_role(Role::Worker), beat).await.unwrap();
+    let page = Page::scrape(&fixture, 100).await;
+    page.assert(r#"quota_usage_ratio{resource="tasks"}"#, Some(0.25));
+    page.assert(r#"workers{state="active"}"#, Some(1.0));
+    page.assert("worker_slots", Some(3.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_are_counted_by_code_and_long_polls_are_not_timed() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    fixture.register().await;
+    let worker = fixture.with_role(Role::Worker);
+    fixture.expect_rejection(&worker, local_task()).await;
+    // This is the entry point of TCP and gRPC.
+    let request = Payload::RegistrationRequest(local_task());
+    fixture.service.clone().respond(fixture.client(), request).await.unwrap();
+    let poll = proto::PollRequest {
+        queues: vec!["q".into()],
+        worker_id: "w".into(),
+        slots: 1,
+        wait_ms: 20_000,
+        free: None,
+    };
+    submit(&fixture, "q", &[10_000]).await;
+    fixture.call(&worker, poll).await.unwrap();
+    let page = Page::scrape(&fixture, 100).await;
+    page.assert(r#"requests_total{operation="registration",code="ok"}"#, Some(2.0));
+    page.assert(r#"requests_total{operation="registration",code="unauthorized"}"#, Some(1.0));
+    page.assert(r#"request_duration_seconds_count{operation="registration"}"#, Some(3.0));
+    page.assert(r#"requests_total{operation="submit_jobs",code="ok"}"#, Some(1.0));
+    page.assert(r#"requests_total{operation="poll",code="ok"}"#, Some(1.0));
+    page.assert(r#"request_duration_seconds_count{operation="poll"}"#, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn forwarded_request_counts_once() {
+    const SERIES: &str = r#"requests_total{operation="registration",code="ok"}"#;
+    let leader = TestNode::start().await.with_all_shards().await;
+    let response = leader.call(&leader.client(), remote_task()).await.unwrap();
+    let response = ScriptedResponse::respond(response.into());
+    let (fixture, peer) = TestNode::start().await.with_scripted_leader([response]);
+    fixture.call(&fixture.client_without_redirects(), remote_task()).await.unwrap();
+    Page::scrape(&fixture, 100).await.assert(SERIES, Some(1.0));
+
+    let forwarded = peer.requests().remove(0);
+    Box::pin(crate::api::execute_forwarded(&leader.service, leader.client(), forwarded)).await;
+    let page = Page::scrape(&leader, 100).await;
+    page.assert("tasks_pending", Some(2.0));
+    page.assert(SERIES, Some(1.0));
+}
