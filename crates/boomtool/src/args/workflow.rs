@@ -257,6 +257,10 @@ pub struct Start {
     /// Idempotency key: using it again returns the existing run
     #[arg(long, alias = "idempotency-key", value_name = "KEY")]
     pub dedup_key: Option<String>,
+    /// W3C traceparent value of the trace that the run belongs to
+    #[arg(long, value_name = "TEXT", env = "TRACEPARENT")]
+    #[arg(hide_short_help = true)]
+    pub traceparent: Option<String>,
 }
 
 /// The values of `--format`.

@@ -64,15 +64,10 @@ pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(
             )?;
         }
         WorkflowCommand::Run { workflow: WorkflowRef { name, version }, start, watch } => {
+            let traceparent = start.traceparent.clone().unwrap_or_default();
             let (input, dedup_key) = input_and_key(start, context)?;
             let proto::StartWorkflowResponse { run_id, version, duplicate, .. } = client
-                .call(proto::StartWorkflowRequest {
-                    name,
-                    version,
-                    input,
-                    dedup_key,
-                    traceparent: String::new(),
-                })
+                .call(proto::StartWorkflowRequest { name, version, input, dedup_key, traceparent })
                 .await?;
             output.line(
                 || format!("{run_id}  version {version}  {}", started_text(duplicate)),
@@ -142,9 +137,10 @@ async fn publish(
     start: Start,
     context: &Context,
 ) -> Result<(), ToolError> {
+    let traceparent = start.traceparent.clone().unwrap_or_default();
     let (input, dedup_key) = input_and_key(start, context)?;
     let runs = client
-        .call(proto::PublishEventRequest { event, input, dedup_key, traceparent: String::new() })
+        .call(proto::PublishEventRequest { event, input, dedup_key, traceparent })
         .await?
         .runs;
     let row = |run: &Started| {

@@ -49,7 +49,8 @@ pub struct Headers {
     /// An ID of the client's choice that links the task to related work.
     #[prost(string, tag = "2")]
     pub correlation_id: ::prost::alloc::string::String,
-    /// W3C Trace Context `traceparent` of the span in which the task was registered.
+    /// W3C Trace Context `traceparent` of the span in which the task or job was created. In a
+    /// callback or lease, a server that records the trace replaces it with the span of that attempt.
     #[prost(string, tag = "3")]
     pub traceparent: ::prost::alloc::string::String,
 }
@@ -6377,6 +6378,9 @@ pub struct StartWorkflowRequest {
     /// long as that run is retained.
     #[prost(string, tag = "4")]
     pub dedup_key: ::prost::alloc::string::String,
+    /// W3C Trace Context `traceparent` of the span that starts the run. Optional.
+    #[prost(string, tag = "90")]
+    pub traceparent: ::prost::alloc::string::String,
 }
 /// The result of a `StartWorkflowRequest`.
 #[allow(clippy::all)]
@@ -6435,6 +6439,9 @@ pub struct PlaceRunRequest {
     pub recalled: bool,
     #[prost(message, optional, tag = "12")]
     pub parent: ::core::option::Option<place_run_request::Parent>,
+    /// As in `StartWorkflowRequest`.
+    #[prost(string, tag = "90")]
+    pub traceparent: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `PlaceRunRequest`.
 pub mod place_run_request {
@@ -6538,6 +6545,9 @@ pub struct PublishEventRequest {
     /// As in `StartWorkflowRequest`. It applies to each workflow separately.
     #[prost(string, tag = "3")]
     pub dedup_key: ::prost::alloc::string::String,
+    /// W3C Trace Context `traceparent` of the span that publishes the event. Optional.
+    #[prost(string, tag = "90")]
+    pub traceparent: ::prost::alloc::string::String,
 }
 /// The result of a `PublishEventRequest`.
 #[allow(clippy::all)]
