@@ -18,6 +18,7 @@ use futures::FutureExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
+use crate::help_files::HelpFiles;
 use crate::log_writer::LogWriter;
 use crate::lost_quorum::{self, CommandError, RecoverOptions};
 use crate::repair::{Repair, restart_process};
@@ -143,6 +144,8 @@ of 'boomerang serve', and ignores the other settings.
 Examples:
   boomerang health --config /etc/boomerang.toml")]
     Health(NodeFlags),
+    #[command(flatten)]
+    HelpFiles(HelpFiles),
 }
 
 /// Default data directory of `boomerang dev`.
@@ -185,6 +188,10 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
         Command::Restore(options) => return run_restore(&options),
         Command::Recover(options) => return run_recover(options),
         Command::Certs(options) => return run_certs(&options),
+        Command::HelpFiles(files) => {
+            let result = files.write(Cli::command());
+            return result.map_or_else(|error| failure(&error), |()| ExitCode::SUCCESS);
+        }
     };
     let mut settings = match Settings::build(flags, dev_mode) {
         Ok(settings) => Settings { setting_views, ..settings },

@@ -11,6 +11,7 @@
 pub mod cli;
 pub mod file_limits;
 mod health_check;
+mod help_files;
 mod internal_addresses;
 mod log_writer;
 mod lost_quorum;

@@ -13,6 +13,7 @@ use clap::{CommandFactory, Parser};
 
 use super::Result;
 use super::allow::Allowlist;
+use super::help_files::HelpFiles;
 use crate::settings::{Queue, Settings};
 
 /// Short enough that a heartbeat can be retried on another node within the default job lease.
@@ -25,6 +26,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 Examples:
   boomerang-worker --allow-shell    # runs shell jobs from a local 'boomerang dev'")]
 pub(super) struct Flags {
+    #[command(subcommand)]
+    pub help_files: Option<HelpFiles>,
     /// TOML config file whose keys are the names of these flags
     #[arg(long, env = "BOOMERANG_WORKER_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
@@ -156,7 +159,8 @@ impl Flags {
     pub fn read(mut args: Vec<OsString>) -> Result<Self> {
         let command = Self::command();
         let matches = command.clone().get_matches_from(&args);
-        let Some(path) = matches.get_one::<PathBuf>("config") else {
+        let config = matches.get_one::<PathBuf>("config");
+        let Some(path) = config.filter(|_| matches.subcommand().is_none()) else {
             return Ok(Self::parse_from(args));
         };
         let config_error = |text: &str| format!("{}: {text}", path.display());

@@ -13,6 +13,7 @@
 //!
 //! - `flags`, `allow`: configuration
 //! - `health`: the health check for containers
+//! - `help_files`: man pages and shell completions
 //! - `runner`: turns a job into a shim spec, and supervises the shim
 //! - `shim`, `exec`, `tree`, `cgroup`: process management
 //! - `engine`, `container`, `kubernetes`: container support
@@ -24,6 +25,7 @@ mod engine;
 mod exec;
 mod flags;
 mod health;
+mod help_files;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
 mod last_line;
@@ -76,6 +78,10 @@ async fn serve() -> Result<ExitCode> {
     let flags = flags::Flags::read(std::env::args_os().collect())?;
     if flags.check_health {
         return health::check(flags.health_file.as_deref()).map(|()| ExitCode::SUCCESS);
+    }
+    if let Some(files) = &flags.help_files {
+        files.write(<flags::Flags as clap::CommandFactory>::command())?;
+        return Ok(ExitCode::SUCCESS);
     }
     let logs = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::try_new(&flags.log)?)

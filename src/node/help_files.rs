@@ -1,0 +1,41 @@
+//! Generates the man pages and shell completions that `make dist` packages.
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use clap::{Command, Subcommand};
+use clap_complete::Shell;
+
+#[derive(Subcommand)]
+pub(super) enum HelpFiles {
+    /// Print a shell completion script
+    Completions {
+        /// Shell to generate the script for
+        #[arg(value_name = "SHELL")]
+        shell: Shell,
+    },
+    /// Write man pages to a directory
+    Manual {
+        /// Output directory; created if missing
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+    },
+}
+
+impl HelpFiles {
+    pub(super) fn write(&self, mut program: Command) -> Result<(), String> {
+        match self {
+            Self::Completions { shell } => {
+                // Buffer the script, because `generate` panics if a write fails.
+                let mut script = Vec::new();
+                clap_complete::generate(*shell, &mut program, "boomerang", &mut script);
+                std::io::stdout()
+                    .write_all(&script)
+                    .map_err(|error| format!("cannot write to stdout: {error}"))
+            }
+            Self::Manual { dir } => std::fs::create_dir_all(dir)
+                .and_then(|()| clap_mangen::generate_to(program, dir))
+                .map_err(|error| format!("cannot write to {}: {error}", dir.display())),
+        }
+    }
+}
