@@ -12,7 +12,7 @@ PROGRAMS := --bin boomerang --bin boomtool --bin boomerang-worker
 # Excludes jepsen, which would enable tokio's test-util feature in the server.
 BUILD_RELEASE := cargo build --profile $(PROFILE) -p boomerang -p boomtool -p boomerang-worker --features jemalloc --bins
 
-.PHONY: help setup build run cluster cluster-down test lint fix docs nightly release bench-build bench clean-data
+.PHONY: help setup build run cluster cluster-down test lint fix docs nightly release dist bench-build bench clean-data
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -64,11 +64,13 @@ docs: setup ## Build the documentation site in target/book, and check the links 
 nightly: setup ## Run the slow test tier, for hours (ARGS='soak fuzz' selects steps)
 	@scripts/nightly.sh $(ARGS)
 
-release: setup ## Build optimized programs, man pages and shell completions (PROFILE=dist adds LTO)
+release: setup ## Build optimized programs (PROFILE=dist adds LTO)
 	$(BUILD_RELEASE)
-	@mkdir -p $(RELEASE)/completions
-	@$(RELEASE)/boomtool manual $(RELEASE)/man1
-	@for shell in bash zsh fish; do $(RELEASE)/boomtool completions $$shell >$(RELEASE)/completions/boomtool.$$shell || exit; done
+
+dist: ## Build a Debian package, a tarball, debug symbols and an SBOM in target/packages
+	@scripts/setup.sh --dist
+	$(MAKE) release PROFILE=dist
+	@BIN=$(TARGET)/dist scripts/dist.sh
 
 bench-build: setup ## Build the optimized programs and boomerang-bench
 	$(BUILD_RELEASE) -p boomerang-bench

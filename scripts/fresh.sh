@@ -1,19 +1,16 @@
 #!/bin/sh
-# Tests the README's commands in a bare root: a minimal Debian root file system, created with
-# debootstrap.
+# Tests the README's commands in a bare root: a minimal Debian root file system, created by
+# scripts/bare-root.sh.
 #
 # Copies the working tree into the root, mounts the Rust toolchain and the crate sources, and runs
 # `make setup`. Then, without a network and with empty caches, it runs `make run` up to the first
 # callback and `make test`, and prints how long each took.
 #
 # Needs root privileges, git, a rustup toolchain, 20 GB of disk and a Debian mirror (apt's, or
-# MIRROR). Installs debootstrap if it is missing, and caches the bare root for CACHE_DAYS.
-# Everything else is in a temporary directory and in private namespaces, so no mount or process
+# MIRROR). Everything is in a temporary directory and in private namespaces, so no mount or process
 # outlives the script.
 set -eu
 cd "$(dirname "$0")/.."
-SUITE=bookworm
-CACHE_DAYS=14
 DISK_GB=20
 READY_SECONDS=3600
 CALLBACK_SECONDS=30
@@ -28,20 +25,6 @@ fail() { # fail <message> [more lines]
 has() { command -v "$1" >/dev/null 2>&1; }
 
 # ---- Stage 1: on the host
-
-# Prints the mirror that the host's apt uses for SUITE. It may be the only reachable mirror.
-mirror() {
-    if has apt-get; then
-        apt-get indextargets --format '$(SITE) $(RELEASE) $(COMPONENT) $(IDENTIFIER)' 2>/dev/null |
-            awk -v suite="$SUITE" '$1 ~ /^http/ && $2 == suite && $3 == "main" && $4 == "Packages" { print $1; exit }'
-    fi
-}
-
-# Prints apt's proxy and verification settings. The release files of a mirror that is no longer
-# updated have expired, so the host may have disabled those checks.
-apt_settings() {
-    if has apt-config; then apt-config dump Acquire | grep -iE '::Proxy|::Check-|::Verify-' || true; fi
-}
 
 # Runs a command in new mount and PID namespaces, which end when the command or this script exits.
 # The command runs in the background because the shell handles signals immediately only during
@@ -72,29 +55,6 @@ cleanup() {
         [ "$tries" -lt 50 ] || fail "cannot delete $work"
         sleep 0.2
     done
-}
-
-cache_bare_root() {
-    if [ -n "$(find "$tarball" -mtime "-$CACHE_DAYS" 2>/dev/null)" ]; then return; fi
-    if ! has debootstrap; then
-        has apt-get || fail "debootstrap is missing, and there is no apt-get to install it"
-        echo "Installing: debootstrap"
-        apt-get update -q
-        DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends debootstrap
-    fi
-    echo "Creating a bare Debian $SUITE root from $mirror"
-    proxy=""
-    if has apt-config; then eval "$(apt-config shell proxy Acquire::http::Proxy)"; fi
-    if [ -z "${http_proxy:-}" ] && [ "${proxy:-DIRECT}" != DIRECT ]; then proxy="http_proxy=$proxy"; else proxy=""; fi
-    if ! in_namespaces env ${proxy:+"$proxy"} debootstrap --variant=minbase --include=ca-certificates,make "$SUITE" "$work/bare" \
-        "$mirror" >"$work/log" 2>&1; then
-        tail -n 20 "$work/log" >&2
-        fail "debootstrap cannot create a bare root from $mirror" "to use another mirror, run: MIRROR=http://... scripts/fresh.sh"
-    fi
-    rm -f "$work"/bare/var/cache/apt/archives/*.deb
-    tar --one-file-system -C "$work/bare" -cf "$work/bare.tar" .
-    rm -rf --one-file-system "$work/bare"
-    mv "$work/bare.tar" "$tarball"
 }
 
 outside() {
@@ -131,23 +91,8 @@ outside() {
     trap 'exit 130' INT
     trap 'exit 143' TERM
     trap 'exit 129' HUP
-    mirror=${MIRROR:-$(mirror)}
-    mirror=${mirror:-http://deb.debian.org/debian}
-    tarball=$cache/bare-$SUITE.tar
-    cache_bare_root
-
     root=$work/root
-    mkdir "$root"
-    tar -C "$root" -xf "$tarball" || fail "cannot unpack $tarball; if it is corrupt, delete it"
-    # Copy the host's network configuration and trusted certificates.
-    echo "deb $mirror $SUITE main" >"$root/etc/apt/sources.list"
-    apt_settings >"$root/etc/apt/apt.conf.d/99machine"
-    for file in /etc/resolv.conf /etc/hosts; do
-        if [ -e "$file" ]; then cp -L --remove-destination "$file" "$root$file"; fi
-    done
-    for file in /usr/local/share/ca-certificates/*.crt; do
-        if [ -e "$file" ]; then cp -L "$file" "$root/usr/local/share/ca-certificates/"; fi
-    done
+    in_namespaces scripts/bare-root.sh "$root"
     # Copy the working tree, including uncommitted files but not ignored ones.
     git -c safe.directory='*' ls-files -z --cached --others --exclude-standard >"$work/files"
     mkdir -p "$root/root/boomerang" "$root/root/.cargo/registry" "$root/opt/rust"

@@ -6,7 +6,7 @@
 # machine. CONTRIBUTING.md lists the tools that some steps need.
 set -eu
 cd "$(dirname "$0")/.."
-STEPS="timing random simulation faults load soak fuzz faktory panel advisories fresh"
+STEPS="timing random simulation faults load soak fuzz faktory panel advisories package fresh"
 TARGET=${CARGO_TARGET_DIR:-target}
 
 jepsen() {
@@ -51,6 +51,10 @@ step() {
         scripts/panel.sh e2e
         ;;
     advisories) scripts/deny.sh advisories ;;
+    package)
+        make dist
+        BIN=$(realpath "$TARGET/dist") python3 -B -m unittest discover --verbose -s deploy/tests -p '*_package.py'
+        ;;
     fresh) scripts/fresh.sh ;;
     esac
 }

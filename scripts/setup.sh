@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs missing build and test dependencies from Debian or Ubuntu packages, and lists them.
-# Prints nothing if all are present. With --ci, also installs the tools that .ci/run needs.
+# Prints nothing if all are present. With --ci or --dist, also installs the tools that .ci/run or
+# `make dist` needs.
 set -eu
 
 missing=""
@@ -20,6 +21,10 @@ need etcd-server 'command -v etcd'
 need iproute2 'command -v ip'
 # The examples in the guides use curl, and run as tests.
 need curl 'command -v curl'
+if [ "${1:-}" = --dist ]; then
+    need dpkg-dev 'command -v dpkg-shlibdeps'
+    need python3 'command -v python3'
+fi
 if [ "${1:-}" = --ci ]; then
     need python3-venv 'python3 -c "import ensurepip, venv"'
     need npm 'command -v npm'
@@ -27,6 +32,8 @@ if [ "${1:-}" = --ci ]; then
     # The commands in the runbooks use these, and run as a test.
     need jq 'command -v jq'
     need etcd-client 'command -v etcdctl'
+    # Checks the units of the Debian package.
+    need systemd 'command -v systemd-analyze'
 fi
 
 if ! command -v cargo >/dev/null 2>&1; then

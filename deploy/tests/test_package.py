@@ -1,0 +1,99 @@
+"""Packages the programs in $BIN with scripts/dist.sh. nightly_package.py installs the result."""
+
+import atexit
+import functools
+import json
+import os
+import re
+import unittest
+
+from harness import ROOT, run, temp_dir
+
+PROGRAMS = ["boomerang", "boomtool", "boomerang-worker"]
+UNITS = sorted((ROOT / "deploy/debian").glob("*.service"))
+SLOW_SECONDS = 600
+
+
+def dist(out, check=True, **variables):
+    # Unoptimized programs exceed the size limit, and are slow to compress.
+    env = {**os.environ, "OUT": str(out), "SERVER_BYTES_MAX": "1000000000", "GZIP_LEVEL": "1", **variables}
+    return run(ROOT / "scripts/dist.sh", env=env, check=check, timeout=SLOW_SECONDS)
+
+
+@functools.cache
+def packages():
+    out = temp_dir(atexit.register)
+    dist(out)
+    return out
+
+
+def artifact(pattern):
+    (path,) = packages().glob(pattern)
+    return path
+
+
+class Artifacts(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        directory = temp_dir(cls.addClassCleanup)
+        run("tar", "-C", directory, "-xf", artifact("*64.tar.gz"))
+        (cls.tree,) = directory.iterdir()
+
+    def test_checksums_cover_every_file(self):
+        checked = run("sha256sum", "--check", "SHA256SUMS", cwd=packages()).stdout
+        files = sorted(f"{path.name}: OK" for path in packages().glob("boomerang*"))
+        self.assertEqual(sorted(checked.splitlines()), files)
+        self.assertEqual(len(files), 4)
+
+    def test_oversized_server_fails_without_output(self):
+        out = temp_dir(self.addCleanup)
+        result = dist(out, check=False, SERVER_BYTES_MAX="1000")
+        self.assertIn("must be smaller than 1000", result.stderr)
+        self.assertEqual((result.returncode, list(out.iterdir())), (1, []))
+
+    def test_programs_have_man_pages_and_completions(self):
+        for program, flag in zip(PROGRAMS, ["config", "profile", "concurrency"]):
+            for path in [
+                f"man/man1/{program}.1",
+                f"bash-completion/completions/{program}",
+                f"zsh/site-functions/_{program}",
+                f"fish/vendor_completions.d/{program}.fish",
+            ]:
+                text = (self.tree / "share" / path).read_text().replace("\\-", "-")
+                self.assertTrue(program in text and flag in text, f"{path} lacks {program} or {flag}")
+        self.assertTrue((self.tree / "share/man/man1/boomerang-serve.1").exists())
+
+    def test_symbols_are_separate_and_found_by_build_id(self):
+        directory = temp_dir(self.addCleanup)
+        run("tar", "-C", directory, "-xf", artifact("*-symbols.tar.gz"))
+        for program in PROGRAMS:
+            path = self.tree / "bin" / program
+            self.assertNotIn(".symtab", run("readelf", "--sections", path).stdout)
+            build_id = re.search(r"Build ID: (\w+)", run("readelf", "--notes", path).stdout)[1]
+            symbols = directory / f".build-id/{build_id[:2]}/{build_id[2:]}.debug"
+            self.assertIn(".symtab", run("readelf", "--sections", symbols).stdout)
+
+    def test_debian_package_declares_libraries_and_configuration(self):
+        deb = artifact("*.deb")
+        self.assertRegex(run("dpkg-deb", "--field", deb, "Depends").stdout, r"libc6 \(>= .*libstdc\+\+6")
+        self.assertIn("/etc/boomerang/node.toml\n", run("dpkg-deb", "--info", deb, "conffiles").stdout)
+
+    def test_sbom_and_notices_list_only_shipped_software(self):
+        bom = json.loads(artifact("*.cdx.json").read_text())
+        names = {component["name"] for component in bom["components"]}
+        notices = (self.tree / "share/doc/boomerang/THIRD-PARTY-NOTICES").read_text(encoding="utf-8")
+        for name in ["openraft", "rustyline", "rocksdb", "lz4", "jemalloc", "react-dom", "rust-std"]:
+            self.assertIn(name, names)
+            self.assertTrue(f"\n{name} " in notices, f"no notice for {name}")
+        self.assertEqual(names & {"boomerang-testkit", "criterion", "bindgen", "serde_derive", "vite"}, set())
+
+    def test_sbom_describes_the_release_build(self):
+        selection = re.search(r'RELEASE = "(.*)"', (ROOT / "scripts/dist-sbom.py").read_text())[1]
+        self.assertIn(f"{selection} --bins", (ROOT / "Makefile").read_text())
+
+
+class Units(unittest.TestCase):
+    def test_units_are_hardened(self):
+        for unit in UNITS:
+            # Fails if the exposure exceeds 2.5 on systemd's scale of 0 to 10.
+            run("systemd-analyze", "security", "--offline=yes", "--threshold=25", unit)

@@ -1,0 +1,142 @@
+#!/bin/sh
+# Packages the programs in BIN for this machine's architecture. `make dist` builds them first.
+# Writes a Debian package, a tarball, debug symbols, an SBOM and SHA256SUMS to OUT.
+#
+#   BIN                 The programs, built from this working tree (default: target/dist).
+#   OUT                 Output directory (default: target/packages).
+#   SOURCE_DATE_EPOCH   Time of all files (default: that of the last commit). The same programs,
+#                       working tree and time give the same bytes.
+#   MAINTAINER          The Debian package's maintainer, as 'Name <email>'.
+#   SERVER_BYTES_MAX    The stripped server must be smaller than this (default: 60 MB).
+#   GZIP_LEVEL          1 to 9 (default: 9).
+set -eu
+cd "$(dirname "$0")/.."
+TARGET=${CARGO_TARGET_DIR:-target}
+BIN=$(realpath -m "${BIN:-$TARGET/dist}")
+OUT=$(realpath -m "${OUT:-$TARGET/packages}")
+MAINTAINER=${MAINTAINER:-Boomerang maintainers <maintainers@boomerang.invalid>}
+SERVER_BYTES_MAX=${SERVER_BYTES_MAX:-60000000}
+GZIP_LEVEL=${GZIP_LEVEL:-9}
+SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -c safe.directory='*' log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}
+PROGRAMS="boomerang boomtool boomerang-worker"
+export SOURCE_DATE_EPOCH LC_ALL=C
+umask 022
+
+fail() {
+    echo "error: $1" >&2
+    exit 1
+}
+
+# archive <output> <directory> <member>...
+archive() {
+    file=$1 directory=$2
+    shift 2
+    tar -C "$directory" --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner \
+        --format=gnu --use-compress-program="gzip -n -$GZIP_LEVEL" -cf "$file" "$@"
+}
+
+# Writes the stripped programs to $tree/bin, and their symbols to where debuggers look for them.
+split_symbols() {
+    mkdir -p "$tree/bin"
+    for program in $PROGRAMS; do
+        id=$(readelf --notes "$BIN/$program" | sed -n 's/^ *Build ID: //p')
+        [ -n "$id" ] || fail "$BIN/$program has no build ID; link it with --build-id"
+        symbols=$work/symbols/.build-id/$(echo "$id" | sed 's|^..|&/|').debug
+        mkdir -p "$(dirname "$symbols")"
+        objcopy --only-keep-debug "$BIN/$program" "$symbols"
+        objcopy --strip-all --remove-section=.comment --add-gnu-debuglink="$symbols" "$BIN/$program" "$tree/bin/$program"
+        chmod 644 "$symbols"
+        chmod 755 "$tree/bin/$program"
+        bytes=$(stat -c %s "$tree/bin/$program")
+        echo "  $program: $bytes bytes"
+        if [ "$program" = boomerang ] && [ "$bytes" -ge "$SERVER_BYTES_MAX" ]; then
+            fail "the stripped server is $bytes bytes; it must be smaller than $SERVER_BYTES_MAX"
+        fi
+    done
+}
+
+# Adds the files that the tarball and the Debian package share.
+add_shared_files() {
+    share=$tree/share
+    mkdir -p "$share/bash-completion/completions" "$share/zsh/site-functions" "$share/fish/vendor_completions.d"
+    for program in $PROGRAMS; do
+        env -i "$tree/bin/$program" manual "$share/man/man1"
+        env -i "$tree/bin/$program" completions bash >"$share/bash-completion/completions/$program"
+        env -i "$tree/bin/$program" completions zsh >"$share/zsh/site-functions/_$program"
+        env -i "$tree/bin/$program" completions fish >"$share/fish/vendor_completions.d/$program.fish"
+    done
+    install -D -m 644 -t "$share/boomerang/prometheus" deploy/prometheus/alerts.yml
+    install -D -m 644 -t "$share/boomerang/grafana" deploy/grafana/dashboards/*.json
+    install -D -m 644 -t "$share/doc/boomerang" LICENSE CHANGELOG.md
+    python3 scripts/dist-sbom.py "$share/doc/boomerang/sbom.cdx.json" "$share/doc/boomerang/THIRD-PARTY-NOTICES"
+    cp "$share/doc/boomerang/sbom.cdx.json" "$work/out/$name.cdx.json"
+}
+
+build_deb() {
+    # In a Debian version, ~ sorts a pre-release before its release.
+    deb_version=$(echo "$version" | tr - '~')-1
+    root=$work/debian/boomerang
+    doc=$root/usr/share/doc/boomerang
+    mkdir -p "$root/DEBIAN"
+    cp -R "$tree" "$root/usr"
+    mv "$root/usr/share/zsh/site-functions" "$root/usr/share/zsh/vendor-completions"
+    rm "$doc/LICENSE"
+    mv "$doc/CHANGELOG.md" "$doc/changelog"
+    printf 'boomerang (%s) unstable; urgency=medium\n\n  * See changelog.gz.\n\n -- %s  %s\n' \
+        "$deb_version" "$MAINTAINER" "$(date -uR -d "@$SOURCE_DATE_EPOCH")" >"$doc/changelog.Debian"
+    gzip -9n "$doc"/* "$root"/usr/share/man/man1/*
+    (
+        cd deploy/debian
+        install -m 644 copyright "$doc"
+        install -D -m 644 lintian-overrides "$root/usr/share/lintian/overrides/boomerang"
+        install -D -m 644 -t "$root/usr/lib/systemd/system" ./*.service
+        install -D -m 644 -t "$root/etc/boomerang" ./*.toml
+        install -m 600 ./*.env "$root/etc/boomerang"
+        install -D -m 644 needrestart.conf "$root/etc/needrestart/conf.d/boomerang.conf"
+        install -m 755 postinst prerm postrm "$root/DEBIAN"
+    )
+    (cd "$root" && find etc -type f -printf '/%p\n' | sort >DEBIAN/conffiles)
+    (cd "$root" && find usr -type f | sort | xargs md5sum >DEBIAN/md5sums)
+
+    # dpkg-shlibdeps needs a source package's control file, but nothing in it.
+    : >"$work/debian/control"
+    libraries=$(cd "$work" && dpkg-shlibdeps --warnings=0 -O "$root"/usr/bin/*)
+    # Not `du`, whose result depends on the file system.
+    kib=$(find "$root/etc" "$root/usr" -type f -printf '%s\n' | awk '{ sum += int(($1 + 1023) / 1024) } END { print sum }')
+    sed -e "s/@VERSION@/$deb_version/; s/@ARCH@/$arch/; s/@SIZE@/$kib/" \
+        -e "s/@LIBRARIES@/${libraries#shlibs:Depends=}/; s/@MAINTAINER@/$(echo "$MAINTAINER" | sed 's|[/&]|\\&|g')/" \
+        deploy/debian/control >"$root/DEBIAN/control"
+    find "$root" -exec touch -d "@$SOURCE_DATE_EPOCH" {} +
+    dpkg-deb --root-owner-group -Zgzip "-z$GZIP_LEVEL" --build "$root" "$work/out/boomerang_${version}_$arch.deb" >/dev/null
+}
+
+version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+for program in $PROGRAMS; do
+    [ -x "$BIN/$program" ] || fail "$BIN/$program is missing; run 'make dist', or set BIN"
+    actual=$("$BIN/$program" --version)
+    [ "$actual" = "$program $version" ] || fail "$BIN/$program is '$actual', but Cargo.toml has version $version; rebuild it"
+done
+arch=$(dpkg --print-architecture)
+name=boomerang-$version-linux-$arch
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+trap 'exit 130' INT TERM
+tree=$work/$name
+mkdir "$work/out"
+
+echo "Separating debug symbols"
+split_symbols
+echo "Writing man pages, completions, license notices and the SBOM"
+add_shared_files
+echo "Building the Debian package"
+build_deb
+echo "Building the tarballs"
+install -D -m 644 -t "$tree/share/doc/boomerang/examples" deploy/debian/*.service deploy/debian/*.toml deploy/debian/*.env
+archive "$work/out/$name.tar.gz" "$work" "$name"
+archive "$work/out/$name-symbols.tar.gz" "$work/symbols" .build-id
+
+(cd "$work/out" && sha256sum boomerang* >SHA256SUMS)
+mkdir -p "$OUT"
+mv "$work"/out/* "$OUT"
+echo "Created in $OUT:"
+awk '{ print "  " $2 }' "$OUT/SHA256SUMS"
