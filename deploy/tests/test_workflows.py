@@ -1,0 +1,78 @@
+"""Lints the GitHub workflows, and checks the commands that they call. No workflow runs here."""
+
+import os
+import re
+import shutil
+import unittest
+
+from harness import ROOT, run, temp_dir
+
+WORKFLOWS = sorted((ROOT / ".github/workflows").glob("*.yml"))
+FILES = WORKFLOWS + sorted((ROOT / ".github/actions").glob("*/action.yml"))
+VERSIONED = ["Cargo.toml", "sdk/python/pyproject.toml", "sdk/typescript/package.json", "deploy/helm/boomerang/Chart.yaml"]
+
+
+def commands():
+    """The text of all `run` steps."""
+    step = re.compile(r"^( +(?:- )?)run: (?:\|\n((?:\1? {2,}(?!- |\w+:).*\n)+)|(.*))", re.M)
+    return "\n".join(block or line for file in FILES for _, block, line in step.findall(file.read_text()))
+
+
+class Workflows(unittest.TestCase):
+    def test_actionlint_passes(self):
+        run("actionlint", *WORKFLOWS, cwd=ROOT)
+
+    def test_called_targets_scripts_and_steps_exist(self):
+        text = commands()
+        targets = set(re.findall(r"\bmake ([\w-]+)", text))
+        self.assertIn("dist", targets)
+        self.assertLessEqual(targets, set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.M)))
+        scripts = set(re.findall(r"(?:scripts|\.ci)/[\w.-]+", text))
+        self.assertIn(".ci/run", scripts)
+        self.assertEqual([script for script in scripts if not os.access(ROOT / script, os.X_OK)], [])
+        steps = re.findall(r"^(\w+)\)", (ROOT / "scripts/release.sh").read_text(), re.M)
+        self.assertEqual(set(re.findall(r"release\.sh (\w+)", text)), set(steps))
+
+    def test_nightly_runs_every_step(self):
+        steps = re.search(r'^STEPS="(.*)"', (ROOT / "scripts/nightly.sh").read_text(), re.M)[1]
+        matrix = re.search(r"step: \[(.*)\]", (ROOT / ".github/workflows/nightly.yml").read_text())[1]
+        self.assertEqual(matrix.split(", "), steps.split())
+
+    def test_commands_contain_no_expressions(self):
+        # GitHub substitutes an expression before the shell parses the command. Use `env` instead.
+        self.assertNotIn("${{", commands())
+
+    def test_token_is_read_only_by_default(self):
+        for workflow in WORKFLOWS:
+            self.assertIn("\npermissions:\n  contents: read\n\n", workflow.read_text(), workflow.name)
+
+
+class ReleaseCheck(unittest.TestCase):
+    def setUp(self):
+        self.copy = temp_dir(self.addCleanup)
+        for path in [*VERSIONED, "scripts/release.sh"]:
+            (self.copy / path).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / path, self.copy / path)
+        self.version = re.search(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.M)[1]
+        changelog = f"## [Unreleased]\n- Next.\n## [{self.version}] - 2030-01-31\n- This.\n## [0.0.1] - 2020-01-01\n- Old.\n"
+        (self.copy / "CHANGELOG.md").write_text(changelog)
+
+    def check(self, tag=None):
+        return run(self.copy / "scripts/release.sh", "check", tag or f"v{self.version}", check=False)
+
+    def test_matching_tag_prints_its_notes(self):
+        result = self.check()
+        self.assertEqual((result.returncode, result.stdout), (0, "- This.\n"), result.stderr)
+
+    def test_any_other_version_fails(self):
+        for path in [*VERSIONED, "CHANGELOG.md"]:
+            text = (self.copy / path).read_text()
+            (self.copy / path).write_text(text.replace(self.version, "99.0.0"))
+            result = self.check()
+            self.assertEqual(result.returncode, 1, path)
+            self.assertIn(path, result.stderr)
+            (self.copy / path).write_text(text)
+
+    def test_malformed_tag_fails(self):
+        for tag in [self.version, "v1.2", "v1.2.3$(id)"]:
+            self.assertIn("must have the form", self.check(tag).stderr)
