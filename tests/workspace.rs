@@ -10,7 +10,8 @@ const DIRECT: &str = "--edges normal,build --depth 1 --no-dedupe";
 /// The packages and features of `make release`.
 const RELEASE: &str = "-p boomerang -p boomtool -p boomerang-worker --features jemalloc";
 const CLIENT_SIDE: &str = "-p boomerang-task -p boomerang-wire -p boomerang-client -p \
-                           boomerang-receiver -p boomerang-worker -p boomtool -p boomerang-backup";
+                           boomerang-receiver -p boomerang-worker -p boomtool -p boomerang-backup \
+                           -p boomerang-log";
 
 /// Each rule lists the packages to check, which of their dependencies to look at, and the
 /// dependencies that they must not have.

@@ -7,7 +7,6 @@
 //! Code that has access to the Raft groups uses `Groups::panic_guarded` instead, which makes the
 //! node exit with an error.
 
-use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use futures::FutureExt;
@@ -40,8 +39,6 @@ pub fn spawn(
 
 /// Avoids `exit`, which would destroy RocksDB's statics while its threads are still running.
 fn abort(name: &str) -> ! {
-    // Write directly to stderr, so that no log filter can hide the message. Avoid `eprintln!`,
-    // which panics if stderr is closed.
-    let _ = writeln!(std::io::stderr(), "error: {name} has panicked; aborting");
+    boomerang_log::fatal("error", &format!("{name} has panicked; aborting"));
     std::process::abort()
 }

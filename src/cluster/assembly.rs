@@ -21,6 +21,7 @@ use boomerang_base::clock::Clock;
 use boomerang_base::metrics::Metrics;
 use boomerang_callback::Callbacks;
 use boomerang_dispatch::dead_letters::AuditSender;
+use boomerang_dispatch::failure_log::FailureLog;
 use boomerang_dispatch::leader_transfer::transfer_leadership;
 use boomerang_dispatch::propose::slots::SlotOwners;
 use boomerang_dispatch::propose::{DiskState, Proposer};
@@ -112,7 +113,9 @@ impl NodeCore {
         let slots = SlotOwners::new(store.clone(), shards)?;
         let run_reporter =
             Arc::new(RunReporter { leader_state: leader_state.clone(), metrics: metrics.clone() });
-        let builtin: [Arc<dyn Observer>; 3] = [slots.clone(), leader_state.clone(), run_reporter];
+        let failure_log = Arc::new(FailureLog::new(leader_state.clone(), store.clone()));
+        let builtin: [Arc<dyn Observer>; 4] =
+            [slots.clone(), leader_state.clone(), run_reporter, failure_log];
         let observers: Vec<_> = builtin.into_iter().chain(observers).collect();
         let lineage = Lineage::load(writer.clone())?;
         // `lost::start` opens the gate once the peers have been consulted.
@@ -243,7 +246,7 @@ impl LeaderTransfer for GracefulLeaderTransfer {
             if let Err(error) =
                 transfer_leadership(&self.leader_state, &group, Some(to), &BTreeSet::new()).await
             {
-                tracing::warn!(%error, "leader transfer failed");
+                tracing::warn!(shard = %group.id, %error, "leader transfer failed");
             }
         })
     }

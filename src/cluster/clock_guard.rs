@@ -214,9 +214,9 @@ fn median_ahead_us(mut peer_offsets_us: Vec<i64>) -> Option<i64> {
 async fn transfer_all_leaderships(cluster: &Cluster) {
     let unhealthy = cluster.unhealthy_nodes();
     for group in cluster.groups().all() {
-        if let Some(target) = group.best_transfer_target(&unhealthy)
-            && let Err(error) = group.transfer(group.term(), target).await
-        {
+        let Some(target) = group.best_transfer_target(&unhealthy) else { continue };
+        group.log_transfer(target, "clock skew");
+        if let Err(error) = group.transfer(group.term(), target).await {
             tracing::warn!(shard = %group.id, %error, "leader transfer failed");
         }
     }

@@ -130,6 +130,20 @@ enum Step {
     RemoveLearners(BTreeSet<ReplicaId>),
 }
 
+impl std::fmt::Display for Step {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Step::Converged => f.write_str("converged"),
+            Step::Wait(reason) => write!(f, "wait: {reason}"),
+            Step::LeaveJoint => f.write_str("leave the joint configuration"),
+            Step::AddLearner(replica, node) => write!(f, "add learner {replica} on node {node}"),
+            Step::ChangeVoters(voters) => write!(f, "change the voters to replicas {voters:?}"),
+            Step::LeaderTransfer(to) => write!(f, "transfer leadership to replica {to}"),
+            Step::RemoveLearners(replicas) => write!(f, "remove learners {replicas:?}"),
+        }
+    }
+}
+
 impl LeaderView {
     fn from_group(group: &Group) -> Option<Self> {
         let metrics = group.raft.metrics();
@@ -435,15 +449,25 @@ impl Converger {
                     .chain(view.voters.iter().copied())
                     .filter(|replica| *replica != view.leader && view.voters.contains(replica));
                 let step = view.transfer_step(targets);
-                self.start_step(group, step, TRANSFER_RETRY_INTERVAL, steps);
+                self.start_step(
+                    group,
+                    step,
+                    "leadership avoidance",
+                    TRANSFER_RETRY_INTERVAL,
+                    steps,
+                );
             }
             Step::Converged => {
                 let step = self
                     .preferred_leader(id, row, &view)
                     .map_or(Step::Converged, Step::LeaderTransfer);
-                self.start_step(group, step, PREFERRED_TRANSFER_RETRY_INTERVAL, steps);
+                let is_disk_low = self.cluster.groups().is_disk_low(self.cluster.node_id());
+                let cause = if is_disk_low { "low disk space" } else { "preferred leader" };
+                self.start_step(group, step, cause, PREFERRED_TRANSFER_RETRY_INTERVAL, steps);
             }
-            step => self.start_step(group, step, TRANSFER_RETRY_INTERVAL, steps),
+            step => {
+                self.start_step(group, step, "membership change", TRANSFER_RETRY_INTERVAL, steps)
+            }
         }
     }
 
@@ -451,6 +475,7 @@ impl Converger {
         &mut self,
         group: Group,
         step: Step,
+        transfer_cause: &'static str,
         retry_interval: Duration,
         steps: &mut JoinSet<FinishedStep>,
     ) {
@@ -474,7 +499,7 @@ impl Converger {
                 self.busy.insert(id);
                 let leader_transfer = self.leader_transfer.clone();
                 steps.spawn(async move {
-                    tracing::info!(shard = %id, to, "transferring leadership");
+                    group.log_transfer(to, transfer_cause);
                     leader_transfer.transfer_leadership(id, to).await;
                     let _ = timeout(TRANSFER_TIMEOUT, wait_for_step_down(&group)).await;
                     FinishedStep { group: id, was_transfer: true }
@@ -526,7 +551,7 @@ async fn wait_for_step_down(group: &Group) {
 
 /// Executes a step that appends a membership entry to the Raft log.
 async fn change_membership(group: &Group, step: Step) {
-    tracing::info!(shard = %group.id, ?step, "changing membership");
+    tracing::info!(shard = %group.id, %step, "changing membership");
     let raft = &group.raft;
     let change = async {
         match &step {
@@ -552,11 +577,11 @@ async fn change_membership(group: &Group, step: Step) {
     match timeout(STEP_TIMEOUT, change).await {
         Ok(Ok(_)) => {}
         Ok(Err(error)) => {
-            tracing::info!(shard = %group.id, ?step, %error, "membership change failed, will retry");
+            tracing::info!(shard = %group.id, %step, %error, "membership change failed, will retry");
             // Give the cause time to clear before retrying.
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(_) => tracing::info!(shard = %group.id, ?step, "membership change timed out"),
+        Err(_) => tracing::info!(shard = %group.id, %step, "membership change timed out"),
     }
 }
 

@@ -28,9 +28,11 @@ use futures::future::{BoxFuture, join_all};
 use openraft::rt::WatchReceiver as _;
 use rand::RngExt;
 use tokio::time::{Instant, timeout};
+use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
+use crate::error_text::status_text;
 use crate::etcd::controller::STATUS_AGE_MAX;
 use crate::outcomes::OutcomeForwarder;
 use crate::state::PeerStatus;
@@ -44,6 +46,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
 /// Size limit of a status response. It is several times the size of a status with 4,096 groups of
 /// nine members each.
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Marks the status requests of a node that is shutting down, so that its peers can tell its
+/// absence from a crash. A shutdown is often over before their next poll.
+const STOPPING_HEADER: &str = "boomerang-stopping";
 
 /// Computes digests of this node's replicas. See [`crate::verify`].
 pub trait Digests: Send + Sync + 'static {
@@ -92,8 +97,10 @@ impl Nodes for NodesService {
         &self,
         request: Request<peer::StatusRequest>,
     ) -> Result<Response<peer::NodeStatus>, Status> {
+        let is_stopping = request.metadata().contains_key(STOPPING_HEADER);
         let (cluster, request) = (&self.cluster, request.into_inner());
         self.check_cluster_name(&request.cluster)?;
+        cluster.peer_log().record_request(request.node_id, is_stopping);
         cluster.lineage().check(&request.marks, cluster.network().gate());
         if request.is_member {
             cluster.record_member_poll(request.node_id);
@@ -365,10 +372,14 @@ async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) -> bool {
                 cluster.lineage().observe(node_id, lineage);
             }
             cluster.record_status(peer_status);
+            cluster.peer_log().record_result(node_id, None);
             true
         }
         Err(reason) => {
             tracing::debug!(node = node_id, reason, "peer status request failed");
+            if !cluster.stopping() {
+                cluster.peer_log().record_result(node_id, Some(reason.as_str()));
+            }
             false
         }
     }
@@ -432,10 +443,14 @@ pub async fn fetch_status(
         is_member: has_table || !cluster.groups().stored_replicas().is_empty(),
         marks: cluster.lineage().marks_for(node_id),
     };
+    let mut request = Request::new(request);
+    if cluster.stopping() {
+        request.metadata_mut().insert(STOPPING_HEADER, MetadataValue::from_static("true"));
+    }
     let (sent_at, sent_us) = (Instant::now(), clock.now_us());
     let response = timeout(RESPONSE_TIMEOUT, client.status(request)).await;
     let response = response.map_err(|_| format!("no response within {RESPONSE_TIMEOUT:?}"))?;
-    let status = response.map_err(|status| status.message().to_owned())?.into_inner();
+    let status = response.map_err(|status| status_text(&status))?.into_inner();
     if status.node_id != node_id {
         return Err(format!("the address is used by node {}", status.node_id));
     }

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use crate::health::{NodeProblem, STATUS_AGE_MAX};
 use crate::lineage::Lineage;
+use crate::peer_log::PeerLog;
 use crate::recover::removed::RemovedStores;
 use crate::stuck::MemberId;
 use crate::watchdog::{NodeProgress, STALL_TIMEOUT, is_blocked_for};
@@ -75,6 +76,7 @@ struct ClusterInner {
     leader_state: Arc<LeaderState>,
     lineage: Lineage,
     removed_stores: RemovedStores,
+    peer_log: PeerLog,
     /// The stuck members of the groups that this node leads.
     stuck: RwLock<BTreeSet<MemberId>>,
     /// The peers that have been logged for being of another generation.
@@ -115,6 +117,7 @@ impl Cluster {
             leader_state,
             lineage,
             removed_stores: RemovedStores::default(),
+            peer_log: PeerLog::default(),
             stuck: RwLock::default(),
             foreign_peers: RwLock::default(),
             created_at: Instant::now(),
@@ -337,6 +340,10 @@ impl Cluster {
     /// transfer any to it.
     pub fn stopping(&self) -> bool {
         self.inner.stopping.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn peer_log(&self) -> &PeerLog {
+        &self.inner.peer_log
     }
 
     /// Whether peers may transfer leadership to this node: it has started and is not stopping.

@@ -12,6 +12,7 @@ use openraft::rt::WatchReceiver as _;
 use tokio::time::Instant;
 
 use crate::Cluster;
+use crate::health::STATUS_AGE_MAX;
 use crate::nodes::find_group;
 
 /// A member is stuck once it has been missing entries for this long without any progress.
@@ -30,15 +31,24 @@ struct Progress {
 pub(crate) struct StuckTracker {
     /// The members that are missing entries, each with the time of its last progress.
     lagging: BTreeMap<MemberId, (Progress, Instant)>,
+    /// The stuck members that have been logged.
+    logged: BTreeSet<MemberId>,
 }
 
 impl StuckTracker {
     /// Samples the groups that this node leads, and publishes the stuck members in `cluster`.
     pub(crate) fn sample(&mut self, cluster: &Cluster) {
         let stuck = self.update(lagging_members(cluster), Instant::now());
+        self.logged.retain(|member| stuck.contains(member));
         for &(group, replica) in &stuck {
-            if !cluster.is_stuck((group, replica)) {
-                tracing::warn!(shard = %group, replica, "replica has stopped catching up");
+            let member =
+                cluster.groups().get(group).and_then(|group| group.members().remove(&replica));
+            // A node that is down or restarting is logged once, instead of once per shard.
+            if let Some(node) = member.map(|member| member.node_id)
+                && cluster.is_responsive(node, STATUS_AGE_MAX)
+                && self.logged.insert((group, replica))
+            {
+                tracing::warn!(shard = %group, replica, node, "replica has stopped catching up");
             }
         }
         cluster.set_stuck(stuck);

@@ -253,8 +253,9 @@ impl DeadLetterExpiry {
         deps.leader_state.set_dead_letters_limit_percent(self.group, max_percent);
         for (owner, percent) in nearly_full {
             if self.warned.insert(owner) {
-                let (group, client) = (self.group, owner.client.0);
-                tracing::warn!(shard = %group, client, percent, "client is near its dead letter limit; the oldest will be removed above it");
+                let (group, client_number) = (self.group, owner.client.0);
+                let namespace_number = owner.namespace.0;
+                tracing::warn!(shard = %group, namespace_number, client_number, percent, "client is near its dead letter limit; the oldest will be removed above it");
                 let reason = format!(
                     "the client is at {percent}% of its per-shard limit; above 100% the oldest \
                      are removed"
@@ -318,7 +319,8 @@ impl DeadLetterExpiry {
                 reason.into(),
                 count,
             );
-            tracing::warn!(shard = %group, client = entry.subject, count, reason, "removed dead letters");
+            let namespace_number = owner.map(|owner| owner.namespace.0);
+            tracing::warn!(shard = %group, namespace_number, client = entry.subject, count, reason, "removed dead letters");
             // Ignore a send error, because the channel has no receiver in a simulation.
             let _ = self.audit.send(entry);
             *removals = Removals { count: 0, last_report: Some(Instant::now()) };

@@ -121,7 +121,7 @@ impl DiskGuard {
         groups: Groups,
     ) {
         if let DiskState::Low(reason) | DiskState::Full(reason) = &*states.borrow() {
-            tracing::warn!("{reason}");
+            tracing::warn!(reason, "disk space is low");
         }
         let mut ticker = tokio::time::interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -145,7 +145,7 @@ impl DiskGuard {
                     match &state {
                         DiskState::Normal => tracing::info!("disk space recovered"),
                         DiskState::Low(reason) | DiskState::Full(reason) => {
-                            tracing::warn!("{reason}")
+                            tracing::warn!(reason, "disk space is low")
                         }
                     }
                 }

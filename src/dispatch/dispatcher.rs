@@ -188,8 +188,8 @@ async fn suspend_until_lease(
         }
     }
     deps.leader_state.resume(group.id, term);
-    let suspended_for = since.elapsed();
-    tracing::warn!(shard = %group.id, term, ?suspended_for, "leader lease valid again, dispatch resumed");
+    let suspended_ms = since.elapsed().as_millis();
+    tracing::info!(shard = %group.id, term, suspended_ms, "leader lease valid again, dispatch resumed");
     Ok(())
 }
 
@@ -532,7 +532,7 @@ pub(crate) async fn attempt(
     }
     metrics.attempt_ended(protocol, !matches!(outcome, Outcome::Failed(_)));
     if let Outcome::Failed(failure) = &outcome {
-        tracing::debug!(?attempt, %failure, "attempt failed");
+        tracing::debug!(task_id = %attempt.id, attempt = attempt.attempt, error = %failure, "attempt failed");
     }
     attempt.into_settle(outcome, job_retries)
 }
@@ -597,7 +597,7 @@ async fn propose_until_stored(
             Err(ProposeError::Stopping) => return None,
             // The next leader redelivers with a higher fencing token.
             Err(ProposeError::NotLeader { .. }) if !deps.leader_state.leads(group, term) => {
-                tracing::debug!(task = %id, term, "attempt not settled, leadership lost");
+                tracing::debug!(task_id = %id, term, "attempt not settled, leadership lost");
                 return None;
             }
             Err(ProposeError::NotLeader { .. }) => match deps.leader_state.suspend(group, term) {
@@ -613,7 +613,7 @@ async fn propose_until_stored(
                 }
             },
             Err(error) => {
-                tracing::warn!(task = %id, %error, "failed to settle attempt, retrying");
+                tracing::warn!(task_id = %id, shard = %group, %error, "failed to settle attempt, retrying");
                 tokio::time::sleep(PROPOSE_RETRY_DELAY).await;
             }
         }

@@ -63,14 +63,15 @@ impl HistoryLimitMonitor {
     }
 
     fn warn(&self, deps: &DispatchDeps, owner: Owner, ended: u64, limit: u64) {
-        let (group, client) = (self.group, owner.client.0);
+        let (group, namespace_number, client_number) =
+            (self.group, owner.namespace.0, owner.client.0);
         let (action, reason, count) = if ended <= limit {
             let reason = "the client is near its hourly limit of recorded tasks";
-            tracing::warn!(shard = %group, client, ended, limit, reason, "client history is nearly full");
+            tracing::warn!(shard = %group, namespace_number, client_number, ended, limit, reason, "client history is nearly full");
             ("history.nearly_full", reason, 1)
         } else {
             let reason = "the client exceeded its hourly limit of recorded tasks";
-            tracing::warn!(shard = %group, client, ended, limit, reason, "client history has gaps");
+            tracing::warn!(shard = %group, namespace_number, client_number, ended, limit, reason, "client history has gaps");
             ("history.left_out", reason, ended - limit)
         };
         // Ignore a send error, because the channel has no receiver in a simulation.

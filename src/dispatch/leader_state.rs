@@ -1649,7 +1649,7 @@ impl DispatchTracker for LeaderState {
             Ok(Some((_, cursor))) => cursor,
             Ok(None) => return DispatchStatus::NotDispatched,
             Err(error) => {
-                tracing::error!(%error, "cannot read a task");
+                tracing::error!(task_id = %id, shard = %group, %error, "cannot read a task");
                 return DispatchStatus::Unknown;
             }
         };
@@ -1675,7 +1675,7 @@ impl DispatchTracker for LeaderState {
                 found.map(|(task, cursor)| (cursor.due_ms, Timer::new(id, task.owner.client)))
             }
             Err(error) => {
-                tracing::error!(%error, "cannot read a task");
+                tracing::error!(task_id = %id, shard = %group, %error, "cannot read a task");
                 None
             }
         };

@@ -34,6 +34,7 @@ pub mod dead_letters;
 pub mod disk;
 mod dispatcher;
 mod driver;
+pub mod failure_log;
 mod fair_queue;
 pub mod flags;
 mod held;

@@ -4,13 +4,14 @@
 //! by `boomerang_base::critical` aborts the process, and a shutdown that hangs kills it.
 
 use std::ffi::OsString;
-use std::io::{BufWriter, IsTerminal, Write};
+use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use boomerang_base::certs::generate as certs;
 use boomerang_base::flags::{InvalidFlag, SettingView};
+use boomerang_log::{LogFormat, Logger, exit_with_usage};
 use boomerang_raft::inspect::{InspectOptions, inspect};
 use boomerang_server::rest::panel::flags::EmbeddedFiles;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -41,15 +42,19 @@ Try it:
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Log filter, for example 'info' or 'boomerang_dispatch=debug'
+    /// Log filter, for example 'warn' or 'info,boomerang_dispatch=debug'
     #[arg(
         long,
         global = true,
         value_name = "FILTER",
         env = "BOOMERANG_LOG",
-        default_value = "info,openraft=error"
+        default_value = "info"
     )]
     log: String,
+    /// Format of everything written to stderr
+    #[arg(long, global = true, value_name = "FORMAT", env = LOG_FORMAT_VARIABLE)]
+    #[arg(value_enum, default_value = "text", hide_short_help = true)]
+    log_format: LogFormat,
     /// TOML config file; flags and BOOMERANG_* variables override it
     #[arg(long, global = true, value_name = "FILE", env = "BOOMERANG_CONFIG")]
     config: Option<PathBuf>,
@@ -153,27 +158,32 @@ const DEV_DATA_DIR: &str = ".boomerang-dev";
 
 const THREADS_MIN: usize = 4;
 
+const LOG_FORMAT_VARIABLE: &str = "BOOMERANG_LOG_FORMAT";
+
 /// Runs the command given by the process arguments. `panel` holds the web panel's files by path.
 pub fn main(panel: EmbeddedFiles) -> ExitCode {
+    LogFormat::requested(LOG_FORMAT_VARIABLE).select();
     let (cli, setting_views) = match parse_with_config() {
         Ok(parsed) => parsed,
         Err(error) => return usage_error(&error.to_string()),
     };
-    let filter = match EnvFilter::try_new(&cli.log) {
+    cli.log_format.select();
+    // openraft logs errors during every normal shutdown, and the node reports its real failures.
+    // A filter that names openraft overrides this.
+    let filter = match EnvFilter::try_new(format!("openraft=off,{}", cli.log)) {
         Ok(filter) => filter,
         Err(error) => return usage_error(&format!("--log: {error}")),
     };
-    // Use colors only on a terminal; files and log collectors get plain text.
-    let use_colors = std::io::stderr().is_terminal();
     let log = match LogWriter::start(std::io::stderr()) {
         Ok(log) => log,
         Err(error) => return failure(&format!("cannot start the log thread: {error}")),
     };
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(log.clone())
-        .with_ansi(use_colors)
-        .init();
+    let writer = log.clone();
+    let logger = match Logger::install(filter, tracing::Level::INFO, move |line| writer.write(line))
+    {
+        Ok(logger) => logger,
+        Err(error) => return failure(&format!("cannot start the log thread: {error}")),
+    };
     let (flags, dev_mode) = match cli.command {
         Command::Dev(mut flags) => {
             flags.data_dir.get_or_insert_with(|| DEV_DATA_DIR.into());
@@ -193,6 +203,7 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
             return result.map_or_else(|error| failure(&error), |()| ExitCode::SUCCESS);
         }
     };
+    boomerang_log::set_identity("node_id", flags.node_id);
     let mut settings = match Settings::build(flags, dev_mode) {
         Ok(settings) => Settings { setting_views, ..settings },
         Err(error) => return usage_error(&error.to_string()),
@@ -212,6 +223,7 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
         Err(error) => return failure(&format!("cannot start the runtime: {error}")),
     };
     let result = runtime.block_on(run(settings));
+    logger.end_window();
     log.finish();
     match result {
         Ok(Stopped::Exit) => ExitCode::SUCCESS,
@@ -226,7 +238,7 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
 /// Parses the command line merged with the `--config` file. Also returns the resulting settings for
 /// display.
 fn parse_with_config() -> Result<(Cli, Arc<[SettingView]>), InvalidFlag> {
-    let matches = Cli::command().get_matches();
+    let matches = Cli::command().try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
     let views_of = |matches: &ArgMatches| match matches.subcommand() {
         Some(("dev" | "serve", sub_matches)) => setting_views(sub_matches),
         _ => Arc::new([]),
@@ -242,7 +254,9 @@ fn parse_with_config() -> Result<(Cli, Arc<[SettingView]>), InvalidFlag> {
             let mut args: Vec<OsString> = std::env::args_os().collect();
             let end = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
             args.splice(end..end, flags_in_file(path, sub_matches)?);
-            let matches = Cli::command().get_matches_from(args);
+            let matches = Cli::command()
+                .try_get_matches_from(args)
+                .unwrap_or_else(|error| exit_with_usage(error));
             let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
             Ok((cli, views_of(&matches)))
         }
@@ -251,12 +265,12 @@ fn parse_with_config() -> Result<(Cli, Arc<[SettingView]>), InvalidFlag> {
 }
 
 fn usage_error(error: &str) -> ExitCode {
-    eprintln!("error: {error}");
+    boomerang_log::fatal("error", error);
     ExitCode::from(2)
 }
 
 fn failure(error: &str) -> ExitCode {
-    eprintln!("error: {error}");
+    boomerang_log::fatal("error", error);
     ExitCode::FAILURE
 }
 
@@ -324,10 +338,12 @@ async fn run(settings: Settings) -> Result<Stopped, NodeError> {
         node = Box::pin(Node::start(settings)) => node?,
     };
     shutdown.set_started(node.cluster.watch_progress());
+    let (tcp, http) = (node.start_line.tcp, node.start_line.http);
+    tracing::info!(version = env!("CARGO_PKG_VERSION"), %tcp, %http, "node started");
     // The start line signals readiness. A closed stdout is not a reason to stop.
     let line = serde_json::to_string(&node.start_line).expect("the start line is serializable");
     let _ = writeln!(std::io::stdout(), "{line}");
-    if print_panel_url {
+    if print_panel_url && LogFormat::current() == LogFormat::Text {
         let _ = writeln!(std::io::stderr(), "The panel is at {scheme}://{}/", node.start_line.http);
     }
     let corruption = tokio::select! {

@@ -899,11 +899,21 @@ async fn transfer_all_leadership(
         let transfers = futures::stream::iter(led_groups).for_each_concurrent(CONCURRENT_TRANSFERS_MAX, |group| async move {
             // If no node is eligible, any healthy one will do, even if it passes leadership on.
             let to = group.best_transfer_target(ineligible);
-            if let Err(error) = transfer_leadership(leader_state, &group, to, unhealthy).await {
-                tracing::warn!(%error, "leader transfer failed; the shard will briefly have no leader");
+            let Some(to) = to.or_else(|| group.best_transfer_target(unhealthy)) else { return };
+            group.log_transfer(to, "shutdown");
+            if let Err(error) = transfer_leadership(leader_state, &group, Some(to), unhealthy).await {
+                tracing::warn!(shard = %group.id, %error, "leader transfer failed; the shard will briefly have no leader");
             }
         });
         transfers.await;
+    }
+    // This is normal if the whole cluster is shutting down.
+    let groups = cluster.groups().all().into_iter();
+    let shards =
+        groups.filter(|group| group.leads(Duration::ZERO).is_some() && group.has_other_voters());
+    let shards = shards.count();
+    if shards > 0 {
+        tracing::info!(shards, "no healthy node can take over leadership");
     }
 }
 

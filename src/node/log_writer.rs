@@ -43,6 +43,21 @@ impl LogWriter {
         Ok(writer)
     }
 
+    /// Queues one whole line.
+    pub fn write(&self, line: &[u8]) {
+        let mut queue = self.queue.lock();
+        if queue.text.len() >= QUEUED_BYTES_MAX {
+            queue.lines_dropped += 1;
+            return;
+        }
+        queue.text.extend_from_slice(line);
+        queue.lines_queued += 1;
+        self.queued.notify_one();
+        if !queue.is_behind && !threads::is_urgent() {
+            self.wait_until_written(queue, LINE_TIMEOUT);
+        }
+    }
+
     /// Waits a short time for the queued lines. Call it before the process exits.
     pub fn finish(&self) {
         self.wait_until_written(self.queue.lock(), EXIT_TIMEOUT);
@@ -61,7 +76,7 @@ impl LogWriter {
             // There is nowhere to report an error.
             let _ = output.write_all(&text);
             if dropped > 0 {
-                let _ = writeln!(output, "stderr was blocked, log lines dropped count={dropped}");
+                let _ = output.write_all(boomerang_log::dropped_lines_notice(dropped).as_bytes());
             }
             self.queue.lock().lines_written = lines;
             self.written.notify_all();
@@ -80,28 +95,6 @@ impl LogWriter {
     }
 }
 
-/// `tracing` passes each line in one call to `write`.
-impl Write for &LogWriter {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut queue = self.queue.lock();
-        if queue.text.len() >= QUEUED_BYTES_MAX {
-            queue.lines_dropped += 1;
-            return Ok(line.len());
-        }
-        queue.text.extend_from_slice(line);
-        queue.lines_queued += 1;
-        self.queued.notify_one();
-        if !queue.is_behind && !threads::is_urgent() {
-            self.wait_until_written(queue, LINE_TIMEOUT);
-        }
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::{BufRead, BufReader};
@@ -115,7 +108,7 @@ mod tests {
         let line = format!("{}\n", "x".repeat(1_023));
         let total = 4 * QUEUED_BYTES_MAX / line.len();
         for _ in 0..total {
-            (&*writer).write_all(line.as_bytes()).unwrap();
+            writer.write(line.as_bytes());
         }
         let (mut accounted, mut dropped) = (0, 0);
         let mut lines = BufReader::new(pipe).lines();

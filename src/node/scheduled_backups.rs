@@ -107,7 +107,7 @@ impl BackupScheduler {
                 }
                 Ok(None) => due_since.get_or_insert_with(Instant::now).elapsed() >= OVERDUE_AFTER,
                 Err(error) => {
-                    tracing::error!(%error, ?retry_delay, "scheduled backup failed");
+                    tracing::error!(%error, retry_delay_ms = retry_delay.as_millis(), "scheduled backup failed");
                     metrics.backup_failures.inc();
                     true
                 }

@@ -79,7 +79,10 @@ impl Shutdown {
         while started.elapsed() < self.time_limit() {
             std::thread::sleep(POLL_INTERVAL);
         }
-        tracing::error!(after = ?started.elapsed(), "shutdown did not finish, killing the process");
+        tracing::error!(
+            after_ms = started.elapsed().as_millis(),
+            "shutdown did not finish, killing the process"
+        );
         // `exit` would wait for RocksDB's threads, and `abort` may write a core dump to the hung
         // disk. It is still needed for process 1 in a container, which cannot kill itself.
         let _ = kill_process(getpid(), Signal::KILL);

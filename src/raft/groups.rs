@@ -105,6 +105,8 @@ pub struct Group {
     /// The term in which this replica started a leader transfer. The target may become leader
     /// before this replica learns of it.
     transfer_term: Arc<AtomicU64>,
+    /// The term for which this replica last campaigned as the target of a leader transfer.
+    pub(crate) takeover_term: Arc<AtomicU64>,
     /// While it is closed, the replica does not act as leader, even with a valid lease.
     pub(crate) gate: LeadershipGate,
     /// Until this time, a lease that the replica granted before it restarted may still be active.
@@ -325,6 +327,12 @@ impl Group {
         }
         self.transfer_term.store(term, Ordering::Release);
         self.raft.trigger().transfer_leader(to).await.map_err(|fatal| error(fatal.to_string()))
+    }
+
+    /// Logs that this leader is about to transfer leadership to `to`, and why.
+    pub fn log_transfer(&self, to: ReplicaId, cause: &str) {
+        let (term, to_node) = (self.term(), self.members().get(&to).map(|member| member.node_id));
+        tracing::info!(shard = %self.id, term, cause, to_node, "transferring leadership");
     }
 
     /// The number of snapshot rows received since this replica started.
@@ -905,6 +913,7 @@ impl Groups {
                 grant,
                 quorum_lease,
                 transfer_term,
+                takeover_term: Arc::default(),
                 gate,
                 prior_grant_until,
                 segments: log_segments,
@@ -1159,7 +1168,7 @@ impl Groups {
         else {
             return Ok(());
         };
-        tracing::error!(shard = %panicked_group.id, ?next_delay, "Raft group panicked, restarting it from the store");
+        tracing::error!(shard = %panicked_group.id, next_delay_ms = next_delay.as_millis(), "Raft group panicked, restarting it from the store");
         let _lifecycle = self.inner.lifecycle_lock.lock().await;
         if self
             .get(panicked_group.id)

@@ -29,6 +29,7 @@ pub mod groups;
 mod heartbeats;
 pub mod inspect;
 mod leadership_gate;
+mod leadership_log;
 mod lease;
 pub mod log_retention;
 pub mod log_store;

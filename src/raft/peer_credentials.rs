@@ -18,7 +18,7 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use boomerang_base::certs::files::TlsFiles;
 use boomerang_base::certs::reload::Reloading;
@@ -27,7 +27,6 @@ use boomerang_base::dial::connect_any;
 use boomerang_base::flags::InvalidFlag;
 use boomerang_base::metrics::Metrics;
 use boomerang_faults::Fault;
-use boomerang_task::locks::Mutex;
 use futures::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::sync::mpsc;
@@ -46,8 +45,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const PENDING_HANDSHAKES_MAX: usize = 256;
 /// Maximum number of authenticated connections queued for the server.
 const ACCEPT_QUEUE_CAPACITY: usize = 16;
-/// Minimum interval between log messages about rejected connections.
-const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Delay after a failed accept, for example when the process is out of file descriptors.
@@ -160,7 +157,7 @@ impl Dial for PeerCredentials {
         Box::pin(async move {
             credentials.connect_to_peer(node_id, &address).await.inspect_err(|error| {
                 tracing::debug!(
-                    node_id,
+                    node = node_id,
                     address,
                     error = error_chain(error),
                     "failed to connect to peer"
@@ -229,7 +226,6 @@ async fn accept_loop(
     credentials: PeerCredentials,
     sender: mpsc::Sender<PeerConnection>,
 ) {
-    let rejections = Arc::new(RejectionLog::default());
     // Oldest first.
     let mut pending: VecDeque<PendingHandshake> = VecDeque::new();
     loop {
@@ -253,10 +249,9 @@ async fn accept_loop(
             // Wait for its socket to close, or a connection flood could exhaust the file
             // descriptors.
             let _ = oldest.task.await;
-            rejections.log(oldest.from, "evicted: too many pending handshakes");
+            log_rejection(oldest.from, "evicted: too many pending handshakes");
         }
-        let (credentials, sender, rejections) =
-            (credentials.clone(), sender.clone(), rejections.clone());
+        let (credentials, sender) = (credentials.clone(), sender.clone());
         let is_authenticated = Arc::new(AtomicBool::new(false));
         let authenticated_flag = is_authenticated.clone();
         let task = tokio::spawn(async move {
@@ -269,8 +264,17 @@ async fn accept_loop(
                     authenticated_flag.store(true, Ordering::Relaxed);
                     let _ = sender.send(connection).await;
                 }
-                Ok(Err(error)) => rejections.log(from, &error_chain(&error)),
-                Err(_) => rejections.log(from, "handshake timed out"),
+                // A port probe, or a peer that gave up waiting or is shutting down.
+                Ok(Err(error))
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset
+                    ) =>
+                {
+                    tracing::debug!(%from, %error, "peer connection closed during the handshake");
+                }
+                Ok(Err(error)) => log_rejection(from, &error_chain(&error)),
+                Err(_) => log_rejection(from, "handshake timed out"),
             }
         });
         pending.push_back(PendingHandshake { from, task, is_authenticated });
@@ -291,24 +295,8 @@ impl PendingHandshake {
     }
 }
 
-/// Logs rejected connections, at most once per [`REJECTION_LOG_INTERVAL`].
-#[derive(Default)]
-struct RejectionLog {
-    /// When the last message was logged, and how many messages have been suppressed since.
-    last: Mutex<(Option<Instant>, u64)>,
-}
-
-impl RejectionLog {
-    fn log(&self, from: SocketAddr, reason: &str) {
-        let mut last = self.last.lock();
-        if last.0.is_some_and(|at| at.elapsed() < REJECTION_LOG_INTERVAL) {
-            last.1 += 1;
-            return;
-        }
-        let suppressed = std::mem::take(&mut last.1);
-        last.0 = Some(Instant::now());
-        tracing::warn!(%from, reason, suppressed, "peer connection rejected");
-    }
+fn log_rejection(from: SocketAddr, reason: &str) {
+    tracing::warn!(%from, reason, "peer connection rejected");
 }
 
 #[cfg(test)]

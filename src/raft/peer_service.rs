@@ -155,6 +155,9 @@ fn server() -> Server {
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
+        // Many groups' requests time out together while this node is busy. At the default limit of
+        // 20, the server would take that for an attack and close the connection.
+        .http2_max_pending_accept_reset_streams(Some(STREAMS_PER_CONNECTION_MAX as usize))
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
 }
@@ -378,6 +381,7 @@ impl Peer for PeerService {
             if is_target {
                 // The transfer target campaigns immediately, despite its lease grant.
                 group.grant.request_transfer_campaign();
+                group.takeover_term.store(group.term() + 1, Ordering::Relaxed);
             }
             let result = group.raft.handle_transfer_leader(request).await;
             if is_target {
@@ -601,7 +605,7 @@ impl PeerService {
         if let Some(response) = early_response(&group.raft, vote, &meta).await? {
             return Ok(response);
         }
-        tracing::info!(shard = %group.id, last = ?meta.last_log_id, "snapshot received");
+        tracing::info!(shard = %group.id, last_index = meta.last_log_id.as_ref().map(|id| id.index), "snapshot received");
         let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(staged) };
         let response =
             group.raft.install_full_snapshot(vote, snapshot).await.map_err(not_running)?;

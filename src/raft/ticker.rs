@@ -28,6 +28,7 @@ use rand::rngs::SmallRng;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::groups::{Group, WeakGroups};
+use crate::leadership_log::LeadershipLog;
 use crate::lease::QuorumLease;
 use crate::network::PeerNetwork;
 use crate::{HEARTBEAT_INTERVAL, LEASE};
@@ -52,6 +53,7 @@ struct GroupTimers {
     /// Random delay added to [`ELECTION_TIMEOUT`] before a retry.
     jitter: Duration,
     last_campaign: Option<Instant>,
+    leadership_log: LeadershipLog,
 }
 
 /// Runs until the groups are dropped.
@@ -185,6 +187,7 @@ impl GroupTimers {
             stagger: jitter,
             jitter,
             last_campaign: None,
+            leadership_log: LeadershipLog::default(),
         }
     }
 
@@ -197,6 +200,7 @@ impl GroupTimers {
         if now < self.next_heartbeat && now < next_campaign {
             return None;
         }
+        self.leadership_log.observe(group);
         let backlog_delay =
             if group.has_backlog() { JITTER + ELECTION_TIMEOUT } else { Duration::ZERO };
         let metrics = group.raft.metrics();

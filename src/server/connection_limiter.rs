@@ -20,7 +20,6 @@ use boomerang_task::ClientNumber;
 use boomerang_task::locks::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum evicted connections per listener that have not closed yet. They use spare file
@@ -28,8 +27,6 @@ use tokio_util::sync::CancellationToken;
 const CLOSING_MAX: usize = 8;
 /// Delay after `accept` fails, most likely because the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Minimum interval between warnings about rejected connections.
-const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum numbers of concurrent connections.
 #[derive(Debug, Clone, Copy)]
@@ -56,8 +53,6 @@ struct LimiterState {
     evictable: BTreeMap<u64, EvictableConnection>,
     /// Number of evicted connections that have not closed yet.
     closing: watch::Sender<usize>,
-    /// When a rejected connection was last logged.
-    last_warning: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -103,9 +98,7 @@ impl ConnectionLimiter {
                     if let Some(permit) = self.admit(peer.ip()) {
                         return (stream, peer, permit);
                     }
-                    if self.state.lock().should_warn() {
-                        tracing::warn!(listener = local_addr(), %peer, "connection rejected: limit reached and no connection can be evicted");
-                    }
+                    tracing::warn!(listener = local_addr(), %peer, "connection rejected: limit reached and no connection can be evicted");
                 }
                 Err(error) => {
                     tracing::warn!(listener = local_addr(), %error, "cannot accept a connection");
@@ -143,15 +136,6 @@ impl ConnectionLimiter {
 }
 
 impl LimiterState {
-    /// Returns true at most once per [`WARN_INTERVAL`].
-    fn should_warn(&mut self) -> bool {
-        let is_due = self.last_warning.is_none_or(|at| at.elapsed() > WARN_INTERVAL);
-        if is_due {
-            self.last_warning = Some(Instant::now());
-        }
-        is_due
-    }
-
     /// Signals an evictable connection to close. It stops counting against the limits immediately.
     fn evict(&mut self, id: u64) {
         if let Some(connection) = self.evictable.remove(&id) {

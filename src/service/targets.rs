@@ -345,7 +345,19 @@ impl TaskTargets {
                 }
             }
             if backoff < BACKOFF_MAX && next_backoff(backoff) == BACKOFF_MAX {
-                tracing::warn!(task = %task_origin.task, %queue, error = problem.text, "queue has not accepted the job yet, retrying");
+                let (directory, headers) = (&self.service.node.directory, job.headers.as_ref());
+                let trace_id =
+                    headers.and_then(|headers| Headers::trace_id_in(&headers.traceparent));
+                let correlation_id = headers.map(|headers| headers.correlation_id.as_str());
+                tracing::warn!(
+                    task_id = %task_origin.task,
+                    namespace = directory.namespace_label(session.caller.owner.namespace),
+                    %queue,
+                    trace_id,
+                    correlation_id = correlation_id.filter(|id| !id.is_empty()),
+                    error = problem.text,
+                    "queue has not accepted the job yet, retrying"
+                );
             }
             sleep(backoff).await;
             backoff = next_backoff(backoff);

@@ -174,6 +174,7 @@ pub struct DeadLetterInfo {
     pub id: DeadLetterId,
     pub attempts: u32,
     pub failure: Failure,
+    pub headers: Option<Box<boomerang_task::Headers>>,
 }
 
 /// The replies and effects of one batch.

@@ -211,6 +211,7 @@ impl Shard<'_, '_> {
                 id: dead_letter_id,
                 attempts: cursor.attempt,
                 failure: row.failure,
+                headers: row.headers,
             }),
         })));
         Ok(())

@@ -87,7 +87,7 @@ fn compact_if_needed(db: &Db, family: &str, free_bytes: u64) {
     if tombstones < TOMBSTONES_MIN || 4 * tombstones < entries || free_bytes < 2 * bytes {
         return;
     }
-    tracing::info!(entries, tombstones, bytes, "compacting state to drop deleted rows");
+    tracing::debug!(entries, tombstones, bytes, "compacting state to drop deleted rows");
     let mut options = CompactOptions::default();
     // Let automatic compactions continue, or newly flushed files would accumulate until writes
     // stall.

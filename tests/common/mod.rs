@@ -10,6 +10,7 @@ pub mod cases;
 pub mod cluster;
 pub mod etcd;
 pub mod legacy;
+pub mod log;
 pub mod malformed;
 pub mod node;
 pub mod raw;

@@ -31,6 +31,7 @@ mod legacy;
 mod lifecycle;
 mod liveness;
 mod metrics;
+mod logs;
 mod panel;
 mod panics;
 mod peer_network;

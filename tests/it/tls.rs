@@ -269,7 +269,7 @@ fn certificate_reload_keeps_connections_open() {
     assert!(!can_connect(tls(&old_certs)), "the old certificate should no longer be in use");
     runtime.block_on(existing_client.list(TaskFilter::default())).unwrap();
     assert!(
-        !node.log().contains("expires in"),
+        !node.log().contains("certificate expires soon"),
         "a long-lived certificate should not cause an expiry warning"
     );
     let (key_pair, expiring) = (
@@ -280,7 +280,7 @@ fn certificate_reload_keeps_connections_open() {
     std::fs::write(&cert, expiring.self_signed(&key_pair).unwrap().pem()).unwrap();
     node.signal(Signal::HUP);
     eventually("the expiry warning is logged", || {
-        node.log().contains("expires in 5 days; replace it and its key").then_some(())
+        node.log().contains(" days_left=5").then_some(())
     });
     let expires = node.metric("boomerang_certificate_expiry_timestamp_seconds{use=\"clients\"}");
     assert_eq!(expires, expiring.not_after.unix_timestamp() as f64);

@@ -79,6 +79,16 @@ impl Headers {
         self.traceparent.as_deref()
     }
 
+    /// The trace ID in [`Self::traceparent`]: 32 hex digits.
+    pub fn trace_id(&self) -> Option<&str> {
+        self.traceparent()?.split('-').nth(1)
+    }
+
+    /// The trace ID in a `traceparent` header, or `None` if the header is invalid.
+    pub fn trace_id_in(traceparent: &str) -> Option<&str> {
+        traceparent.split('-').nth(1).filter(|_| Self::is_traceparent(traceparent))
+    }
+
     /// Replaces the trace context. `traceparent` must display as a valid value.
     pub fn set_traceparent(headers: &mut Option<Box<Self>>, traceparent: impl Display) {
         let empty =
@@ -158,6 +168,9 @@ mod tests {
             (headers.content_type(), headers.correlation_id(), headers.traceparent()),
             (Some("text/plain; charset=utf-8"), Some("order 7"), Some(trace))
         );
+        assert_eq!(headers.trace_id(), Some(&trace[3..35]));
+        assert_eq!(Headers::trace_id_in(trace), headers.trace_id());
+        assert_eq!(Headers::trace_id_in("00-1"), None);
         assert_eq!(Headers::new("", "", "").unwrap(), None);
         let long = "x".repeat(129);
         for (name, content_type, correlation_id, traceparent) in [

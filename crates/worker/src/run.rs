@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boomerang_task::{Headers, NamespaceName};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{self, finish_job_request::Outcome as ReportKind};
 use tokio::sync::{mpsc, watch};
@@ -28,6 +29,8 @@ const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// State shared by all job runs of a worker.
 pub(crate) struct Shared {
     pub settings: Settings,
+    /// `None` if the server chooses the namespace.
+    pub namespace: Option<NamespaceName>,
     pub control: Connection,
     /// A separate connection, so that log output cannot delay heartbeats.
     pub logs: Connection,
@@ -53,11 +56,12 @@ pub(crate) async fn run(
     let span = tracing::error_span!(
         "job",
         job_id,
+        namespace = shared.namespace.as_ref().map(NamespaceName::as_str),
         queue,
         attempt,
         token = claim.token,
         correlation_id,
-        traceparent
+        trace_id = Headers::trace_id_in(&traceparent)
     );
     let mut lease = Lease::new(Duration::from_millis(details.lease_ms), shared.settings.grace);
     lease.extend(polled_at, claim.valid_for_ms);
@@ -106,7 +110,7 @@ impl Run<'_> {
         info!(
             outcome = report.outcome().as_str_name(),
             exit_code = report.exit_code,
-            error = report.error,
+            error = Some(&report.error).filter(|error| !error.is_empty()),
             "job finished"
         );
         let give_up = async {

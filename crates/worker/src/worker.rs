@@ -70,6 +70,7 @@ impl Worker {
         let connection = || Connection::new(&options);
         let shared = Arc::new(Shared {
             settings,
+            namespace: options.namespace.clone(),
             control: connection(),
             logs: connection(),
             release_jobs: CancellationToken::new(),

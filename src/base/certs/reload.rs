@@ -154,12 +154,18 @@ impl<T: Send + Sync + 'static> Reloader<T> {
         }
         self.warned_at = Some(Instant::now());
         let (cert, key) = (&self.files.cert, &self.files.key);
-        let status = match self.validity.not_after.checked_sub(now) {
-            Some(remaining) => format!("expires in {} days", remaining / DAY_SECONDS),
-            None => "has expired and will be rejected".to_owned(),
-        };
-        tracing::warn!(
-            "certificate {cert} {status}; replace it and its key {key} (no restart needed)"
-        );
+        match self.validity.not_after.checked_sub(now) {
+            Some(remaining) => tracing::warn!(
+                %cert,
+                %key,
+                days_left = remaining / DAY_SECONDS,
+                "certificate expires soon; replace it and its key (no restart needed)"
+            ),
+            None => tracing::error!(
+                %cert,
+                %key,
+                "certificate has expired; replace it and its key (no restart needed)"
+            ),
+        }
     }
 }

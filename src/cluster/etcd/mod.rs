@@ -40,6 +40,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use view::{DrainRow, KeyChange, Keys, View, wall_ms};
 
+use crate::error_text::{status_text, with_root_cause};
 use crate::files::FileError;
 use crate::plan::{MoveError, NodeState, Nodes, move_replica};
 use crate::recover::removed::StoreRemoved;
@@ -106,7 +107,11 @@ impl EtcdError {
 
 impl From<etcd_client::Error> for EtcdError {
     fn from(error: etcd_client::Error) -> Self {
-        EtcdError::Failed(error.to_string())
+        EtcdError::Failed(match &error {
+            etcd_client::Error::GRpcStatus(status) => status_text(status),
+            etcd_client::Error::TransportError(error) => with_root_cause("cannot connect", error),
+            _ => error.to_string(),
+        })
     }
 }
 

@@ -77,7 +77,7 @@ pub async fn stay_registered(registrant: Registrant, registration: watch::Sender
                 registration.send_replace(Registration::Registered(lease));
                 (retry_backoff, failure_logged) = (backoff(), false);
                 let error = keep_alive(client, lease).await;
-                tracing::warn!(%error, "etcd lease lost, registering again");
+                tracing::info!(%error, "etcd lease lost, registering again");
                 registration.send_replace(Registration::Pending);
             }
             Err(error) if error.is_permanent() => {

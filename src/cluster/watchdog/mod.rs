@@ -306,7 +306,8 @@ pub(crate) async fn run(
                 "node stalled, giving up the shards that other nodes can take over"
             ),
             Some(_) => {
-                tracing::warn!(recovery_period = ?tracker.recovery_period, "stalled node resumed");
+                let recovery_period_ms = tracker.recovery_period.as_millis();
+                tracing::warn!(recovery_period_ms, "stalled node resumed");
             }
             None => tracing::info!("node recovered from stall"),
         }

@@ -38,7 +38,7 @@ async fn add_request_id(request: Request, next: Next) -> Response {
         HeaderValue::try_from(random_hex(ID_BYTES)).expect("hex digits are a valid header value")
     };
     let id = supplied_id.cloned().unwrap_or_else(generate);
-    let span = tracing::info_span!("request", id = id.to_str().unwrap_or_default());
+    let span = tracing::info_span!("request", request_id = id.to_str().unwrap_or_default());
     let mut response = next.run(request).instrument(span.clone()).await;
     // Do not log the path: it may contain a token or a receiver's credentials.
     tracing::debug!(parent: &span, status = response.status().as_u16(), "request completed");

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use boomerang_dispatch::failure_log::NamespaceNames;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
 use boomerang_schema::rows::{ApiKeyRow, ClientRow, NamespaceRow};
@@ -19,11 +20,17 @@ const NAMESPACES_PER_READ: usize = 256;
 
 pub struct Directory {
     store: Store,
+    namespace_names: NamespaceNames,
 }
 
 impl Directory {
     pub(crate) fn new(store: Store) -> Self {
-        Self { store }
+        Self { namespace_names: NamespaceNames::new(store.clone()), store }
+    }
+
+    /// The name of a namespace, for a log line.
+    pub(crate) fn namespace_label(&self, id: NamespaceId) -> String {
+        self.namespace_names.get(id)
     }
 
     pub fn client(&self, client: &ClientId) -> Result<Option<ClientRow>, StoreError> {

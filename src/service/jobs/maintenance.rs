@@ -289,7 +289,11 @@ async fn expire_worker(
         == WorkReply::Changed(1)
         && was_alive
     {
-        tracing::info!(worker = %id, "worker declared dead after three missed heartbeats");
+        tracing::warn!(
+            worker = %id,
+            namespace = node.directory.namespace_label(owner.namespace),
+            "worker declared dead after three missed heartbeats"
+        );
         node.metrics.events.emit_worker_event(
             node.clock.now_ms(),
             EventType::WorkerDead,

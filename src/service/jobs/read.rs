@@ -283,6 +283,38 @@ pub(crate) async fn change_job<A: 'static>(
     .await;
 }
 
+/// Logs a job that has failed and will not be retried.
+fn log_failure(node: &Node, id: TaskId, job: &JobRow) {
+    let Some(run) = &job.last_run else { return };
+    let group = node.slots().group_of(id.slot());
+    let queue = || {
+        let partition =
+            read::<PartitionRow>(&node.store, group, &WorkKey::Partition(job.partition));
+        Some(partition.ok()??.queue.to_string())
+    };
+    let cause = match run.state {
+        JobRunState::Expired => "lease expired",
+        JobRunState::TimedOut => "timeout",
+        _ => "worker reported failure",
+    };
+    tracing::warn!(
+        job_id = %id,
+        namespace = node.directory.namespace_label(job.owner.namespace),
+        client = job.client.as_str(),
+        queue = queue(),
+        name = job.spec.tags.name(),
+        task_id = job.spec.task.map(tracing::field::display),
+        attempts = run.attempt,
+        worker = run.worker.as_str(),
+        trace_id = job.spec.headers.as_deref().and_then(Headers::trace_id),
+        correlation_id = correlation_id(id, job),
+        cause,
+        exit_code = run.exit_code,
+        error = run.error.as_str(),
+        "job failed"
+    );
+}
+
 /// Reports that a job has just entered its current state. The report goes to the metrics, the event
 /// stream and the server log.
 pub(super) fn report_state_change(node: &Node, id: TaskId, job: &JobRow) {
@@ -301,7 +333,18 @@ pub(super) fn report_state_change(node: &Node, id: TaskId, job: &JobRow) {
         counter.inc();
     }
     let worker = run.map(|run| run.worker.as_str());
-    tracing::debug!(job = %id, correlation_id = correlation_id(id, job), state = ?job.state, worker, "job state changed");
+    tracing::debug!(
+        job_id = %id,
+        namespace = node.directory.namespace_label(job.owner.namespace),
+        trace_id = job.spec.headers.as_deref().and_then(Headers::trace_id),
+        correlation_id = correlation_id(id, job),
+        state = ?job.state,
+        worker,
+        "job state changed"
+    );
+    if job.state == JobState::Failed {
+        log_failure(node, id, job);
+    }
     let audience = Audience { owner: job.owner, controller: job.controller(), starter: None };
     if !metrics.events.has_capacity(now_ms, job.owner) {
         return metrics.events.count(now_ms, event_type, audience, 1);

@@ -70,7 +70,7 @@ pub async fn responses_have_request_ids(nodes: &Nodes<'_>) {
         send(nodes.request(Method::GET, "/v1/tasks").header("x-request-id", "order-7")).await;
     assert_eq!(response.headers()["x-request-id"], "order-7");
     assert!(
-        nodes.all.iter().any(|node| node.log().contains(r#"request{id="order-7"}"#)),
+        nodes.all.iter().any(|node| node.log().contains(r#" request_id="order-7""#)),
         "a node should log the request ID order-7"
     );
     let url = nodes.url("/v1/tasks");

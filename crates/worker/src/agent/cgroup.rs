@@ -39,7 +39,7 @@ impl Cgroup {
         let parent = Self(path);
         for controller in ["cpu", "memory"] {
             if let Err(error) = parent.write("cgroup.subtree_control", &format!("+{controller}")) {
-                tracing::warn!(%error, "cannot enable the {controller} controller; commands run without that limit");
+                tracing::warn!(controller, %error, "cannot enable a cgroup controller; commands run without that limit");
             }
         }
         Ok(parent)

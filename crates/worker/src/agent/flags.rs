@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use boomerang_client::{Credentials, Options, Tls};
+use boomerang_log::{LogFormat, exit_with_usage};
 use boomerang_task::time_format::DurationMs;
 use boomerang_task::{ClientId, NamespaceName, Resources, WorkerId};
 use clap::parser::ValueSource;
@@ -18,6 +19,7 @@ use crate::settings::{Queue, Settings};
 
 /// Short enough that a heartbeat can be retried on another node within the default job lease.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const LOG_FORMAT_VARIABLE: &str = "BOOMERANG_WORKER_LOG_FORMAT";
 
 /// Run jobs from the queues of a Boomerang cluster as commands or containers
 #[derive(Parser)]
@@ -119,6 +121,10 @@ pub(super) struct Flags {
     /// Log filter for the agent's own log
     #[arg(long, env = "BOOMERANG_WORKER_LOG", value_name = "FILTER", default_value = "info")]
     pub log: String,
+    /// Format of everything that the agent writes to stderr
+    #[arg(long, env = LOG_FORMAT_VARIABLE, value_name = "FORMAT")]
+    #[arg(value_enum, default_value = "text")]
+    pub log_format: LogFormat,
     #[command(flatten)]
     pub allowlist: Allowlist,
     #[cfg(feature = "kubernetes")]
@@ -158,7 +164,10 @@ impl Flags {
     /// `--help`.
     pub fn read(mut args: Vec<OsString>) -> Result<Self> {
         let command = Self::command();
-        let matches = command.clone().get_matches_from(&args);
+        let matches = command
+            .clone()
+            .try_get_matches_from(&args)
+            .unwrap_or_else(|error| exit_with_usage(error));
         let config = matches.get_one::<PathBuf>("config");
         let Some(path) = config.filter(|_| matches.subcommand().is_none()) else {
             return Ok(Self::parse_from(args));

@@ -33,9 +33,10 @@ mod runner;
 mod shim;
 mod tree;
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::process::ExitCode;
 
+use boomerang_log::{LogFormat, Logger};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
@@ -62,7 +63,7 @@ pub fn main() -> ExitCode {
             _ => (block_on(serve()), 1),
         };
     result.unwrap_or_else(|error| {
-        let _ = writeln!(std::io::stderr(), "boomerang-worker: {error}");
+        boomerang_log::fatal("boomerang-worker", &error.to_string());
         ExitCode::from(failure_code)
     })
 }
@@ -75,6 +76,7 @@ fn block_on(work: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
 }
 
 async fn serve() -> Result<ExitCode> {
+    LogFormat::requested(flags::LOG_FORMAT_VARIABLE).select();
     let flags = flags::Flags::read(std::env::args_os().collect())?;
     if flags.check_health {
         return health::check(flags.health_file.as_deref()).map(|()| ExitCode::SUCCESS);
@@ -83,11 +85,13 @@ async fn serve() -> Result<ExitCode> {
         files.write(<flags::Flags as clap::CommandFactory>::command())?;
         return Ok(ExitCode::SUCCESS);
     }
-    let logs = tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::try_new(&flags.log)?)
-        .with_target(false);
-    logs.with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal()).init();
+    flags.log_format.select();
+    // Each job has two lines at the info level. They are the worker's record, so do not limit them.
+    let logger = Logger::install(EnvFilter::try_new(&flags.log)?, tracing::Level::WARN, |line| {
+        let _ = std::io::stderr().write_all(line);
+    })?;
     let settings = flags.settings();
+    boomerang_log::set_identity("worker_id", settings.worker_id.as_str());
     let worker = Worker::new(flags.options()?, settings.clone())?;
     if let Some(path) = flags.health_file.clone() {
         health::start(path, settings.heartbeat_interval, worker.heartbeats.subscribe())?;
@@ -108,5 +112,6 @@ async fn serve() -> Result<ExitCode> {
         result = worker.run(runner) => result?,
         () = signals => {}
     }
+    logger.end_window();
     Ok(ExitCode::SUCCESS)
 }

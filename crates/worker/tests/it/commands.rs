@@ -46,15 +46,17 @@ async fn command_gets_its_environment_and_output_is_logged() {
     });
     let headers = proto::Headers {
         correlation_id: "order-7".into(),
-        traceparent: "00-1".into(),
+        traceparent: "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".into(),
         ..Default::default()
     };
     let report = fixture.run(proto::Job { headers: Some(headers), ..env }).await;
     let expected_env = "A=b\nBOOMERANG_CORRELATION_ID=order-7\nBOOMERANG_JOB_ATTEMPT=1\nBOOMERANG_JOB_FENCE=1.7\nBOOMERANG_JOB_ID=j1\n\
-               BOOMERANG_JOB_WORKER=w\nTRACEPARENT=00-1\n";
+               BOOMERANG_JOB_WORKER=w\nTRACEPARENT=00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01\n";
     assert_eq!((report.outcome(), report.log_tail), (Outcome::Complete, expected_env.into()));
     assert!(
-        fixture.read("log").contains(r#"correlation_id="order-7" traceparent="00-1""#),
+        fixture
+            .read("log")
+            .contains(r#"correlation_id="order-7" trace_id="4bf92f3577b34da6a3ce929d0e0e4736""#),
         "{}",
         fixture.read("log")
     );

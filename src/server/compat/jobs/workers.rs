@@ -388,7 +388,9 @@ pub(super) async fn report(
     // `FinishJobRequest` stores the log's tail in any case.
     let appended = timeout(APPEND_TIMEOUT, append_log(&caller, &job_id, &token, &logs)).await;
     if !matches!(appended, Ok(Ok(()))) {
-        tracing::warn!(%job_id, ?appended, "cannot store the full job log, keeping only its tail");
+        let cause = if appended.is_ok() { "rejected" } else { "timeout" };
+        let namespace_number = caller.0.namespace().0;
+        tracing::warn!(%job_id, namespace_number, cause, "cannot store the full job log, keeping only its tail");
     }
     let outcome = if state == run::State::Succeeded { Outcome::Complete } else { Outcome::Fail };
     let result = pack(&status, &logs, RESULT_BYTES_MAX);
