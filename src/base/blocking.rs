@@ -11,14 +11,19 @@ pub fn is_single_threaded() -> bool {
     Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread
 }
 
-/// Runs `work` on the blocking pool, or inline on a current-thread runtime.
+/// Runs `work` on the blocking pool, or inline on a current-thread runtime. An error means that
+/// `work` has panicked.
 pub async fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
     if is_single_threaded() {
         return Ok(work());
     }
-    tokio::task::spawn_blocking(work).await
+    match tokio::task::spawn_blocking(work).await {
+        // The runtime is shutting down. It rejects blocking work before it drops the calling task.
+        Err(error) if error.is_cancelled() => std::future::pending().await,
+        result => result,
+    }
 }
 
 /// Runs `work` on this thread, after moving the thread's other Tokio tasks to another worker
@@ -28,4 +33,24 @@ pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
         return work();
     }
     tokio::task::block_in_place(work)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::runtime::Builder;
+
+    use super::*;
+
+    #[test]
+    fn panic_is_an_error_but_runtime_shutdown_is_not() {
+        let runtime = Builder::new_multi_thread().worker_threads(1).build().unwrap();
+        let panicked: Result<(), JoinError> = runtime.block_on(spawn(|| panic!("expected")));
+        assert!(panicked.unwrap_err().is_panic());
+        let handle = runtime.handle().clone();
+        drop(runtime);
+        let _entered = handle.enter();
+        let result = spawn(|| ()).now_or_never();
+        assert!(result.is_none(), "the caller should wait until it is dropped, but got {result:?}");
+    }
 }

@@ -31,6 +31,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use access::Access;
+use boomerang_base::blocking;
 use boomerang_task::{GroupId, JitteredBackoff};
 use etcd_client::{
     Client, Compare, CompareOp, ConnectOptions, EventType, GetOptions, WatchOptions,
@@ -326,7 +327,7 @@ pub async fn sync_placement(
         updated_cache.update(&view);
         if updated_cache != cached {
             let (path, stored) = (data_dir.join(CACHE_FILE), updated_cache.clone());
-            let written = tokio::task::spawn_blocking(move || files::write(&path, &stored)).await;
+            let written = blocking::spawn(move || files::write(&path, &stored)).await;
             // Persist first. Otherwise the node could remove a replica, restart, and find that
             // replica still assigned in the cached table.
             if let Err(error) = written.expect("writing does not panic") {
