@@ -29,7 +29,7 @@ use crate::Cluster;
 use crate::state::PeerStatus;
 
 /// Maximum tolerated skew. Clocks with any kind of synchronization agree far more closely.
-const SKEW_MAX: Duration = Duration::from_millis(500);
+pub const SKEW_MAX: Duration = Duration::from_millis(500);
 /// Clock samples older than this are ignored.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(5);
 /// Clock samples whose round trip took longer than this are ignored, because the measurement error

@@ -160,6 +160,18 @@ pub async fn bootstrap(
     Ok(())
 }
 
+/// Checks that the cluster was bootstrapped with `nodes` and `replicas`, if it was bootstrapped.
+pub(crate) fn check_data_dir(
+    data_dir: &Path,
+    nodes: &[u64],
+    replicas: u16,
+) -> Result<(), FixedError> {
+    match files::read::<BootstrapRecord>(&data_dir.join(BOOTSTRAP_FILE))? {
+        Some(record) => check(&record, nodes, replicas),
+        None => Ok(()),
+    }
+}
+
 fn check(record: &BootstrapRecord, nodes: &[u64], replicas: u16) -> Result<(), FixedError> {
     let join_ids = |nodes: &mut dyn Iterator<Item = u64>| {
         let ids: Vec<String> = nodes.map(|node| node.to_string()).collect();

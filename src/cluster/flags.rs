@@ -160,6 +160,10 @@ fn parse_endpoints(text: &str) -> Result<Vec<String>, InvalidFlag> {
     if endpoints.is_empty() {
         return Err(invalid_flag("--etcd", "must list at least one URL"));
     }
+    if text.contains('@') {
+        let reason = "must not contain credentials; use --etcd-user and --etcd-password-file";
+        return Err(invalid_flag("--etcd", reason));
+    }
     match endpoints.iter().find(|url| !url.starts_with("http://") && !url.starts_with("https://")) {
         Some(url) => Err(invalid_flag(
             "--etcd",

@@ -40,7 +40,7 @@ pub mod verify;
 pub mod watchdog;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -194,6 +194,26 @@ pub enum Placement {
 }
 
 impl Placement {
+    /// Checks that the placement files in `data_dir` allow this placement. Changes nothing.
+    pub fn check_data_dir(&self, data_dir: &Path) -> Result<(), PlacementError> {
+        match self {
+            Self::SingleNode => {
+                let flags = [(fixed::BOOTSTRAP_FILE, "--peers"), (etcd::CACHE_FILE, "--etcd")];
+                for (file, flag) in flags {
+                    if data_dir.join(file).exists() {
+                        return Err(PlacementError::NotSingleNode(flag));
+                    }
+                }
+            }
+            Self::Static { peers, replicas } => {
+                let nodes: Vec<u64> = peers.keys().copied().collect();
+                fixed::check_data_dir(data_dir, &nodes, *replicas)?;
+            }
+            Self::Etcd { .. } => drop(etcd::CachedPlacement::read(data_dir)?),
+        }
+        Ok(())
+    }
+
     /// The peer hosts known from the configuration. The list is empty with etcd, where peers are
     /// discovered at run time. Returns `None` in single-node mode.
     pub fn hosts(&self) -> Option<Vec<String>> {
@@ -313,11 +333,7 @@ async fn start_single_node(
     deps: &PlacementDeps,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), PlacementError> {
-    for (file, flag) in [(fixed::BOOTSTRAP_FILE, "--peers"), (etcd::CACHE_FILE, "--etcd")] {
-        if deps.data_dir.join(file).exists() {
-            return Err(PlacementError::NotSingleNode(flag));
-        }
-    }
+    deps.placement.check_data_dir(&deps.data_dir)?;
     let (cluster, mut slot_maps) = (deps.cluster.clone(), deps.slots.changes());
     let shards = slot_maps.borrow_and_update().shards;
     host_all_groups(&cluster, shards).await?;

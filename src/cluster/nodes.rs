@@ -17,7 +17,7 @@ use boomerang_base::clock::Clock;
 use boomerang_base::random;
 use boomerang_raft::inspect::Digest;
 use boomerang_raft::types::{LogId, term_of};
-use boomerang_raft::{Group, ReplicaId};
+use boomerang_raft::{Group, PeerNetwork, ReplicaId};
 use boomerang_schema::codec;
 use boomerang_schema::format::Format;
 use boomerang_task::{GroupId, SHARDS_MAX};
@@ -434,8 +434,6 @@ pub async fn fetch_status(
     clock: &dyn Clock,
     node_id: u64,
 ) -> Result<PeerStatus, String> {
-    let channel = cluster.network().control_to(node_id)?;
-    let mut client = NodesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let has_table = !cluster.table().borrow().is_empty();
     let request = peer::StatusRequest {
         cluster: cluster.network().cluster().to_owned(),
@@ -447,6 +445,20 @@ pub async fn fetch_status(
     if cluster.stopping() {
         request.metadata_mut().insert(STOPPING_HEADER, MetadataValue::from_static("true"));
     }
+    let peer_status = request_status(cluster.network(), clock, node_id, request).await?;
+    generation::check_peer(cluster, &peer_status.status)?;
+    Ok(peer_status)
+}
+
+/// Like [`fetch_status`], for a caller that need not be a node.
+pub async fn request_status(
+    network: &PeerNetwork,
+    clock: &dyn Clock,
+    node_id: u64,
+    request: impl tonic::IntoRequest<peer::StatusRequest>,
+) -> Result<PeerStatus, String> {
+    let channel = network.control_to(node_id)?;
+    let mut client = NodesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let (sent_at, sent_us) = (Instant::now(), clock.now_us());
     let response = timeout(RESPONSE_TIMEOUT, client.status(request)).await;
     let response = response.map_err(|_| format!("no response within {RESPONSE_TIMEOUT:?}"))?;
@@ -454,7 +466,6 @@ pub async fn fetch_status(
     if status.node_id != node_id {
         return Err(format!("the address is used by node {}", status.node_id));
     }
-    generation::check_peer(cluster, &status)?;
     let round_trip = sent_at.elapsed();
     let halfway_us = sent_us + u64::try_from(round_trip.as_micros() / 2).unwrap_or(0);
     let ahead_us = |time_us: u64| {

@@ -96,7 +96,7 @@ fn default_burst_rate() -> u64 {
 
 /// Checks that the priority is permitted, by trying it on a short-lived thread. Trying is the only
 /// reliable check, because resource limits, capabilities and cgroups can each deny the priority.
-fn allowed_priority(priority: u8) -> Result<u8, InvalidFlag> {
+pub fn allowed_priority(priority: u8) -> Result<u8, InvalidFlag> {
     let result = std::thread::spawn(move || threads::run_in_real_time(priority))
         .join()
         .expect("priority probe panicked");

@@ -20,11 +20,13 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
 use crate::help_files::HelpFiles;
+use crate::config_check::{self, ConfigCommand};
+use crate::doctor::{self, DoctorOptions};
 use crate::log_writer::LogWriter;
 use crate::lost_quorum::{self, CommandError, RecoverOptions};
 use crate::repair::{Repair, restart_process};
 use crate::restore::{self, RestoreError, RestoreOptions};
-use crate::settings::{NodeFlags, Settings, flags_in_file, setting_views};
+use crate::settings::{NodeFlags, Settings, flags_in_file, innermost, setting_views};
 use crate::shutdown::{Shutdown, stop_signal};
 use crate::{Node, NodeError, file_limits};
 
@@ -74,6 +76,12 @@ Examples:
   boomerang serve --data-dir /var/lib/boomerang --tcp-addr 0.0.0.0:9973 \\
     --tls-cert cert.pem --tls-key key.pem")]
     Serve(NodeFlags),
+    /// Work with a node's configuration
+    #[command(subcommand)]
+    Config(ConfigCommand),
+    /// Check this machine, the certificates, etcd and the peers, and say how to fix each problem
+    #[command(after_help = doctor::HELP)]
+    Doctor(DoctorOptions),
     /// Create TLS certificates for nodes and clients, and the CAs that sign them
     #[command(after_help = "\
 Creates ca.pem and ca.key, plus NAME.pem and NAME.key for each node, in PEM format. Existing files
@@ -194,6 +202,10 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
             return crate::health_check::run(&flags.http_addr)
                 .map_or_else(|error| failure(&error), |()| ExitCode::SUCCESS);
         }
+        Command::Config(command) => {
+            return config_check::run(command, &setting_views, Cli::command());
+        }
+        Command::Doctor(options) => return doctor::run(options, &Cli::command()),
         Command::Inspect(options) => return run_inspect(&options),
         Command::Restore(options) => return run_restore(&options),
         Command::Recover(options) => return run_recover(options),
@@ -240,7 +252,7 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
 fn parse_with_config() -> Result<(Cli, Arc<[SettingView]>), InvalidFlag> {
     let matches = Cli::command().try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
     let views_of = |matches: &ArgMatches| match matches.subcommand() {
-        Some(("dev" | "serve", sub_matches)) => setting_views(sub_matches),
+        Some(("dev" | "serve" | "config", sub_matches)) => setting_views(innermost(sub_matches)),
         _ => Arc::new([]),
     };
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
@@ -248,12 +260,17 @@ fn parse_with_config() -> Result<(Cli, Arc<[SettingView]>), InvalidFlag> {
         (Some(path), Some((_, sub_matches)))
             if matches!(
                 cli.command,
-                Command::Dev(_) | Command::Serve(_) | Command::Recover(_) | Command::Health(_)
+                Command::Dev(_)
+                    | Command::Serve(_)
+                    | Command::Recover(_)
+                    | Command::Config(_)
+                    | Command::Doctor(_)
+| Command::Health(_)
             ) =>
         {
             let mut args: Vec<OsString> = std::env::args_os().collect();
             let end = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
-            args.splice(end..end, flags_in_file(path, sub_matches)?);
+            args.splice(end..end, flags_in_file(path, innermost(sub_matches))?);
             let matches = Cli::command()
                 .try_get_matches_from(args)
                 .unwrap_or_else(|error| exit_with_usage(error));

@@ -9,6 +9,8 @@
 //! the process instead loses nothing; the next start just replays more of the Raft log.
 
 pub mod cli;
+mod config_check;
+mod doctor;
 pub mod file_limits;
 mod health_check;
 mod help_files;
@@ -235,7 +237,7 @@ impl Drop for DigestGuard {
 
 impl Node {
     pub async fn start(settings: Settings) -> Result<Self, NodeError> {
-        let files = allocate_files(&settings)?;
+        let files = allocate_files(&settings, file_limits::raise_limit())?;
         let settings = apply_file_budget(settings, &files);
         let known_format = settings.known_format;
         let identity = Identity {
@@ -642,7 +644,7 @@ impl Node {
     }
 }
 
-fn allocate_files(settings: &Settings) -> Result<FileBudget, InvalidFlag> {
+fn allocate_files(settings: &Settings, limit: usize) -> Result<FileBudget, InvalidFlag> {
     let demand = file_limits::FileDemand {
         is_clustered: settings.placement != Placement::SingleNode,
         // Most attempts need their own socket, and the pool may hold the same number of idle
@@ -651,7 +653,7 @@ fn allocate_files(settings: &Settings) -> Result<FileBudget, InvalidFlag> {
         clients: settings.server.tcp.connections,
         client_limit_is_explicit: settings.server.connections_max_is_explicit,
     };
-    file_limits::allocate(file_limits::raise_limit(), demand)
+    file_limits::allocate(limit, demand)
 }
 
 /// Lowers the concurrency and connection limits to fit the file descriptor budget.

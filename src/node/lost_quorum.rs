@@ -22,7 +22,7 @@ use tokio::runtime::Runtime;
 use crate::settings::NodeFlags;
 
 /// The node ID with which the command connects to the nodes. No node can have it.
-const CALLER_ID: u64 = 0;
+pub(crate) const CALLER_ID: u64 = 0;
 
 const CONSEQUENCES: &str = "
 What may be lost in the rebuilt shards:

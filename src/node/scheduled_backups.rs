@@ -57,7 +57,7 @@ pub struct BackupFlags {
 
 #[derive(Debug, Clone)]
 pub struct BackupSettings {
-    repository: Repository,
+    pub(crate) repository: Repository,
     interval_ms: u64,
     keep: usize,
 }

@@ -142,7 +142,12 @@ pub fn flags_in_file(path: &Path, matches: &ArgMatches) -> Result<Vec<OsString>,
     })?;
     let file_error =
         |reason: String| invalid_flag("--config", format!("{}: {reason}", path.display()));
-    let file: toml::Table = toml::from_str(&text).map_err(|error| file_error(error.to_string()))?;
+    // The error's own text quotes the line, which may contain a secret.
+    let file = toml::from_str::<toml::Table>(&text).map_err(|error| {
+        let offset = error.span().map_or(0, |span| span.start);
+        let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+        file_error(format!("invalid TOML in line {line}: {}", error.message()))
+    })?;
     let command = NodeFlags::augment_args(clap::Command::new("boomerang"));
     let mut flags = Vec::new();
     for (name, value) in file {
@@ -187,27 +192,55 @@ pub fn flags_in_file(path: &Path, matches: &ArgMatches) -> Result<Vec<OsString>,
     Ok(flags.into_iter().filter(|(id, _)| !is_explicit(id)).map(|(_, flag)| flag).collect())
 }
 
-/// Lists the effective value of every setting for display, with secrets redacted.
+/// The matches of the subcommand that takes the flags, such as `check` in `config check`.
+pub(crate) fn innermost(matches: &ArgMatches) -> &ArgMatches {
+    matches.subcommand().map_or(matches, |(_, sub_matches)| innermost(sub_matches))
+}
+
+/// Replaces a secret in a displayed setting.
+pub(crate) const MASK: &str = "***";
+
+/// Lists the effective value of every setting for display, with secrets redacted. A flag that is
+/// hidden from `--help` is listed only if it is set.
 pub fn setting_views(matches: &ArgMatches) -> Arc<[SettingView]> {
     let command = NodeFlags::augment_args(clap::Command::new("boomerang"));
-    let setting_views =
-        command.get_arguments().filter(|flag| !flag.is_hide_set()).filter_map(|flag| {
-            let (name, id) = (flag.get_long()?, flag.get_id().as_str());
-            let is_explicit =
-                matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
-            let is_secret = ["password", "secret"].iter().any(|word| name.contains(word))
-                && !name.ends_with("-file");
-            let value = match matches.get_raw(id) {
-                None => computed_default(flag),
-                Some(_) if is_secret => "***".to_owned(),
-                Some(_) if !flag.get_action().takes_values() => matches.get_flag(id).to_string(),
-                Some(values) => {
-                    values.map(|value| value.to_string_lossy()).collect::<Vec<_>>().join(",")
-                }
-            };
-            Some(SettingView { name: name.to_owned(), value, is_explicit })
-        });
+    let setting_views = command.get_arguments().filter_map(|flag| {
+        let (name, id) = (flag.get_long()?, flag.get_id().as_str());
+        let is_explicit =
+            matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
+        let value = match matches.get_raw(id) {
+            None => computed_default(flag),
+            Some(_) if !flag.get_action().takes_values() => matches.get_flag(id).to_string(),
+            Some(values) => {
+                let values: Vec<_> = values.map(|value| value.to_string_lossy()).collect();
+                redact(flag, values.join(","))
+            }
+        };
+        let is_listed = is_explicit || !flag.is_hide_set();
+        is_listed.then(|| SettingView { name: name.to_owned(), value, is_explicit })
+    });
     setting_views.collect()
+}
+
+/// Masks a secret, or the credentials and the query in a list of URLs. The URLs may be malformed,
+/// so this masks too much rather than too little.
+fn redact(flag: &clap::Arg, value: String) -> String {
+    let name = flag.get_long().unwrap_or_default();
+    if ["password", "secret"].iter().any(|word| name.contains(word)) && !name.ends_with("-file") {
+        return MASK.to_owned();
+    }
+    if !flag.get_value_names().unwrap_or_default().iter().any(|name| name.contains("URL")) {
+        return value;
+    }
+    let mask_credentials = |part: &str| match part.rsplit_once('@') {
+        Some((_, rest)) => format!("{MASK}@{rest}"),
+        None => part.to_owned(),
+    };
+    let urls = value.split("://").map(mask_credentials).collect::<Vec<_>>().join("://");
+    match urls.split_once('?') {
+        Some((before, _)) => format!("{before}?{MASK}"),
+        None => urls,
+    }
 }
 
 /// Extracts the `[default: ...]` note from a flag's help text. Flags have such a note if their
@@ -454,6 +487,35 @@ mod tests {
         }
     }
 
+    /// Recognizes secrets more broadly than [`redact`] does, to catch a new flag that it misses.
+    #[test]
+    fn every_flag_that_may_hold_a_secret_is_redacted() {
+        let words = ["pass", "secret", "token", "key", "credential", "auth", "header", "dsn"];
+        let mut checked = 0;
+        for flag in Cli::command().get_arguments().filter(|flag| flag.get_action().takes_values()) {
+            let name = flag.get_long().unwrap();
+            let value_name = flag.get_value_names().unwrap()[0].as_str();
+            let is_suspect = words.iter().any(|word| name.contains(word))
+                || flag.is_hide_env_values_set()
+                || (flag.is_hide_set() && !name.starts_with("test-"));
+            let values: &[&str] = if value_name.contains("URL") || name.ends_with("-url") {
+                &["https://a,https://u:hunter2,/?@x@b", "u:hunter2@a", "s3://a?token=hunter2"]
+            } else if is_suspect && !["FILE", "DIR", "N", "DURATION"].contains(&value_name) {
+                &["hunter2"]
+            } else {
+                continue;
+            };
+            for value in values {
+                let args = ["boomerang".to_owned(), format!("--{name}={value}")];
+                let views = setting_views(&Cli::command().get_matches_from(args));
+                let shown = &views.iter().find(|view| view.name == name).unwrap().value;
+                assert!(shown.contains(MASK) && !shown.contains("hunter2"), "--{name}: {shown}");
+            }
+            checked += 1;
+        }
+        assert!(checked >= 10, "only {checked} flags were checked");
+    }
+
     #[test]
     fn callback_retry_window_sets_attempts() {
         let build_with_window = |window: &str| build(&format!("--callback-retry-window {window}"));
@@ -484,7 +546,9 @@ mod tests {
             error_for("shards = [4]\n")
                 .contains("'shards' must be a string or an integer, not array")
         );
-        assert!(error_for("shards = \n").contains("boomerang.toml"));
+        let error = error_for("shards = 1\nadmin-password = hunter2\n");
+        assert!(error.contains("boomerang.toml: invalid TOML in line 2: "), "{error}");
+        assert!(!error.contains("hunter2"), "{error}");
         assert!(
             error_for("insecure-plaintext = 1\n").contains("must be true or false, not integer")
         );
@@ -545,6 +609,7 @@ mod tests {
             ("--peers 1=a", "not host:port"),
             ("--peers a:1", "not number=host:port"),
             ("--etcd a:2379", "not a URL"),
+            ("--etcd http://u:p@a:2379", "--etcd: must not contain credentials"),
             ("--etcd http://a --accept-data-loss", "--accept-data-loss: cannot be used with"),
             ("--peers 1=a:1 --accept-data-loss", "--accept-data-loss: cannot be used with"),
             ("--etcd http://a --peers 1=a:1", "together"),

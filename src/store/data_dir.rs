@@ -12,11 +12,13 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use boomerang_schema::format::Format;
 use boomerang_task::SHARDS_MAX;
 use boomerang_task::locks::Mutex;
+use rustix::fs::{major, minor};
 use serde::{Deserialize, Serialize};
 
 use crate::formats::Formats;
@@ -151,6 +153,54 @@ pub fn check_not_in_use(path: &Path) -> Result<(), DataDirError> {
     }
 }
 
+/// The PID of the process that has the data directory at `path` open. Unlike [`check_not_in_use`],
+/// this takes no lock. It cannot see a process outside this PID namespace.
+pub fn lock_holder(path: &Path) -> Option<u32> {
+    let lock_path = path.join(LOCK_FILE);
+    let file = std::fs::metadata(&lock_path).ok()?;
+    let (device, inode) =
+        (format!("{:02x}:{:02x}", major(file.dev()), minor(file.dev())), file.ino().to_string());
+    let recorded_pid = std::fs::read_to_string(&lock_path).unwrap_or_default();
+    std::fs::read_to_string("/proc/locks").ok()?.lines().find_map(|line| {
+        // For example, `1: FLOCK ADVISORY WRITE 10323 fe:00:5398763 0 EOF`.
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [_, "FLOCK", _, "WRITE", pid, id, ..] = fields[..] else { return None };
+        let (locked_device, locked_inode) = id.rsplit_once(':')?;
+        // On Btrfs and overlayfs, `stat` reports another device.
+        let is_match =
+            locked_inode == inode && (locked_device == device || pid == recorded_pid.trim());
+        pid.parse::<u32>().ok().filter(|_| is_match)
+    })
+}
+
+/// The paths in the data directory at `path` that a node must be able to write to, if they exist.
+pub fn writable_paths(path: &Path) -> [PathBuf; 3] {
+    [path.join(LOCK_FILE), database_path(path), job_logs_path(path)]
+}
+
+/// Checks that a directory without an identity file is missing or empty.
+fn check_unused(path: &Path) -> Result<(), DataDirError> {
+    let display_path = path.display().to_string();
+    if path.join(RESTORING_FILE).exists() {
+        return Err(DataDirError::UnfinishedRestore { path: display_path });
+    }
+    let entries = match std::fs::read_dir(path) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        Err(source) => {
+            return Err(DataDirError::Io { path: display_path, verb: "list it", source });
+        }
+    };
+    // A new file system contains `lost+found`, and an interrupted first start can leave the lock
+    // file and the temporary file.
+    if entries.filter_map(Result::ok).any(|entry| {
+        !["lost+found", LOCK_FILE, IDENTITY_TEMP_FILE].iter().any(|name| entry.file_name() == *name)
+    }) {
+        return Err(DataDirError::NotADataDir { path: display_path });
+    }
+    Ok(())
+}
+
 /// The database directory inside the data directory at `path`.
 pub fn database_path(path: &Path) -> PathBuf {
     path.join("db")
@@ -162,6 +212,22 @@ pub fn job_logs_path(path: &Path) -> PathBuf {
 }
 
 impl DataDir {
+    /// Validates the directory as [`Self::open`] does, without creating, locking or changing it.
+    pub fn validate(
+        path: &Path,
+        expected: &Identity,
+        supported: Format,
+    ) -> Result<(), DataDirError> {
+        let display_path = path.display().to_string();
+        match std::fs::read_to_string(path.join(IDENTITY_FILE)) {
+            Ok(text) => check(&text, expected, &display_path, supported).map(drop),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => check_unused(path),
+            Err(source) => {
+                Err(DataDirError::Io { path: display_path, verb: "read boomerang.json", source })
+            }
+        }
+    }
+
     /// Locks the directory, and checks that its identity matches `expected` and that its format is
     /// no newer than `supported`. Initializes an empty or missing directory with `expected`.
     pub fn open(path: &Path, expected: &Identity, supported: Format) -> Result<Self, DataDirError> {
@@ -176,19 +242,7 @@ impl DataDir {
         // directory must stay untouched.
         let has_identity = Identity::read(path)?.is_some();
         if !has_identity {
-            if path.join(RESTORING_FILE).exists() {
-                return Err(DataDirError::UnfinishedRestore { path: display_path });
-            }
-            let entries = std::fs::read_dir(path).map_err(io("list it"))?.filter_map(Result::ok);
-            // A new file system contains `lost+found`, and an interrupted first start can leave the
-            // lock file and the temporary file.
-            if entries.into_iter().any(|entry| {
-                !["lost+found", LOCK_FILE, IDENTITY_TEMP_FILE]
-                    .iter()
-                    .any(|name| entry.file_name() == *name)
-            }) {
-                return Err(DataDirError::NotADataDir { path: display_path });
-            }
+            check_unused(path)?;
         }
         let lock = lock(&path.join(LOCK_FILE), &display_path)?;
         let identity = if has_identity {

@@ -2,7 +2,7 @@
 //! name the flag.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::RootCertStore;
@@ -23,6 +23,10 @@ pub struct PemFile {
 impl PemFile {
     pub fn new(flag: &'static str, path: impl Into<PathBuf>) -> Self {
         Self { flag, path: path.into() }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Reads the whole file. Fails if it contains no PEM block.

@@ -19,6 +19,7 @@
 
 pub mod access;
 pub mod controller;
+pub mod probe;
 pub(crate) mod recover;
 pub mod register;
 pub mod repair;

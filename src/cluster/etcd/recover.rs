@@ -8,7 +8,7 @@ use super::{EtcdConnector, EtcdError, absent, to_json, unchanged, with_timeout};
 use crate::PlacementRow;
 
 pub(crate) struct EtcdSession {
-    client: Client,
+    pub(super) client: Client,
     keys: Keys,
 }
 

@@ -52,7 +52,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 const SAMPLE_GAP_MAX: Duration = Duration::from_millis(200);
 /// Time without progress after which the node is stalled. Together with an election, it keeps tasks
 /// less than five seconds late.
-pub(crate) const STALL_TIMEOUT: Duration = Duration::from_millis(2_500);
+pub const STALL_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Time without progress after which a node may be about to stall. If shared storage hangs, every
 /// node exceeds this before the first reaches [`STALL_TIMEOUT`], even one that notices the hang a
 /// whole [`PROBE_INTERVAL`] later.

@@ -1,0 +1,43 @@
+//! The etcd requests of `boomerang doctor`. None of them changes a key or the revision.
+
+use std::time::{Duration, Instant};
+
+use super::recover::EtcdSession;
+use super::view::View;
+use super::{EtcdConnector, EtcdError, with_timeout};
+
+pub struct EtcdProbe {
+    /// `None` if etcd does not show its status to this user.
+    pub version: Option<String>,
+    /// Alarms and other errors in the member's status.
+    pub alarms: Vec<String>,
+    /// The cluster's keys.
+    pub view: View,
+    /// How long it took to read them, which involves a quorum of etcd's members.
+    pub read_time: Duration,
+    /// Why the cluster's keys cannot be written.
+    pub write_error: Option<EtcdError>,
+}
+
+/// Connects as a node does. Fails if the cluster's keys cannot be read.
+pub async fn probe(link: &EtcdConnector) -> Result<EtcdProbe, EtcdError> {
+    let mut session = Box::pin(EtcdSession::connect(link)).await?;
+    let status = match with_timeout(session.client.status()).await {
+        Err(EtcdError::Timeout) => return Err(EtcdError::Timeout),
+        // Any error other than a missing permission recurs in the next request.
+        status => status.ok(),
+    };
+    let started = Instant::now();
+    let view = Box::pin(session.view()).await?;
+    let read_time = started.elapsed();
+    // Deleting a key requires write permission, even though this one never exists.
+    let key = format!("{}doctor", link.keys.prefix());
+    let write_error = with_timeout(session.client.delete(key, None)).await.err();
+    Ok(EtcdProbe {
+        version: status.as_ref().map(|status| status.version().to_owned()),
+        alarms: status.map(|status| status.errors().to_vec()).unwrap_or_default(),
+        view,
+        read_time,
+        write_error,
+    })
+}

@@ -1,0 +1,151 @@
+//! Checks of the clock, resource limits and ports.
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::Command;
+
+use boomerang_dispatch::flags::allowed_priority;
+use tokio::net::TcpSocket;
+
+use super::{Finding, Status, Target};
+use crate::config_check::listeners;
+use crate::{allocate_files, apply_file_budget, file_limits};
+
+pub(super) const CLOCK_UNKNOWN_FIX: &str =
+    "run 'timedatectl' or 'chronyc tracking' on the host, and check that the clock is synchronized";
+pub(super) const CLOCK_FIX: &str =
+    "synchronize the clock with NTP, for example with chrony or 'timedatectl set-ntp true'";
+/// The state of a listening socket in `/proc/net/tcp`.
+const TCP_LISTEN: &str = "0A";
+
+/// `timedatectl` reports the kernel's status, whichever NTP client maintains it. Calling `adjtimex`
+/// directly would need `unsafe`.
+pub(super) fn clock(_: &Target) -> Vec<Finding> {
+    const NAME: &str = "clock";
+    let args = ["show", "--property=NTPSynchronized", "--value"];
+    let output = Command::new("timedatectl").args(args).output();
+    let stdout = output.map(|output| output.stdout).unwrap_or_default();
+    vec![match String::from_utf8_lossy(&stdout).trim() {
+        "yes" => Finding::ok(NAME, "synchronized"),
+        "no" => Finding::warning(NAME, "not synchronized; tasks fire early or late", CLOCK_FIX),
+        _ => Finding::warning(
+            NAME,
+            "the synchronization status is unknown, because 'timedatectl' does not work here",
+            CLOCK_UNKNOWN_FIX,
+        ),
+    }]
+}
+
+pub(super) fn open_files(target: &Target) -> Vec<Finding> {
+    const NAME: &str = "open files";
+    let fix = "raise the hard limit to 65536 or more: 'ulimit -n' in a shell, LimitNOFILE in a \
+               systemd unit, or '--ulimit nofile' for Docker";
+    let settings = &target.settings;
+    let (owner, limit) = match target.running_pid.and_then(open_file_limit) {
+        Some(limit) => ("the running node's", limit),
+        None => ("this process's", file_limits::raise_limit()),
+    };
+    let reduced = match allocate_files(settings, limit) {
+        Ok(budget) => apply_file_budget(settings.clone(), &budget),
+        Err(error) => return vec![Finding::failed(NAME, error, fix)],
+    };
+    let [wanted, allowed] = [settings, &reduced]
+        .map(|settings| (settings.server.tcp.connections.total, settings.dispatch.in_flight_max));
+    let detail = format!(
+        "{owner} limit of {limit} allows {} of {} connections and {} of {} callbacks in flight",
+        allowed.0, wanted.0, allowed.1, wanted.1
+    );
+    let status = if allowed == wanted { Status::Ok } else { Status::Warning };
+    vec![Finding::new(status, NAME, detail, fix)]
+}
+
+fn open_file_limit(pid: u32) -> Option<usize> {
+    let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
+    let values = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
+    values.split_whitespace().next()?.parse().ok()
+}
+
+pub(super) fn timer_priority(target: &Target) -> Vec<Finding> {
+    const NAME: &str = "timer priority";
+    let Some(priority) = target.timer_thread_priority else {
+        return vec![Finding::ok(NAME, "normal, because --timer-thread-priority is not set")];
+    };
+    let fix = format!(
+        "set LimitRTPRIO={priority} in the systemd unit, grant CAP_SYS_NICE, or remove \
+         --timer-thread-priority"
+    );
+    vec![match (allowed_priority(priority), target.running_pid) {
+        (Ok(_), _) => Finding::ok(NAME, format!("real-time priority {priority} is permitted")),
+        // The node would not have started without its priority.
+        (Err(_), Some(_)) => Finding::warning(
+            NAME,
+            "not permitted for this process, but the running node may have other limits",
+            fix,
+        ),
+        (Err(error), None) => Finding::failed(NAME, error, fix),
+    }]
+}
+
+pub(super) fn ports(target: &Target) -> Vec<Finding> {
+    let listeners = listeners(&target.settings).into_iter();
+    listeners.map(|(flag, address)| port(flag, address, target.running_pid)).collect()
+}
+
+fn port(flag: &str, address: SocketAddr, running_pid: Option<u32>) -> Finding {
+    let Err(error) = try_bind(address) else {
+        return Finding::ok(flag, format!("{address} is free"));
+    };
+    let port = address.port();
+    let fix = match error.kind() {
+        ErrorKind::AddrInUse => {
+            let detail = match running_pid.map(|pid| listens_on(pid, port)) {
+                Some(Some(true)) => "is in use by this node",
+                Some(None) => "is in use, presumably by this node",
+                Some(Some(false)) | None => {
+                    return Finding::failed(
+                        flag,
+                        format!("{address} is in use by another process"),
+                        format!(
+                            "stop the process that 'ss -ltnp sport = :{port}' shows, or change \
+                             {flag}"
+                        ),
+                    );
+                }
+            };
+            return Finding::ok(flag, format!("{address} {detail}"));
+        }
+        ErrorKind::PermissionDenied => {
+            "use a port above 1023, or grant CAP_NET_BIND_SERVICE".to_owned()
+        }
+        _ => format!("set {flag} to an address that 'ip address' shows, or to 0.0.0.0:{port}"),
+    };
+    Finding::failed(flag, format!("cannot listen on {address}: {error}"), fix)
+}
+
+/// Binds without listening. With `SO_REUSEADDR`, that fails if another socket listens there, but
+/// does not keep a starting node from listening.
+fn try_bind(address: SocketAddr) -> io::Result<()> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)
+}
+
+/// Whether the process listens on `port`. `None` if this user may not inspect the process.
+fn listens_on(pid: u32, port: u16) -> Option<bool> {
+    let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
+    let files: BTreeSet<PathBuf> =
+        descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok()).collect();
+    if files.is_empty() {
+        return None;
+    }
+    let tables = ["/proc/net/tcp", "/proc/net/tcp6"]
+        .map(|path| std::fs::read_to_string(path).unwrap_or_default());
+    let port = format!(":{port:04X}");
+    Some(tables.concat().lines().any(|line| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [_, local, _, TCP_LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { return false };
+        local.ends_with(&port) && files.contains(&PathBuf::from(format!("socket:[{inode}]")))
+    }))
+}
