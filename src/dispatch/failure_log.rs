@@ -60,6 +60,7 @@ impl FailureLog {
             client = run.client.as_str(),
             workflow = run.workflow.as_str(),
             shard = %group,
+            trace_id = run.trace.as_ref().and_then(|trace| Headers::trace_id_in(&trace.traceparent)),
             error = reason.as_str(),
             "workflow run failed"
         );

@@ -19,9 +19,9 @@ use futures::FutureExt;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
-use crate::help_files::HelpFiles;
 use crate::config_check::{self, ConfigCommand};
 use crate::doctor::{self, DoctorOptions};
+use crate::help_files::HelpFiles;
 use crate::log_writer::LogWriter;
 use crate::lost_quorum::{self, CommandError, RecoverOptions};
 use crate::repair::{Repair, restart_process};
@@ -265,7 +265,7 @@ fn parse_with_config() -> Result<(Cli, Arc<[SettingView]>), InvalidFlag> {
                     | Command::Recover(_)
                     | Command::Config(_)
                     | Command::Doctor(_)
-| Command::Health(_)
+                    | Command::Health(_)
             ) =>
         {
             let mut args: Vec<OsString> = std::env::args_os().collect();

@@ -67,7 +67,14 @@ pub(crate) fn run(command: ConfigCommand, views: &[SettingView], cli: Command) -
     let ConfigCommand::Check(CheckOptions { node: flags }) = command;
     let unknown = unknown_variables(&cli);
     // Print even an invalid configuration, to show where the invalid value comes from.
-    let text = to_toml(views, innermost(&cli.get_matches()));
+    let mut text = to_toml(views, innermost(&cli.get_matches()));
+    let settings = Settings::build(flags, false);
+    if let Some(telemetry) = settings.as_ref().ok().and_then(|built| built.telemetry.as_ref()) {
+        text.push_str("\n# Tracing, from the environment\n");
+        for SettingView { name, value, .. } in telemetry.views() {
+            let _ = writeln!(text, "# {name} = {value:?}");
+        }
+    }
     if let Err(error) = std::io::stdout().write_all(text.as_bytes())
         && error.kind() != std::io::ErrorKind::BrokenPipe
     {
@@ -77,7 +84,7 @@ pub(crate) fn run(command: ConfigCommand, views: &[SettingView], cli: Command) -
     for (name, advice) in unknown {
         eprintln!("warning: {name} is not a setting and has no effect; {advice}");
     }
-    let (invalid, unusable) = match Settings::build(flags, false) {
+    let (invalid, unusable) = match settings {
         Ok(settings) => (startup_errors(&settings), machine_errors(&settings)),
         Err(error) => (vec![error.to_string()], Vec::new()),
     };
