@@ -68,9 +68,11 @@ services:
   # its port, so it requires a client certificate.
   etcd:
     <<: *defaults
-    image: quay.io/coreos/etcd:v3.5.21
+    image: registry.k8s.io/etcd:3.6.5-0
+    # Root owns the volumes.
+    user: "0:0"
+    entrypoint: [etcd]
     command:
-      - /usr/local/bin/etcd
       - --data-dir=/var/lib/etcd/data
       - --listen-client-urls=https://0.0.0.0:2379
       - --advertise-client-urls=https://etcd:2379

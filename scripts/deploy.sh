@@ -10,18 +10,10 @@ CONDA_PACKAGES="actionlint=1.7.12 docker-compose=5.5.1 kubernetes-client=1.34.3 
 
 if [ "$(cat "$TOOLS/installed" 2>/dev/null)" != "$CONDA_PACKAGES" ]; then
     command -v micromamba >/dev/null || { echo "error: install micromamba" >&2 && exit 1; }
-    echo "Installing: $CONDA_PACKAGES prometheus"
+    echo "Installing: $CONDA_PACKAGES"
     rm -rf "$TOOLS"
     # shellcheck disable=SC2086
     micromamba create --quiet --yes --prefix "$TOOLS" --channel conda-forge $CONDA_PACKAGES
-    # Unpack Prometheus instead of installing it, which would add a system service.
-    (
-        cd "$TOOLS"
-        apt-get update -q
-        apt-get download -q prometheus
-        apt-get download -q promtool 2>/dev/null || true
-        for package in *.deb; do dpkg -x "$package" .; done
-    )
     echo "$CONDA_PACKAGES" >"$TOOLS/installed"
 fi
 if ! cmp -s deploy/tests/requirements.txt "$TOOLS/python/requirements.txt"; then
@@ -29,9 +21,12 @@ if ! cmp -s deploy/tests/requirements.txt "$TOOLS/python/requirements.txt"; then
     "$TOOLS/python/bin/pip" install --quiet --requirement deploy/tests/requirements.txt
     cp deploy/tests/requirements.txt "$TOOLS/python"
 fi
+PROMETHEUS=$(scripts/prometheus.sh)
 [ "${1:-}" != install ] || exit 0
 
-BIN=$(realpath "${BIN:-$TARGET/debug}")
-export BIN PATH="$TOOLS/bin:$TOOLS/usr/bin:$PATH" PYTHONDONTWRITEBYTECODE=1
+[ "$(id -u)" = 0 ] || { echo "error: the tests need root for mounts and namespaces" >&2 && exit 1; }
+BIN=$(realpath -m "${BIN:-$TARGET/debug}")
+[ -x "$BIN/boomerang" ] || { echo "error: $BIN/boomerang is missing; run 'make build'" >&2 && exit 1; }
+export BIN PATH="$TOOLS/bin:$PROMETHEUS:$PATH:/usr/sbin:/sbin" PYTHONDONTWRITEBYTECODE=1
 cd deploy/tests
 exec "$TOOLS/python/bin/python" -m unittest --verbose "$@"

@@ -4,12 +4,13 @@
 #
 #   check       Checks that all versions equal the tag's, and prints its section of CHANGELOG.md.
 #   sdks        Builds the Python and npm packages in target/packages.
-#   chart       Builds the Helm chart in target/packages.
+#   chart       Builds the Helm chart in target/packages, with the pushed images as its default.
 #   images      Builds and pushes the images for this machine's architecture.
 #   manifests   Combines the pushed images into multi-architecture images.
 #   draft       Creates a draft GitHub release with the files in target/packages.
 #
-# The image steps need IMAGE_PREFIX (HOST/PATH), REGISTRY_USER and REGISTRY_PASSWORD.
+# The chart and image steps need IMAGE_PREFIX (HOST/PATH). The image steps also need REGISTRY_USER
+# and REGISTRY_PASSWORD.
 set -eu
 cd "$(dirname "$0")/.."
 OUT=$(realpath -m "${CARGO_TARGET_DIR:-target}/packages")
@@ -40,6 +41,9 @@ tag=$2
 version=${tag#v}
 echo "$tag" | grep -Eqx 'v[0-9]+\.[0-9]+\.[0-9]+(-(alpha|beta|rc)\.[0-9]+)?' ||
     fail "the tag '$tag' must have the form v1.2.3 or v1.2.3-rc.1"
+case $1 in
+    chart | images | manifests) [ -n "${IMAGE_PREFIX:-}" ] || fail "set IMAGE_PREFIX to the images' HOST/PATH" ;;
+esac
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
@@ -65,7 +69,11 @@ sdks)
     npm install --ignore-scripts --no-audit --no-fund --silent
     npm pack --silent --pack-destination "$OUT"
     ;;
-chart) helm package deploy/helm/boomerang --destination "$OUT" ;;
+chart)
+    cp -RL deploy/helm/boomerang "$work"
+    sed -i "s|repository: boomerang|repository: $IMAGE_PREFIX/boomerang|" "$work/boomerang/values.yaml"
+    helm package "$work/boomerang" --destination "$OUT"
+    ;;
 images)
     suffix=$version-$(dpkg --print-architecture)
     docker build --file deploy/docker/Dockerfile --target server --tag "$IMAGE_PREFIX/boomerang:$suffix" .

@@ -15,17 +15,7 @@ if [ ! -x "$TOOLS/bin/schemathesis" ]; then
     python3 -m venv "$TOOLS"
     "$TOOLS/bin/pip" install --quiet 'schemathesis==4.32.5'
 fi
-# Unpack the promtool package instead of installing it, which would add a Prometheus service.
-PATH=$PATH:$TARGET/promtool/usr/bin
-if ! command -v promtool >/dev/null; then
-    [ "$(id -u)" != 0 ] || apt-get update -q
-    mkdir -p "$TARGET/promtool"
-    (
-        cd "$TARGET/promtool"
-        apt-get download -q promtool 2>/dev/null || apt-get download -q prometheus
-        dpkg -x ./*.deb .
-    )
-fi
+PROMETHEUS=$(scripts/prometheus.sh)
 [ "${1:-}" != install ] || exit 0
 data=$(mktemp -d)
 mkfifo "$data/started"
@@ -73,4 +63,4 @@ kill -0 $node || { cat "$data/log" >&2; exit 1; }
 
 # Check metrics last, because some series appear only after first use.
 curl -sSf --max-time 60 --header 'Accept: text/plain' "http://$address/metrics" >metrics
-promtool check metrics <metrics
+"$PROMETHEUS/promtool" check metrics <metrics

@@ -21,7 +21,8 @@ need etcd-server 'command -v etcd'
 need iproute2 'command -v ip'
 # The examples in the guides use curl, and run as tests.
 need curl 'command -v curl'
-if [ "${1:-}" = --dist ]; then
+# CI also builds the packages.
+if [ "${1:-}" = --dist ] || [ "${1:-}" = --ci ]; then
     need dpkg-dev 'command -v dpkg-shlibdeps'
     need python3 'command -v python3'
 fi
@@ -32,8 +33,11 @@ if [ "${1:-}" = --ci ]; then
     # The commands in the runbooks use these, and run as a test.
     need jq 'command -v jq'
     need etcd-client 'command -v etcdctl'
-    # Checks the units of the Debian package.
+    # The tests in deploy/tests use these.
     need systemd 'command -v systemd-analyze'
+    need openssl 'command -v openssl'
+    need ca-certificates 'ls /etc/ssl/certs/ca-certificates.crt'
+    need e2fsprogs 'PATH=$PATH:/usr/sbin:/sbin command -v mkfs.ext4'
 fi
 
 if ! command -v cargo >/dev/null 2>&1; then

@@ -21,7 +21,7 @@ DOCKERFILE = ROOT / "deploy/docker/Dockerfile"
 BASE_IMAGE = "docker.io/library/debian:bookworm-slim"
 # All of these are in BASE_IMAGE.
 BASE_PROGRAMS = (
-    "bash cat chmod chown cmp cp env grep id install ls mv od rm setpriv sh sleep sync tr"
+    "bash cat chmod chown cmp cp env grep id install ls mv od rm setpriv sh sleep sync timeout tr"
 ).split()
 BASE_LIBRARIES = re.compile(r"(ld-linux.*|libc|libm|libgcc_s|libstdc\+\+)\.so\.\d+")
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -49,24 +49,32 @@ class Image:
 
 
 def libraries(program):
-    return [Path(path) for path in re.findall(r"(/\S+) \(0x", run("ldd", program).stdout)]
+    # ldd fails for a static program.
+    output = run("ldd", program, check=False).stdout
+    return [Path(path) for path in re.findall(r"(/\S+) \(0x", output)]
 
 
 def install(source, root, target):
     run("install", "-D", source, root / str(target).lstrip("/"))
 
 
-def base_layer(root):
-    for name in BASE_PROGRAMS:
-        program = shutil.which(name, path="/usr/bin:/bin")
+def host_layer(root, *names):
+    """Creates an image layer with programs of this machine and their libraries."""
+    programs = [shutil.which(name) for name in names]
+    assert all(programs), f"one of these programs is not installed: {names}"
+    for name, program in zip(names, programs):
         install(program, root, f"/bin/{name}")
-    needed = {path for name in BASE_PROGRAMS for path in libraries(root / "bin" / name)}
+    for library in {path for program in programs for path in libraries(program)}:
+        install(library, root, library)
+    return root
+
+
+def base_layer(root):
+    host_layer(root, *BASE_PROGRAMS)
     for name in ("boomerang", "boomtool", "boomerang-worker"):
         for library in libraries(BIN / name):
             assert BASE_LIBRARIES.fullmatch(library.name), f"{name}: {BASE_IMAGE} lacks {library}"
-            needed.add(library)
-    for library in needed:
-        install(library, root, library)
+            install(library, root, library)
     run("install", "-d", "-m", "1777", root / "tmp")
     return root
 
@@ -190,6 +198,8 @@ class Container:
         self._launch = [
             *("chroot", self.root, "/bin/setpriv", f"--reuid={uid}", f"--regid={gid}"),
             *("--clear-groups", "--no-new-privs", f"--bounding-set={bounding_set}"),
+            # A change of user would otherwise cancel `unshare --kill-child`.
+            "--pdeathsig=keep",
             *("/bin/env", "-i", "-C", image.workdir, *(f"{key}={env[key]}" for key in env)),
         ]
         if command is None:
@@ -228,7 +238,7 @@ class Container:
         self.process = Process(
             add_cleanup,
             *self.network.enter,
-            *("unshare", "--mount", "--pid", "--uts", "--fork"),
+            *("unshare", "--mount", "--pid", "--uts", "--fork", "--kill-child"),
             *("sh", "-ec", "\n".join(script).replace(" && ", "\n"), "sh"),
             *self._launch, *entrypoint, *command,
             cwd=directory,

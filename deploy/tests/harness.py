@@ -10,7 +10,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 BIN = Path(os.environ["BIN"])
-TIMEOUT_SECONDS = 90
+TIMEOUT_SECONDS = 180
 
 
 def run(*command, check=True, timeout=TIMEOUT_SECONDS, **options):
@@ -51,12 +51,16 @@ def until(description, probe, timeout=TIMEOUT_SECONDS):
 
 
 class Process:
-    """A background process in its own process group, which the cleanup kills."""
+    """A background process in its own process group, which the cleanup kills.
+
+    The kernel kills it if the thread that started it ends, so that an interrupted run leaves no
+    process or namespace behind.
+    """
 
     def __init__(self, add_cleanup, *command, **options):
         self._log = tempfile.NamedTemporaryFile(prefix="boomerang-deploy-", suffix=".log")
         self.child = subprocess.Popen(
-            [str(word) for word in command],
+            ["/usr/bin/setpriv", "--pdeathsig=KILL", *(str(word) for word in command)],
             stdin=subprocess.DEVNULL,
             stdout=self._log,
             stderr=subprocess.STDOUT,

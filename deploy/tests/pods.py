@@ -3,9 +3,8 @@
 import base64
 import os
 import re
-import shutil
 
-from containers import PATH, Container, Image, Network, build_images, install, libraries
+from containers import Container, Image, Network, build_images, host_layer
 from harness import run, temp_dir, until
 
 
@@ -21,18 +20,8 @@ class Kubelet:
         self.images = {
             "boomerang": images["server"],
             "boomerang-worker": images["worker"],
-            "etcd": Image([self._layer("etcd"), self.directory / "base"]),
+            "etcd": Image([host_layer(self.directory / "etcd", "etcd"), self.directory / "base"]),
         }
-        # Debian slim has this program, but the imitation of it does not.
-        self.images["boomerang"].layers.append(self._layer("timeout"))
-
-    def _layer(self, name):
-        """Creates an image layer with one of the host's programs."""
-        program, layer = shutil.which(name, path=PATH), self.directory / f"{name}-layer"
-        install(program, layer, f"/bin/{name}")
-        for library in libraries(program):
-            install(library, layer, library)
-        return layer
 
     def hosts(self):
         """The names that the cluster's DNS would serve. A Service leads to its first pod."""

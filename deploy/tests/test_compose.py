@@ -8,12 +8,11 @@ import graphlib
 import json
 import os
 import re
-import shutil
 import signal
 import unittest
 from pathlib import Path
 
-from containers import Container, Image, Network, build_images, install, print_logs_on_failure
+from containers import Container, Image, Network, build_images, host_layer, print_logs_on_failure
 from harness import BIN, ROOT, Process, run, temp_dir, until
 
 STANDALONE = ROOT / "compose.yaml"
@@ -34,13 +33,11 @@ def render(file):
 
 def third_party_images(directory, base):
     """Imitates the user, command and data directory of each image."""
-    etcd, prometheus = directory / "etcd", directory / "prometheus"
-    install(shutil.which("etcd"), etcd, "/usr/local/bin/etcd")
-    install(shutil.which("prometheus"), prometheus, "/bin/prometheus")
+    etcd, prometheus = (host_layer(directory / name, name) for name in ("etcd", "prometheus"))
     run("install", "-d", "-o", "65534", prometheus / "prometheus")
     flags = ["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"]
     return {
-        "quay.io/coreos/etcd": Image([etcd, base]),
+        "registry.k8s.io/etcd": Image([etcd, base]),
         "docker.io/prom/prometheus": Image(
             [prometheus, base], ["/bin/prometheus"], flags, user="65534:65534"
         ),
@@ -162,10 +159,15 @@ class ComposeTest(unittest.TestCase):
                     for port in service.get("ports", []):
                         self.assertEqual(port["host_ip"], "127.0.0.1")
                     if service.get("pull_policy") != "never":
-                        self.assertRegex(service["image"], r":v?\d+\.\d+\.\d+$")
+                        self.assertRegex(service["image"], r":v?\d+\.\d+\.\d+(-\d+)?$")
                     self.assertEqual(service["cap_drop"], ["ALL"])
                     for variable in service.get("environment", {}):
                         self.assertNotRegex(variable, "(PASSWORD|TOKEN|SECRET)$")
+
+    def test_etcd_image_is_that_of_the_helm_chart(self):
+        repository, tag = render(CLUSTER)["etcd"]["image"].split(":")
+        values = (ROOT / "deploy/helm/boomerang/values.yaml").read_text()
+        self.assertIn(f"repository: {repository}\n    tag: {tag}\n", values)
 
     @print_logs_on_failure
     def test_credentials_are_random_and_created_once(self):

@@ -47,6 +47,21 @@ class Workflows(unittest.TestCase):
             self.assertIn("\npermissions:\n  contents: read\n\n", workflow.read_text(), workflow.name)
 
 
+class ReleaseChart(unittest.TestCase):
+    def test_chart_is_self_contained_and_uses_the_pushed_images(self):
+        target = temp_dir(self.addCleanup)
+        env = {**os.environ, "CARGO_TARGET_DIR": str(target), "IMAGE_PREFIX": "registry.example/a"}
+        run(ROOT / "scripts/release.sh", "chart", "v1.2.3", env=env)
+        (chart,) = target.glob("packages/boomerang*")
+        values = [f"{key}.enabled=true" for key in ["worker", "prometheusRule", "dashboards"]]
+        text = run("helm", "template", chart, "--set", ",".join([*values, "worker.config.allow-shell=true"])).stdout
+        self.assertEqual(
+            set(re.findall(r'image: "(.*):', text)),
+            {"registry.example/a/boomerang", "registry.example/a/boomerang-worker", "registry.k8s.io/etcd"},
+        )
+        self.assertTrue("- alert: " in text and "boomerang-overview.json" in text, "the chart lacks its linked files")
+
+
 class ReleaseCheck(unittest.TestCase):
     def setUp(self):
         self.copy = temp_dir(self.addCleanup)
