@@ -1,4 +1,4 @@
-"""Lists the software in the released programs. Run by scripts/dist.sh.
+"""Lists the software in the released programs. Run it from the repository root.
 
 Usage: dist-sbom.py SBOM NOTICES
 

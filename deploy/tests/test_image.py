@@ -52,6 +52,7 @@ class ImageTest(unittest.TestCase):
                 "uid=10001(boomerang) gid=10001(boomerang) groups=10001(boomerang)\n",
             )
             container.exec("grep", "-q", "BEGIN CERTIFICATE", "/etc/ssl/certs/ca-certificates.crt")
+            container.exec("grep", "-q", "^rocksdb ", "/usr/share/doc/boomerang/THIRD-PARTY-NOTICES")
 
         listen = server.exec_command("boomtool", "listen", "--tcp=127.0.0.1:9980", "--count=1")
         receiver = Process(self.addCleanup, *listen)
