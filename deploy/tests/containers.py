@@ -255,6 +255,9 @@ class Container:
 
     def exec_command(self, *command):
         """Returns a command line that runs `command` in the container, like `docker exec`."""
+        if command[0] == "boomtool":
+            # The default is too short for debug builds on a busy machine.
+            command = ["boomtool", "--timeout=60s", *command[1:]]
         enter = ["nsenter", f"--target={self.pid}", "--mount", "--pid", "--uts", "--net"]
         return [*enter, *self._launch, *command]
 

@@ -244,7 +244,7 @@ class HelmTest(unittest.TestCase):
             return [Pod(kubelet, pod) for pod in self.pods(component, count, **options)]
 
         def boomtool(pod, command):
-            output = pod.exec("boomtool", "--json", "--timeout=60s", *command.split()).stdout
+            output = pod.exec("boomtool", "--json", *command.split()).stdout
             return [json.loads(line) for line in output.splitlines()]
 
         values = {
