@@ -63,6 +63,11 @@ class Artifacts(unittest.TestCase):
                 self.assertTrue(program in text and flag in text, f"{path} lacks {program} or {flag}")
         self.assertTrue((self.tree / "share/man/man1/boomerang-serve.1").exists())
 
+    def test_man_pages_describe_every_flag(self):
+        for page in (self.tree / "share/man/man1").iterdir():
+            undescribed = re.findall(r"^\.TP\n(.*)\n\n?(?=\.TP|\.SH|\Z)", page.read_text(), re.M)
+            self.assertEqual(undescribed[:3], [], page.name)
+
     def test_symbols_are_separate_and_found_by_build_id(self):
         directory = temp_dir(self.addCleanup)
         run("tar", "-C", directory, "-xf", artifact("*-symbols.tar.gz"))

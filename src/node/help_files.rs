@@ -34,8 +34,13 @@ impl HelpFiles {
                     .map_err(|error| format!("cannot write to stdout: {error}"))
             }
             Self::Manual { dir } => std::fs::create_dir_all(dir)
-                .and_then(|()| clap_mangen::generate_to(program, dir))
+                .and_then(|()| clap_mangen::generate_to(show_all_flags(program), dir))
                 .map_err(|error| format!("cannot write to {}: {error}", dir.display())),
         }
     }
+}
+
+/// `clap_mangen` omits the description of a flag that `-h` hides.
+fn show_all_flags(command: Command) -> Command {
+    command.mut_args(|flag| flag.hide_short_help(false)).mut_subcommands(show_all_flags)
 }
