@@ -61,6 +61,7 @@ impl FailureLog {
             workflow = run.workflow.as_str(),
             shard = %group,
             trace_id = run.trace.as_ref().and_then(|trace| Headers::trace_id_in(&trace.traceparent)),
+            trace_id = run.trace.as_ref().and_then(|trace| Headers::trace_id_in(&trace.traceparent)),
             error = reason.as_str(),
             "workflow run failed"
         );

@@ -26,7 +26,9 @@ use crate::log_writer::LogWriter;
 use crate::lost_quorum::{self, CommandError, RecoverOptions};
 use crate::repair::{Repair, restart_process};
 use crate::restore::{self, RestoreError, RestoreOptions};
-use crate::settings::{NodeFlags, Settings, flags_in_file, innermost, setting_views};
+use crate::settings::{
+    LOG_FORMAT_VARIABLE, LogFlags, NodeFlags, Settings, flags_in_file, innermost, setting_views,
+};
 use crate::shutdown::{Shutdown, stop_signal};
 use crate::{Node, NodeError, file_limits};
 
@@ -44,19 +46,8 @@ Try it:
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Log filter, for example 'warn' or 'info,boomerang_dispatch=debug'
-    #[arg(
-        long,
-        global = true,
-        value_name = "FILTER",
-        env = "BOOMERANG_LOG",
-        default_value = "info"
-    )]
-    log: String,
-    /// Format of everything written to stderr
-    #[arg(long, global = true, value_name = "FORMAT", env = LOG_FORMAT_VARIABLE)]
-    #[arg(value_enum, default_value = "text", hide_short_help = true)]
-    log_format: LogFormat,
+    #[command(flatten)]
+    log: LogFlags,
     /// TOML config file; flags and BOOMERANG_* variables override it
     #[arg(long, global = true, value_name = "FILE", env = "BOOMERANG_CONFIG")]
     config: Option<PathBuf>,
@@ -166,8 +157,6 @@ const DEV_DATA_DIR: &str = ".boomerang-dev";
 
 const THREADS_MIN: usize = 4;
 
-const LOG_FORMAT_VARIABLE: &str = "BOOMERANG_LOG_FORMAT";
-
 /// Runs the command given by the process arguments. `panel` holds the web panel's files by path.
 pub fn main(panel: EmbeddedFiles) -> ExitCode {
     LogFormat::requested(LOG_FORMAT_VARIABLE).select();
@@ -175,10 +164,10 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
         Ok(parsed) => parsed,
         Err(error) => return usage_error(&error.to_string()),
     };
-    cli.log_format.select();
+    cli.log.log_format.select();
     // openraft logs errors during every normal shutdown, and the node reports its real failures.
-    // A filter that names openraft overrides this.
-    let filter = match EnvFilter::try_new(format!("openraft=off,{}", cli.log)) {
+    // The filter overrides these defaults.
+    let filter = match EnvFilter::try_new(format!("info,openraft=off,{}", cli.log.log)) {
         Ok(filter) => filter,
         Err(error) => return usage_error(&format!("--log: {error}")),
     };

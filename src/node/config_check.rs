@@ -12,16 +12,18 @@ use boomerang_base::flags::SettingView;
 use boomerang_base::metrics::Metrics;
 use boomerang_cluster::Placement;
 use boomerang_cluster::etcd::access::Access;
+use boomerang_log::{fatal, report};
 use boomerang_raft::peer_credentials::PeerCredentials;
 use boomerang_server::tls::Tls;
 use boomerang_service::auth::jwt::JwtVerifier;
 use boomerang_store::data_dir::{DataDir, Identity, writable_paths};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args as _, Command};
+use clap::{Arg, ArgMatches, Command};
 use rustix::fs::{Access as FileAccess, access};
 use rustix::io::Errno;
+use tracing::Level;
 
-use crate::settings::{MASK, NodeFlags, Settings, innermost};
+use crate::settings::{MASK, NodeFlags, Settings, all_settings, innermost};
 use crate::{allocate_files, file_limits};
 
 /// Exit code for an invalid configuration.
@@ -78,18 +80,18 @@ pub(crate) fn run(command: ConfigCommand, views: &[SettingView], cli: Command) -
     if let Err(error) = std::io::stdout().write_all(text.as_bytes())
         && error.kind() != std::io::ErrorKind::BrokenPipe
     {
-        eprintln!("error: cannot write the configuration: {error}");
+        fatal("error", &format!("cannot write the configuration: {error}"));
         return ExitCode::FAILURE;
     }
     for (name, advice) in unknown {
-        eprintln!("warning: {name} is not a setting and has no effect; {advice}");
+        report(Level::WARN, &format!("{name} is not a setting and has no effect; {advice}"));
     }
     let (invalid, unusable) = match settings {
         Ok(settings) => (startup_errors(&settings), machine_errors(&settings)),
         Err(error) => (vec![error.to_string()], Vec::new()),
     };
     for error in invalid.iter().chain(&unusable) {
-        eprintln!("error: {error}");
+        fatal("error", error);
     }
     if !invalid.is_empty() {
         return ExitCode::from(INVALID);
@@ -97,13 +99,13 @@ pub(crate) fn run(command: ConfigCommand, views: &[SettingView], cli: Command) -
     if !unusable.is_empty() {
         return ExitCode::FAILURE;
     }
-    eprintln!("The configuration is valid.");
+    report(Level::INFO, "The configuration is valid.");
     ExitCode::SUCCESS
 }
 
 /// `given` holds the flags and variables, but not the config file.
 fn to_toml(views: &[SettingView], given: &ArgMatches) -> String {
-    let command = NodeFlags::augment_args(Command::new("boomerang"));
+    let command = all_settings();
     let (mut explicit, mut defaults) = (String::new(), String::new());
     for SettingView { name, value, is_explicit } in views {
         let flag = command.get_arguments().find(|flag| flag.get_long() == Some(name.as_str()));

@@ -21,6 +21,7 @@ use boomerang_cluster::Placement;
 use boomerang_cluster::flags::PlacementFlags;
 use boomerang_dispatch::DispatchSettings;
 use boomerang_dispatch::flags::DispatchFlags;
+use boomerang_log::LogFormat;
 use boomerang_raft::flags::{LogRetentionFlags, PeerFlags, PeerSettings};
 use boomerang_raft::log_retention::LogRetention;
 use boomerang_schema::format::Format;
@@ -118,6 +119,31 @@ pub struct NodeFlags {
     pub test_format: Option<u8>,
 }
 
+pub(crate) const LOG_FORMAT_VARIABLE: &str = "BOOMERANG_LOG_FORMAT";
+
+// The settings that every subcommand accepts.
+#[derive(clap::Args)]
+pub(crate) struct LogFlags {
+    /// Log filter, for example 'warn' or 'info,boomerang_dispatch=debug'
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILTER",
+        env = "BOOMERANG_LOG",
+        default_value = "info"
+    )]
+    pub log: String,
+    /// Format of everything written to stderr
+    #[arg(long, global = true, value_name = "FORMAT", env = LOG_FORMAT_VARIABLE)]
+    #[arg(value_enum, default_value = "text", hide_short_help = true)]
+    pub log_format: LogFormat,
+}
+
+/// A command whose flags are all the settings that the config file can hold.
+pub(crate) fn all_settings() -> clap::Command {
+    LogFlags::augment_args(NodeFlags::augment_args(clap::Command::new("boomerang")))
+}
+
 /// Hides all but the most common flags from `-h`. `--help` lists them all.
 fn hide_uncommon(flag: clap::Arg) -> clap::Arg {
     let common = [
@@ -148,7 +174,7 @@ pub fn flags_in_file(path: &Path, matches: &ArgMatches) -> Result<Vec<OsString>,
         let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
         file_error(format!("invalid TOML in line {line}: {}", error.message()))
     })?;
-    let command = NodeFlags::augment_args(clap::Command::new("boomerang"));
+    let command = all_settings();
     let mut flags = Vec::new();
     for (name, value) in file {
         let flag = command.get_arguments().find(|flag| flag.get_long() == Some(&name));
@@ -203,7 +229,7 @@ pub(crate) const MASK: &str = "***";
 /// Lists the effective value of every setting for display, with secrets redacted. A flag that is
 /// hidden from `--help` is listed only if it is set.
 pub fn setting_views(matches: &ArgMatches) -> Arc<[SettingView]> {
-    let command = NodeFlags::augment_args(clap::Command::new("boomerang"));
+    let command = all_settings();
     let setting_views = command.get_arguments().filter_map(|flag| {
         let (name, id) = (flag.get_long()?, flag.get_id().as_str());
         let is_explicit =
@@ -438,24 +464,18 @@ pub(crate) fn resolve_address(flag: &str, text: &str) -> Result<SocketAddr, Inva
 
 #[cfg(test)]
 mod tests {
-    use clap::{CommandFactory, Parser};
+    use clap::FromArgMatches;
 
     use super::*;
-
-    #[derive(Parser)]
-    struct Cli {
-        #[command(flatten)]
-        flags: NodeFlags,
-    }
 
     /// Parses `flags`, filling in unset ones from `file`.
     fn parse(flags: &str, file: Option<&Path>) -> Result<NodeFlags, Box<dyn std::error::Error>> {
         let mut args = vec![OsString::from("boomerang")];
         args.extend(flags.split_whitespace().map(OsString::from));
         if let Some(path) = file {
-            args.extend(flags_in_file(path, &Cli::command().try_get_matches_from(&args)?)?);
+            args.extend(flags_in_file(path, &all_settings().try_get_matches_from(&args)?)?);
         }
-        Ok(Cli::try_parse_from(args)?.flags)
+        Ok(NodeFlags::from_arg_matches(&all_settings().try_get_matches_from(args)?)?)
     }
 
     fn build(flags: &str) -> Result<Settings, Box<dyn std::error::Error>> {
@@ -464,7 +484,7 @@ mod tests {
 
     #[test]
     fn setting_views_include_defaults_and_redact_secrets() {
-        let setting_views = setting_views(&Cli::command().get_matches_from([
+        let setting_views = setting_views(&all_settings().get_matches_from([
             "boomerang",
             "--shards=2",
             "--admin-password=p",
@@ -492,7 +512,7 @@ mod tests {
     fn every_flag_that_may_hold_a_secret_is_redacted() {
         let words = ["pass", "secret", "token", "key", "credential", "auth", "header", "dsn"];
         let mut checked = 0;
-        for flag in Cli::command().get_arguments().filter(|flag| flag.get_action().takes_values()) {
+        for flag in all_settings().get_arguments().filter(|flag| flag.get_action().takes_values()) {
             let name = flag.get_long().unwrap();
             let value_name = flag.get_value_names().unwrap()[0].as_str();
             let is_suspect = words.iter().any(|word| name.contains(word))
@@ -507,7 +527,7 @@ mod tests {
             };
             for value in values {
                 let args = ["boomerang".to_owned(), format!("--{name}={value}")];
-                let views = setting_views(&Cli::command().get_matches_from(args));
+                let views = setting_views(&all_settings().get_matches_from(args));
                 let shown = &views.iter().find(|view| view.name == name).unwrap().value;
                 assert!(shown.contains(MASK) && !shown.contains("hunter2"), "--{name}: {shown}");
             }

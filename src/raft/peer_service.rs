@@ -156,7 +156,8 @@ fn server() -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         // Many groups' requests time out together while this node is busy. At the default limit of
-        // 20, the server would take that for an attack and close the connection.
+        // 20, the server would take that for an attack and close the connection. Only
+        // authenticated peers get as far as HTTP/2.
         .http2_max_pending_accept_reset_streams(Some(STREAMS_PER_CONNECTION_MAX as usize))
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))

@@ -5,11 +5,13 @@ use std::path::Path;
 use std::process::Command;
 
 use boomerang_testkit::clear_boomerang_env;
+use serde_json::Value;
 
-use crate::common::TIMEOUT;
 use crate::common::node::{
-    CommandOutput, NodeProcess, boomerang, boomtool, certs, run_to_exit, serve_until_exit,
+    CommandOutput, NodeProcess, boomerang, boomtool, certs, run_boomerang, run_to_exit,
+    serve_until_exit,
 };
+use crate::common::{TIMEOUT, log};
 
 /// Runs the command in `dir`.
 fn config_check(dir: &Path, variables: &[(&str, &str)], flags: &[&str]) -> CommandOutput {
@@ -57,6 +59,28 @@ fn output_names_sources_masks_secrets_and_is_a_config_file() {
     assert_eq!(again.code, Some(0), "{again:?}");
     let parse = |text: &str| toml::from_str::<toml::Table>(text).unwrap();
     assert_eq!(parse(&again.stdout), parse(&output.stdout));
+}
+
+#[test]
+fn config_file_sets_the_log_format_of_everything_on_stderr() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("node.toml"), "log = 'warn'\nlog-format = 'json'\n").unwrap();
+    let levels = |output: &CommandOutput| -> Vec<Value> {
+        log::parse(&output.stderr).iter().map(|line| line["level"].clone()).collect()
+    };
+    let flags = ["--config", "node.toml", "--data-dir", "data", "--log", "error"];
+    let output = config_check(dir.path(), &[("BOOMERANG_TYPO", "1")], &flags);
+    assert_eq!(levels(&output), ["WARN", "INFO"], "{output:?}");
+    for line in [r#"log = "error"  # flag"#, r#"log-format = "json"  # file"#] {
+        assert!(output.stdout.contains(line), "{line}: {output:?}");
+    }
+    // Without --data-dir.
+    assert_eq!(levels(&config_check(dir.path(), &[], &flags[..2])), ["ERROR"]);
+    let config = dir.path().join("node.toml");
+    assert_eq!(
+        levels(&run_boomerang(&["doctor", "--config", config.to_str().unwrap()])),
+        ["ERROR"]
+    );
 }
 
 #[test]

@@ -118,7 +118,7 @@ fn problems_of_the_machine_are_reported_together() {
     let file = timedatectl.display();
     let flags = format!("--data-dir {file}/data --backup-to {file}/backups");
     doctor_in_shell(dir.path(), "PATH=/nonexistent", &flags)
-        .has("clock", "warning", "on the host")
+        .has("clock", "ok", "not checked")
         .has("data directory", "failed", "chown -R")
         .has("fsync", "failed", "writable")
         .has("backups", "failed", "is not a directory");

@@ -132,6 +132,12 @@ fn dead_letter_flood_is_counted_and_hides_no_other_namespace() {
 }
 
 #[test]
+fn filter_without_a_level_keeps_the_default_level() {
+    let node = NodeProcess::start(&["--shards", "1", "--log", "boomerang_dispatch=debug"]);
+    assert!(node.log().contains("node started"), "{}", node.log());
+}
+
+#[test]
 fn startup_errors_and_panics_are_json() {
     let dir = tempfile::tempdir().unwrap();
     let last_error = |stderr: &str| {

@@ -91,6 +91,16 @@ pub fn fatal(prefix: &str, error: &str) {
     }
 }
 
+/// Writes a remark of a short-lived command directly to stderr. In the text format, it has no
+/// timestamp.
+pub fn report(level: Level, message: &str) {
+    let prefix = if level == Level::WARN { "warning: " } else { "" };
+    match LogFormat::current() {
+        LogFormat::Text => drop(writeln!(std::io::stderr(), "{prefix}{message}")),
+        LogFormat::Json => write_directly(&Line::new(level, TARGET, message)),
+    }
+}
+
 /// Like [`clap::Error::exit`], but reports a usage error in the current format.
 pub fn exit_with_usage(error: clap::Error) -> ! {
     if LogFormat::current() == LogFormat::Text || !error.use_stderr() {

@@ -13,8 +13,6 @@ use super::{Finding, Status, Target};
 use crate::config_check::listeners;
 use crate::{allocate_files, apply_file_budget, file_limits};
 
-pub(super) const CLOCK_UNKNOWN_FIX: &str =
-    "run 'timedatectl' or 'chronyc tracking' on the host, and check that the clock is synchronized";
 pub(super) const CLOCK_FIX: &str =
     "synchronize the clock with NTP, for example with chrony or 'timedatectl set-ntp true'";
 /// The state of a listening socket in `/proc/net/tcp`.
@@ -30,11 +28,8 @@ pub(super) fn clock(_: &Target) -> Vec<Finding> {
     vec![match String::from_utf8_lossy(&stdout).trim() {
         "yes" => Finding::ok(NAME, "synchronized"),
         "no" => Finding::warning(NAME, "not synchronized; tasks fire early or late", CLOCK_FIX),
-        _ => Finding::warning(
-            NAME,
-            "the synchronization status is unknown, because 'timedatectl' does not work here",
-            CLOCK_UNKNOWN_FIX,
-        ),
+        // This is normal in a container, where a warning could never be fixed.
+        _ => Finding::ok(NAME, "not checked, because 'timedatectl' does not work here"),
     }]
 }
 

@@ -137,7 +137,7 @@ const NETWORK: TimeLimit = TimeLimit {
 const TIMEDATECTL: TimeLimit = TimeLimit {
     duration: Duration::from_secs(5),
     status: Status::Warning,
-    fix: machine::CLOCK_UNKNOWN_FIX,
+    fix: "check with 'chronyc tracking' or your NTP client that the clock is synchronized",
 };
 
 type Check = fn(&Target) -> Vec<Finding>;
@@ -173,7 +173,7 @@ pub(crate) fn run(options: DoctorOptions, cli: &clap::Command) -> ExitCode {
     match wait("configuration", DISK, Instant::now(), &start(move || Target::new(flags))) {
         Err(finding) => report(finding),
         Ok(Err(error)) => {
-            eprintln!("error: {error}");
+            boomerang_log::fatal("error", &error.to_string());
             return ExitCode::from(INVALID);
         }
         Ok(Ok(target)) => {

@@ -86,8 +86,10 @@ async fn serve() -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     flags.log_format.select();
+    let filter = EnvFilter::try_new(format!("info,{}", flags.log))
+        .map_err(|error| format!("--log: {error}"))?;
     // Each job has two lines at the info level. They are the worker's record, so do not limit them.
-    let logger = Logger::install(EnvFilter::try_new(&flags.log)?, tracing::Level::WARN, |line| {
+    let logger = Logger::install(filter, tracing::Level::WARN, |line| {
         let _ = std::io::stderr().write_all(line);
     })?;
     let settings = flags.settings();
