@@ -659,10 +659,7 @@ mod tests {
             ("--raft-log-retention 7h", "--raft-log-retention <DURATION>': must be from 0s to 6h"),
             ("--raft-log-retention-size 1099511627777", "--raft-log-retention-size <MIB>': "),
             ("--jwt-keys k", "--jwt-keys, --jwt-issuer, --jwt-audience: must be set together"),
-            (
-                "--jwt-issuer i --jwt-audience a --jwt-keys http://a/",
-                "--jwt-keys: 'http://a/' must start",
-            ),
+            ("--jwt-issuer i --jwt-audience a --jwt-keys http://a/", "--jwt-keys: must start"),
             (
                 "--jwt-issuer i --jwt-audience a --jwt-keys k --jwt-leeway 61s",
                 "--jwt-leeway <DURATION>': must be",

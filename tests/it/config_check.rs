@@ -86,9 +86,11 @@ fn config_file_sets_the_log_format_of_everything_on_stderr() {
 #[test]
 fn credentials_in_urls_are_rejected_without_being_printed() {
     let dir = tempfile::tempdir().unwrap();
-    for (flag, url) in
-        [("--etcd", "http://u:hunter2@a:2379"), ("--backup-to", "s3://u:hunter2@b/c")]
-    {
+    for (flag, url) in [
+        ("--etcd", "http://u:hunter2@a:2379"),
+        ("--backup-to", "s3://u:hunter2@b/c"),
+        ("--panel-url", "https://u:hunter2@a/"),
+    ] {
         let output = config_check(dir.path(), &[], &["--data-dir", "data", flag, url]);
         assert!(output.code == Some(2) && output.stderr.contains("credentials"), "{output:?}");
         assert!(output.stdout.contains("://***@"), "{output:?}");

@@ -43,9 +43,10 @@ fn failures_are_logged_with_their_ids_and_cause() {
     let namespace = Some("shop".parse().unwrap());
     let options = Options { namespace, ..Options::new(vec![address.clone()], admin) };
     let client = runtime.block_on(Client::connect(options)).unwrap();
+    let traceparent = format!("00-{TRACE_ID}-00f067aa0ba902b7-01");
     let headers = Some(proto::Headers {
         correlation_id: "order-7".into(),
-        traceparent: format!("00-{TRACE_ID}-00f067aa0ba902b7-01"),
+        traceparent: traceparent.clone(),
         ..Default::default()
     });
     let retry =
@@ -97,9 +98,12 @@ fn failures_are_logged_with_their_ids_and_cause() {
     let step = json!({"id": "a", "command": "exit 3", "retry": {"attempts": 1}});
     std::fs::write(&definition, json!({"name": "broken", "steps": [step]}).to_string()).unwrap();
     boomtool(&node, &["workflow", "apply", definition.to_str().unwrap(), "--namespace", "shop"]);
-    boomtool(&node, &["workflow", "run", "broken", "--namespace", "shop"]);
+    boomtool(
+        &node,
+        &["workflow", "run", "broken", "--namespace", "shop", "--traceparent", &traceparent],
+    );
     let line = wait_for("workflow run failed");
-    assert_fields(&line, &json!({"namespace": "shop", "workflow": "broken"}));
+    assert_fields(&line, &json!({"namespace": "shop", "workflow": "broken", "trace_id": TRACE_ID}));
 }
 
 #[test]

@@ -234,11 +234,14 @@ fn clock_offset(node_id: u64, ahead_us: i64, round_trip: Duration) -> Finding {
     } else {
         Status::Ok
     };
+    let [offset, error] = [offset, round_trip / 2].map(format_ms);
     let direction = if ahead_us < 0 { "behind" } else { "ahead of" };
     Finding::new(
         status,
         "clock offset",
-        format!("node {node_id} is {} {direction} this machine", format_ms(offset)),
+        format!(
+            "node {node_id} is {offset} {direction} this machine, with an error of up to {error}"
+        ),
         format!("on both machines, {CLOCK_FIX}; a node that is off by {SKEW_MAX:?} cannot lead"),
     )
 }

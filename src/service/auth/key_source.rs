@@ -87,7 +87,8 @@ impl FromStr for KeySource {
         if !text.contains("://") {
             return Ok(Self::File(text.into()));
         }
-        let url = Url::parse(text).map_err(|error| format!("'{text}' is not a URL: {error}"))?;
+        // The errors do not quote the text, which may contain a secret.
+        let url = Url::parse(text).map_err(|error| format!("is not a valid URL: {error}"))?;
         if !url.username().is_empty() || url.password().is_some() {
             return Err("must not contain a user name or password: they would be logged and are \
                         never sent"
@@ -102,10 +103,9 @@ impl FromStr for KeySource {
         match url.scheme() {
             "https" => Ok(Self::Issuer(url)),
             "http" if is_loopback => Ok(Self::Issuer(url)),
-            _ => Err(format!(
-                "'{text}' must start with https://, or an attacker on the network could replace \
-                 the keys"
-            )),
+            _ => Err("must start with https://, or an attacker on the network could replace the \
+                      keys"
+                .into()),
         }
     }
 }

@@ -93,9 +93,7 @@ fn panel_url(text: &str) -> Result<Url, InvalidFlag> {
     url.ok_or_else(|| {
         invalid_flag(
             "--panel-url",
-            format!(
-                "'{text}' is not a valid URL; expected one like 'https://ops.example/boomerang'"
-            ),
+            "must be a URL like 'https://ops.example/boomerang', without credentials, '?' or '#'",
         )
     })
 }
