@@ -158,8 +158,9 @@ groups:
         annotations:
           summary: The p99 fsync time of {{ $labels.instance }} is {{ $value | humanizeDuration }}.
           runbook_url: docs/operations/runbooks.md#hung-or-slow-disk
+      # A large, healthy node reports up to a minute plus the scrape interval.
       - alert: BoomerangStoreMetricsStale
-        expr: boomerang_store_metrics_age_seconds > 60
+        expr: boomerang_store_metrics_age_seconds > 300
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -422,9 +422,9 @@ tests:
     interval: 1m
     input_series:
       - series: boomerang_store_metrics_age_seconds{job="boomerang", instance="a"}
-        values: 90x70
+        values: 400x70
       - series: boomerang_store_metrics_age_seconds{job="boomerang-ok", instance="a"}
-        values: 30x70
+        values: 120x70
     alert_rule_test:
       - {alertname: BoomerangStoreMetricsStale, eval_time: 4m, exp_alerts: []}
       - alertname: BoomerangStoreMetricsStale

@@ -222,6 +222,7 @@ class HelmTest(unittest.TestCase):
             self.assertIn(line, config.splitlines())
 
         (monitor,) = self.get("servicemonitors", "-l", "release=prometheus")["items"]
+        self.assertIs(monitor["spec"]["endpoints"][0]["honorLabels"], True)
         rule = monitor["spec"]["endpoints"][0]["relabelings"][0]
         self.assertEqual([rule["targetLabel"], rule["replacement"]], ["job", "boomerang"])
         labels = ",".join(map("=".join, monitor["spec"]["selector"]["matchLabels"].items()))

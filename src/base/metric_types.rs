@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use boomerang_task::Owner;
 use boomerang_task::locks::Mutex;
 use prometheus_client::encoding::{EncodeGaugeValue, EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 
 use crate::clock::Clock;
+use crate::metrics::Metrics;
 
 /// Bucket bounds from 1 ms to 10 s. They are few, because each operation has its own histogram.
 const REQUEST_BOUNDS_US: &[u64] = &[
@@ -77,22 +79,24 @@ impl EncodeMetric for Histogram {
     }
 }
 
-/// Measures the lateness of one attempt at the moment that a transport sends it. Clones share the
-/// measurement, which is recorded at most once. The default value records nothing.
+/// Measures the lateness of one attempt at the moment that a transport sends it, for both
+/// `/metrics` and `/v1/activity`. Clones share the measurement, which is recorded at most once. The
+/// default value records nothing.
 #[derive(Clone, Default)]
 pub struct LatenessTimer(Option<Arc<PendingLateness>>);
 
 struct PendingLateness {
-    histogram: Histogram,
+    metrics: Arc<Metrics>,
     clock: Arc<dyn Clock>,
+    owner: Owner,
     due_us: u64,
     is_recorded: AtomicBool,
 }
 
 impl LatenessTimer {
-    pub fn new(histogram: Histogram, clock: Arc<dyn Clock>, due_us: u64) -> Self {
+    pub fn new(metrics: Arc<Metrics>, clock: Arc<dyn Clock>, owner: Owner, due_us: u64) -> Self {
         let is_recorded = AtomicBool::new(false);
-        Self(Some(Arc::new(PendingLateness { histogram, clock, due_us, is_recorded })))
+        Self(Some(Arc::new(PendingLateness { metrics, clock, owner, due_us, is_recorded })))
     }
 
     /// Records that the attempt is being sent now.
@@ -105,8 +109,10 @@ impl LatenessTimer {
         if let Some(pending) = &self.0
             && !pending.is_recorded.swap(true, Ordering::Relaxed)
         {
-            let sent_us = pending.clock.now_us().saturating_sub(ago.as_micros() as u64);
-            pending.histogram.observe_us(sent_us.saturating_sub(pending.due_us));
+            let now_us = pending.clock.now_us();
+            let late_us = now_us.saturating_sub(pending.due_us + ago.as_micros() as u64);
+            pending.metrics.lateness.observe_us(late_us);
+            pending.metrics.events.count_lateness(now_us / 1000, pending.owner, late_us);
         }
     }
 }
@@ -240,7 +246,6 @@ impl EncodeMetric for RequestDurations {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::Metrics;
 
     #[test]
     fn histogram_buckets_are_cumulative_and_inclusive() {

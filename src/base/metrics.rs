@@ -51,6 +51,7 @@ pub struct Metrics {
     /// Recorded through [`LatenessTimer`](crate::metric_types::LatenessTimer).
     pub lateness: Histogram,
     pub requests: Requests,
+    pub logins_rejected: Counter,
     pub registrations: Counter,
     pub registrations_rejected: Counter,
     /// Quota checks made with incomplete usage counts, which may let a quota be exceeded.
@@ -200,6 +201,12 @@ impl Metrics {
                 "lateness",
                 "Time from a task's due time until its first attempt is sent to the receiver",
             ),
+            logins_rejected: counter(
+                r,
+                "logins_rejected",
+                "Logins and HTTP requests rejected for a wrong password, API key, token or \
+                 certificate name, or after too many failures",
+            ),
             registrations: counter(r, "registrations", "Tasks accepted"),
             registrations_rejected: counter(
                 r,
@@ -295,7 +302,8 @@ impl Metrics {
             tasks_pending: gauge(
                 r,
                 "tasks_pending",
-                "Pending tasks in the shards that this node leads",
+                "Pending tasks in the shards that this node leads, including those that drive \
+                 workflow runs",
             ),
             wheel_timers: gauge(
                 r,

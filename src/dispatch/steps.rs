@@ -642,26 +642,24 @@ impl Dispatcher {
         mut permit: Permit,
     ) -> OutgoingAttempt {
         let spans = self.start_spans(&mut ready, fence);
-        let ReadyTask { id, due_ms, task, cursor, policy, .. } = ready;
+        let ReadyTask { id, task, cursor, policy, .. } = ready;
         let CursorRow { occurrence, attempt, .. } = cursor;
         let plan_input = PlanInput::from_task(&task, &cursor);
         let StepContext { clock, metrics, .. } = &self.context;
         permit.start();
-        let now_us = clock.now_us();
+        let now_ms = clock.now_ms();
         metrics.dispatches.inc();
         let (delivered_id, delivered_occurrence) =
             boomerang_shard::delivered_as(id, &task, occurrence);
-        let now_ms = now_us / 1000;
         let lateness = match on_time_ms(&task, &cursor, delivered_id, delivered_occurrence) {
             Some(at_ms) => {
-                LatenessTimer::new(metrics.lateness.clone(), clock.clone(), at_ms * 1000)
+                LatenessTimer::new(metrics.clone(), clock.clone(), task.owner, at_ms * 1000)
             }
             None => LatenessTimer::default(),
         };
         let attempt_events =
             AttemptEvents::for_attempt(id, &task, &cursor, &policy, now_ms, &metrics.events);
         if let Some(AttemptEvents { owner, subject, details, .. }) = &attempt_events {
-            metrics.events.count_lateness(now_ms, *owner, now_us.saturating_sub(due_ms * 1000));
             metrics.events.emit(
                 now_ms,
                 EventType::Dispatched,

@@ -13,6 +13,7 @@ const METRICS: &[(&str, &str)] = &[
     ("boomerang_request_duration_seconds", "histogram"),
     ("boomerang_disk_sync_duration_seconds", "histogram"),
     ("boomerang_requests", "counter"),
+    ("boomerang_logins_rejected", "counter"),
     ("boomerang_occurrences_missed", "counter"),
     ("boomerang_dead_letters_expired", "counter"),
     ("process_cpu_seconds", "counter"),

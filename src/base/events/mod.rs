@@ -249,7 +249,7 @@ impl Events {
         *ring.omitted.entry((audience, event_type)).or_default() += count;
     }
 
-    /// Records that an attempt of `owner` was dispatched `late_us` after its due time.
+    /// Records that a first attempt of `owner` was sent `late_us` after its due time.
     pub fn count_lateness(&self, now_ms: InstantMs, owner: Owner, late_us: u64) {
         self.ring.lock().activity.count_lateness(now_ms, owner, late_us);
     }

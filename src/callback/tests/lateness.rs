@@ -1,5 +1,7 @@
 use boomerang_base::clock::{Clock, SystemClock};
 use boomerang_base::metric_types::{Histogram, LatenessTimer};
+use boomerang_base::metrics::Metrics;
+use boomerang_task::{NamespaceId, Owner};
 use tokio::net::TcpStream;
 
 use super::*;
@@ -7,15 +9,15 @@ use crate::test_util::serve_tls;
 
 /// Makes one attempt that is due now, and returns the lateness that it recorded.
 async fn measure(callbacks: &Callbacks, callback: Callback, payload: &'static str) -> Histogram {
-    let (histogram, clock) = (Histogram::new(&[]), SystemClock::new());
-    let due_us = clock.now_us();
-    let lateness = LatenessTimer::new(histogram.clone(), Arc::new(clock), due_us);
+    let (metrics, clock) = (Arc::new(Metrics::new()), SystemClock::new());
+    let (owner, due_us) = (Owner::whole_namespace(NamespaceId::DEFAULT), clock.now_us());
+    let lateness = LatenessTimer::new(metrics.clone(), Arc::new(clock), owner, due_us);
     let permit = callbacks
         .admit(&callback, waiting_attempt(0))
         .expect("the attempt should be admitted immediately");
     let delivery = Delivery { payload: payload.into(), ..delivery(callback, 1) };
     callbacks.attempt(permit, delivery, false, lateness).await;
-    histogram
+    metrics.lateness.clone()
 }
 
 #[tokio::test]

@@ -40,7 +40,7 @@ pub fn authenticate<'a>(
         let identified = identify(service, &request, from, service.node.clock.now_ms()).await;
         let response = identified.and_then(|found| open_session(service, &request, from, found));
         if response.as_ref().is_err_and(|problem| problem.code == Code::Unauthorized) {
-            service.audit.buffer.record_rejected_login(
+            service.record_rejected_login(
                 from.address.ip(),
                 &request.client_id,
                 service.node.clock.now_ms(),
@@ -80,7 +80,7 @@ pub(super) fn identify<'a>(
                     .identify(request, cert, address, now_ms, query_leader)
                     .await;
                 if let Err(AuthError::TooManyFailures(_)) = identified {
-                    service.audit.buffer.record_rejected_login(address, &request.client_id, now_ms);
+                    service.record_rejected_login(address, &request.client_id, now_ms);
                 }
                 identified?
             }

@@ -121,11 +121,7 @@ impl Login {
         let (identity, _) =
             identify(service, handshake, &from, now_ms).await.inspect_err(|problem| {
                 if problem.code == Code::Unauthorized {
-                    service.audit.buffer.record_rejected_login(
-                        from.address.ip(),
-                        &handshake.client_id,
-                        now_ms,
-                    );
+                    service.record_rejected_login(from.address.ip(), &handshake.client_id, now_ms);
                 }
             })?;
         if let Some(key_id) = &identity.key_id {

@@ -54,6 +54,13 @@ impl LoginService {
     ) -> Result<(), AuthError> {
         let now_ms = self.node.clock.now_ms();
         let checked = self.authenticator.check_shared_secret(from, now_ms, is_valid);
-        checked.inspect_err(|_| self.audit.buffer.record_rejected_login(from, client, now_ms))
+        checked.inspect_err(|_| self.record_rejected_login(from, client, now_ms))
+    }
+
+    /// Counts and audits a rejected login. Logins are not in the request metrics, or a caller
+    /// without credentials could raise the alert for failing requests.
+    fn record_rejected_login(&self, from: IpAddr, client: &str, now_ms: InstantMs) {
+        self.node.metrics.logins_rejected.inc();
+        self.audit.buffer.record_rejected_login(from, client, now_ms);
     }
 }

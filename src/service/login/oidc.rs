@@ -223,7 +223,7 @@ impl Provider {
         service.authenticator.count_attempt(permit.network, None, now_ms)?;
         let login = self.redeem(service, flow, code).await.inspect_err(|problem| {
             tracing::warn!(error = %problem.text, "OpenID Connect login failed");
-            service.audit.buffer.record_rejected_login(from, "", now_ms);
+            service.record_rejected_login(from, "", now_ms);
         })?;
         service.authenticator.refund(permit.network);
         Ok(login)

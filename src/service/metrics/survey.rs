@@ -1,5 +1,5 @@
 //! Reads the metric values that are in the store. Every scan has a row limit, so the cost of a
-//! survey does not grow with the backlog.
+//! survey does not grow with the backlog. Tasks in flight are read in addition to that limit.
 
 use std::ops::ControlFlow;
 

@@ -1,11 +1,15 @@
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use boomerang_dispatch::DispatchSettings;
 use boomerang_task::{GroupId, Role};
 use boomerang_wire::proto;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use tokio::time::sleep;
 
 use super::{SURVEY_PAUSE_MIN, ShardSurvey, count_overdue, survey};
+use crate::auth::Origin;
+use crate::login::handshake::authenticate;
 use crate::test_util::{
     LOCAL_SHARD, ReceiverBehavior, ScriptedResponse, TestNode, local_task, remote_task,
 };
@@ -72,6 +76,45 @@ async fn attempt_in_flight_is_not_overdue() {
     let page = Page::scrape(&fixture, 100).await;
     page.assert("tasks_pending", Some(1.0));
     page.assert("tasks_overdue", Some(0.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_task_is_not_overdue_but_paused_shard_is() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    let task = || proto::Task { delay_ms: 60_000, ..local_task() };
+    fixture.call(&fixture.client(), task()).await.unwrap();
+    let task_id = fixture.call(&fixture.client(), task()).await.unwrap().task_id;
+    let pause = proto::PauseTaskRequest { task_id, paused: true, ..Default::default() };
+    fixture.call(&fixture.client(), pause).await.unwrap();
+    let fixture = fixture.restore_after(600_000, DispatchSettings::default()).await;
+    let page = Page::scrape(&fixture, 100).await;
+    page.assert("tasks_overdue", Some(1.0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn activity_and_metric_count_the_same_attempts() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    fixture.set_receiver_behavior(ReceiverBehavior::Reject);
+    let retry =
+        Some(proto::RetryPolicy { max_attempts: 2, interval_ms: 1_000, ..Default::default() });
+    let task = proto::Task { delay_ms: 1, retry, ..local_task() };
+    fixture.call(&fixture.client(), task).await.unwrap();
+    fixture.wait_for_attempts(2).await;
+    sleep(2 * SECOND).await;
+    let metrics = fixture.service.metrics();
+    let activity = fixture.call(&fixture.admin(), proto::ActivityRequest {}).await.unwrap();
+    assert_eq!((activity.lateness_us.values().sum::<u64>(), metrics.lateness.count()), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_logins_are_counted() {
+    let fixture = TestNode::start().await;
+    let (login, address) = (fixture.service.login(), SocketAddr::from(([10, 0, 0, 1], 1)));
+    let handshake = proto::AuthHandshake { token: "wrong".into(), ..Default::default() };
+    authenticate(login, handshake, &Origin { address, cert_identity: None }).await.unwrap_err();
+    login.check_secret(address.ip(), "", || false).unwrap_err();
+    login.check_secret(address.ip(), "", || true).unwrap();
+    Page::scrape(&fixture, 100).await.assert("logins_rejected_total", Some(2.0));
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Task event rates and dispatch lateness (time from due time to dispatch) for the last minute,
-//! summed over all shard leaders.
+//! Task event rates and lateness (from due time to the first attempt) for the last minute, summed
+//! over all shard leaders.
 
 use std::sync::Arc;
 

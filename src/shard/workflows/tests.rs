@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
-use boomerang_schema::codec::Stored;
+use boomerang_schema::codec::{self, Stored};
 use boomerang_schema::keys::workflows::RunRowKind;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::{MemoryRows, Overlay, Rows, get_row};
@@ -14,7 +14,7 @@ use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::workflows::{
     ConcurrencyLimit, Phase, Progress, RunRow, StepRow, Summary, ValueRow, WorkflowTaskKind,
 };
-use boomerang_schema::rows::{ShardMetaRow, UsageRow};
+use boomerang_schema::rows::{PolicyRow, ShardMetaRow, UsageRow};
 use boomerang_seed::rounds;
 use boomerang_task::workflow::StepState::{Cancelled, Failed, Omitted, Ready, Skipped, Succeeded};
 use boomerang_task::workflow::{Budget, Document};
@@ -687,7 +687,9 @@ fn retry_reruns_only_unsuccessful_steps() {
     assert_eq!(shard.run_until_idle(&["e[1]"]), ["e[1]"]);
     assert_eq!(shard.states(id), [Succeeded, Failed, Cancelled]);
     assert_eq!(shard.run(id).reason, "step 'e[1]' failed: bad status: no");
+    assert_eq!(shard.meta.active_runs, 0);
     shard.control(id, retry_from(None));
+    assert_eq!(shard.meta.active_runs, 1);
     assert_eq!(shard.run_until_idle(&[]), ["e[1]", "e[2]", "z"]);
     shard.control(id, retry_from(Some(1)));
     assert_eq!(shard.run_until_idle(&[]), ["e[0]", "e[1]", "e[2]", "z"]);
@@ -881,12 +883,15 @@ fn run_far_over_byte_quota_fails_until_quota_is_raised() {
 }
 
 #[test]
-fn finished_run_usage_migrates_with_its_slot() {
+fn run_usage_and_active_count_migrate_with_the_slot() {
     let (mut source, mut target) = (TestShard::default(), TestShard::default());
     source.start(&diamond(1));
     source.run_until_idle(&[]);
     let usage = source.usage();
     assert!(usage.tasks == 0 && usage.task_bytes > 3_000, "{usage:?}");
+    source.start(&json!({"steps": [{"id": "a", "signal": "a"}]}));
+    let usage = source.usage();
+    assert_eq!(source.meta.active_runs, 1);
     let migrating = source
         .rows
         .0
@@ -900,11 +905,19 @@ fn finished_run_usage_migrates_with_its_slot() {
     let keys = rows.iter().map(|(key, _)| key.clone()).collect();
     let step =
         |step| Request::Migration(Box::new(Migration { number: 1, initial_shards: 1, step }));
-    target.apply(vec![step(MigrationStep::Import { policies: Vec::new(), rows }); 2]);
+    let policies = source
+        .rows
+        .0
+        .iter()
+        .filter(|(key, _)| matches!(parse_state(key.as_ref()), Some((_, Parsed::Policy(_)))))
+        .map(|(_, value)| codec::decode::<PolicyRow>(value).unwrap().policy)
+        .collect();
+    target.apply(vec![step(MigrationStep::Import { policies, rows }); 2]);
     let slots = Slots::even(1).owned_by(ShardId(0));
     source.apply(vec![
         step(MigrationStep::Release { slots, term: 1 }),
         step(MigrationStep::Clear { keys }),
     ]);
     assert_eq!((source.usage(), target.usage()), (UsageRow::default(), usage));
+    assert_eq!((source.meta.active_runs, target.meta.active_runs), (0, 1));
 }

@@ -18,8 +18,8 @@ pub struct Activity {
     /// The last 60 whole seconds, oldest first
     pub seconds: Vec<ActivitySecond>,
     pub per_second: Rates,
-    /// Median delay between a task's due time and its dispatch, in milliseconds; absent if no task
-    /// fired. It is read from a histogram, so it can be up to 12.5% too high
+    /// Median delay from a task's due time until its first attempt is sent, in milliseconds; absent
+    /// if there was none. It is read from a histogram, so it can be up to 12.5% too high
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lateness_p50_ms: Option<f64>,
     /// Like `lateness_p50_ms`, but the 99th percentile

@@ -13,6 +13,8 @@ spec:
     - port: https
       scheme: https
       interval: 15s
+      # Otherwise the pod's namespace replaces the label that names a Boomerang namespace.
+      honorLabels: true
       tlsConfig:
         serverName: {{ include "boomerang.host" . }}
         ca:
