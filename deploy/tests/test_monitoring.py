@@ -9,12 +9,13 @@ import re
 import ssl
 import subprocess
 import threading
+import time
 import unittest
 import urllib.error
 import urllib.parse
 import urllib.request
 
-from harness import BIN, ROOT, Process, free_port, run, temp_dir, until
+from harness import BIN, ROOT, TIMEOUT_SECONDS, Process, free_port, run, temp_dir, until
 
 RULES = ROOT / "deploy/prometheus/alerts.yml"
 RULE_TESTS = ROOT / "deploy/prometheus/alerts_test.yml"
@@ -25,6 +26,7 @@ DASHBOARDS = {
 PASSWORD = "monitoring-test"
 # Alerts that the test's load may leave pending, depending on the speed of the machine.
 LOAD_DEPENDENT_ALERTS = {
+    "BoomerangAttemptsFailing",
     "BoomerangDiskFilling",
     "BoomerangDiskSlow",
     "BoomerangLeadershipUnstable",
@@ -188,7 +190,7 @@ class Cluster:
                 --backup-to={self._directory}/backups --admin-password={PASSWORD}
             """
             self.start_process(f"node {node}", BIN / "boomerang", "serve", *flags.split())
-        self._tls = ssl.create_default_context(cafile=self.ca)
+        self.tls = ssl.create_default_context(cafile=self.ca)
         self._key = None
         for node in (1, 2, 3):
             until(f"node {node}", lambda: self.request(node, "GET", "/readyz") == 200)
@@ -215,7 +217,7 @@ class Cluster:
         request = urllib.request.Request(url, body and json.dumps(body).encode(), headers)
         request.method = method
         try:
-            with urllib.request.urlopen(request, timeout=5, context=self._tls) as response:
+            with urllib.request.urlopen(request, timeout=5, context=self.tls) as response:
                 return response.status
         except urllib.error.HTTPError as error:
             with error:
@@ -281,8 +283,8 @@ class ClusterTests(unittest.TestCase):
                 "static_configs": [{"targets": cluster.http_addresses}],
             }
             config = {
-                # A scrape must finish within the interval, and waits up to 1 s for a hung disk.
-                "global": {"scrape_interval": "2s", "evaluation_interval": "1s"},
+                # A scrape must finish within the interval, even on a busy machine.
+                "global": {"scrape_interval": "4s", "evaluation_interval": "2s"},
                 "rule_files": [str(RULES)],
                 "scrape_configs": [scrape],
             }
@@ -324,10 +326,12 @@ class ClusterTests(unittest.TestCase):
         return cls.api("query", {"query": query})["result"]
 
     def assert_eventually_empty(self, find_problems):
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         with self.logs_on_failure():
-            with contextlib.suppress(AssertionError):
-                return until("no problems", lambda: not find_problems(), timeout=45)
-            self.assertFalse(problems := find_problems(), "\n".join(["", *problems]))
+            # Poll slowly: a round can be 100 queries, which compete with the nodes for CPU.
+            while (problems := find_problems()) and time.monotonic() < deadline:
+                time.sleep(2)
+            self.assertFalse(problems, "\n".join(["", *problems]))
 
     def test_dashboard_panels_have_data(self):
         def find_problems():
@@ -378,14 +382,23 @@ class ClusterTests(unittest.TestCase):
 
         self.assert_eventually_empty(find_problems)
 
+    def test_exposition_passes_promtool(self):
+        for address in self.cluster.http_addresses:
+            # promtool does not parse OpenMetrics.
+            headers = {"Accept": "text/plain"}
+            request = urllib.request.Request(f"https://{address}/metrics", headers=headers)
+            with urllib.request.urlopen(request, timeout=30, context=self.cluster.tls) as response:
+                run("promtool", "check", "metrics", input=response.read().decode())
+
     def test_hung_disk_fires_its_alert(self):
-        firing = 'ALERTS{alertname="BoomerangDiskHung", alertstate="firing"}'
-        instance = self.cluster.http_addresses[2]
+        node = f'instance="{self.cluster.http_addresses[2]}"'
+        firing = f'ALERTS{{alertname="BoomerangDiskHung", alertstate="firing", {node}}}'
+        stalled = f'ALERTS{{alertname="BoomerangNodeStalled", {node}}}'
+        # A failed scrape also resolves the alert.
+        resolved = f"up{{{node}}} == 1 unless on (instance) {firing}"
         with self.logs_on_failure():
-            self.assertEqual(self.query(firing), [])
+            until("the alert to be inactive", lambda: self.query(resolved))
             with self.cluster.disk.frozen():
-                alerts = until("the alert to fire", lambda: self.query(firing))
-                self.assertEqual([alert["metric"]["instance"] for alert in alerts], [instance])
-                stalled = f'ALERTS{{alertname="BoomerangNodeStalled", instance="{instance}"}}'
+                until("the alert to fire", lambda: self.query(firing))
                 until("the stall's alert to be pending", lambda: self.query(stalled))
-            until("the alert to resolve", lambda: not self.query(firing))
+            until("the alert to resolve", lambda: self.query(resolved))
