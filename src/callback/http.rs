@@ -517,9 +517,8 @@ fn headers(delivery: &Delivery, body: &Bytes, secret: Option<&Secret>) -> Header
     if let Some(id) = task_headers.and_then(Headers::correlation_id) {
         put("x-boomerang-correlation-id", id);
     }
-    match task_headers.and_then(Headers::traceparent) {
-        Some(traceparent) => put("traceparent", traceparent),
-        None => put("traceparent", &new_traceparent()),
+    if let Some(traceparent) = task_headers.and_then(Headers::traceparent) {
+        put("traceparent", traceparent);
     }
     if let Some(secret) = secret {
         let now =
@@ -537,13 +536,6 @@ fn headers(delivery: &Delivery, body: &Bytes, secret: Option<&Secret>) -> Header
     headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
     headers.insert(USER_AGENT, HeaderValue::from_static(USER_AGENT_TEXT));
     headers
-}
-
-/// Starts a trace for a delivery that belongs to none. Sets the sampled flag (`01`), or a receiver
-/// with parent-based sampling would drop the trace.
-fn new_traceparent() -> String {
-    // Set the lowest bits, because zero is not a valid trace or span ID.
-    format!("00-{:032x}-{:016x}-01", rand::random::<u128>() | 1, rand::random::<u64>() | 1)
 }
 
 /// Returns the `webhook-id` value, which is the same for all attempts of an occurrence. A dead

@@ -140,27 +140,27 @@ async fn delivery_posts_payload_with_headers() {
         assert_eq!(first.header(name), value, "{name}");
     }
     assert_eq!(percent_decode(first.header("x-boomerang-name")), "café 100% ");
-    let absent_headers =
-        ["x-boomerang-dead-letter", "webhook-id", "webhook-signature", "referer", "cookie"];
+    let absent_headers = [
+        "x-boomerang-dead-letter",
+        "webhook-id",
+        "webhook-signature",
+        "traceparent",
+        "referer",
+        "cookie",
+    ];
     assert!(
         absent_headers.iter().all(|name| !first.headers.contains_key(*name)),
         "{:?}",
         first.headers
     );
-    let trace: Vec<&str> = first.header("traceparent").split('-').collect();
-    assert_eq!(trace.iter().map(|part| part.len()).collect::<Vec<_>>(), [2, 32, 16, 2]);
-    assert_eq!((trace[0], trace[3]), ("00", "01"));
-    attempt(&callbacks, sent.clone()).await.unwrap();
-    let second = recorded.recv().await.unwrap();
-    assert_ne!(first.header("traceparent"), second.header("traceparent"));
 
     let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
     sent.headers = Headers::new("text/plain; charset=utf-8", "order 7", parent).unwrap();
     attempt(&callbacks, sent).await.unwrap();
-    let third = recorded.recv().await.unwrap();
-    assert_eq!(third.header("content-type"), "text/plain; charset=utf-8");
-    assert_eq!(third.header("x-boomerang-correlation-id"), "order 7");
-    assert_eq!(third.header("traceparent"), parent);
+    let second = recorded.recv().await.unwrap();
+    assert_eq!(second.header("content-type"), "text/plain; charset=utf-8");
+    assert_eq!(second.header("x-boomerang-correlation-id"), "order 7");
+    assert_eq!(second.header("traceparent"), parent);
 }
 
 #[tokio::test]
