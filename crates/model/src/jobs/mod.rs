@@ -194,9 +194,9 @@ pub struct Schedule {
 }
 
 impl NewJob {
-    /// Converts the job to its protobuf message, ignoring `queue` and `schedule`. `headers`
-    /// supplies the trace context and the default correlation ID.
-    pub fn into_message(self, headers: &proto::Headers) -> Result<proto::NewJob, Invalid> {
+    /// Converts the job to its protobuf message, ignoring `queue` and `schedule`.
+    /// `correlation_id` applies if the job has none.
+    pub fn into_message(self, correlation_id: &str) -> Result<proto::NewJob, Invalid> {
         let (payload, content_type) =
             decode_payload(self.payload, self.payload_base64, self.content_type.as_deref())?;
         if self.delay.is_some() && self.due.is_some() {
@@ -240,10 +240,8 @@ impl NewJob {
             concurrency_key: self.concurrency_key.unwrap_or_default(),
             headers: Some(proto::Headers {
                 content_type: self.content_type.unwrap_or_else(|| content_type.to_owned()),
-                correlation_id: self
-                    .correlation_id
-                    .unwrap_or_else(|| headers.correlation_id.clone()),
-                traceparent: headers.traceparent.clone(),
+                correlation_id: self.correlation_id.unwrap_or_else(|| correlation_id.to_owned()),
+                traceparent: String::new(),
             }),
         })
     }
@@ -253,7 +251,7 @@ impl NewJob {
         self,
         queue: &QueueName,
         schedule: Schedule,
-        headers: &proto::Headers,
+        correlation_id: &str,
     ) -> Result<proto::Task, Invalid> {
         let Schedule { every, cron, zone, timetable, missed, missed_max, overlap, count, until } =
             schedule;
@@ -263,7 +261,7 @@ impl NewJob {
             ));
         }
         let (delay, due) = (self.delay, self.due);
-        let task = task_for_job(queue.as_str(), &self.into_message(headers)?);
+        let task = task_for_job(queue.as_str(), &self.into_message(correlation_id)?);
         let timing = NewTask {
             delay,
             due,
@@ -279,7 +277,7 @@ impl NewJob {
             ..NewTask::default()
         };
         let proto::Task { delay_ms, due_ms, repeat_interval_ms, recurrence, timetable, .. } =
-            timing.into_message(String::new()).map_err(|error| error.within("schedule"))?;
+            timing.into_message().map_err(|error| error.within("schedule"))?;
         Ok(proto::Task { delay_ms, due_ms, repeat_interval_ms, recurrence, timetable, ..task })
     }
 }

@@ -140,8 +140,7 @@ pub fn decode_payload(
 }
 
 impl NewTask {
-    /// Converts the task to its protobuf message. `traceparent` is the request's trace header.
-    pub fn into_message(self, traceparent: String) -> Result<proto::Task, Invalid> {
+    pub fn into_message(self) -> Result<proto::Task, Invalid> {
         let (payload, content_type) =
             decode_payload(self.payload, self.payload_base64, self.content_type.as_deref())?;
         let (delay, due) = match (self.delay, self.due) {
@@ -217,7 +216,7 @@ impl NewTask {
             headers: Some(Headers {
                 content_type: self.content_type.unwrap_or_else(|| content_type.to_owned()),
                 correlation_id: self.correlation_id.unwrap_or_default(),
-                traceparent,
+                traceparent: String::new(),
             }),
         })
     }

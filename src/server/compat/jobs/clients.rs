@@ -18,7 +18,7 @@ use crate::rest::Rest;
 use crate::rest::error::Failure;
 use crate::rest::jobs::{CORRELATION_ID, submit_one};
 use crate::rest::json::{Query, json_response, ok};
-use crate::rest::tasks::{header, traceparent};
+use crate::rest::tasks::header;
 
 /// 2025-01-01 in Unix milliseconds. Job IDs increase with the time since this epoch and wrap around
 /// after 69 years.
@@ -93,9 +93,8 @@ pub(super) async fn create(
             .collect(),
         timeout_ms,
         headers: Some(proto::Headers {
-            content_type: String::new(),
             correlation_id: header(&headers, CORRELATION_ID)?.to_owned(),
-            traceparent: traceparent(&headers),
+            ..Default::default()
         }),
         ..Default::default()
     };

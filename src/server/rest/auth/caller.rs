@@ -265,6 +265,17 @@ pub(crate) struct NamespaceParam {
     namespace: Option<String>,
 }
 
+/// The `traceparent` header, for the operations that create work. [`HttpCaller`] reads it from every
+/// request.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "used only to generate the OpenAPI document")]
+pub(crate) struct TraceParam {
+    /// W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
+    /// belong to that trace. An invalid value is ignored
+    traceparent: Option<String>,
+}
+
 /// An authenticated HTTP client. Handlers call the service through it.
 #[derive(Clone)]
 pub(crate) struct HttpCaller {

@@ -21,11 +21,11 @@ use boomerang_wire::proto::{CancelJobRequest, GetJobRequest, RetryJobRequest, Su
 use utoipa_axum::routes;
 
 use super::ApiRouter;
-use super::auth::caller::{HttpCaller, NamespaceParam};
+use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
 use super::error::{ErrorResponses, Failure};
 use super::json::{Json, Path, Query, json_response, ok};
 use super::long_poll::{get_job, wait_ms};
-use super::tasks::{IDEMPOTENCY_KEY, header, take_idempotency_key, traceparent};
+use super::tasks::{IDEMPOTENCY_KEY, header, take_idempotency_key};
 
 pub(crate) const CORRELATION_ID: &str = "x-correlation-id";
 
@@ -58,11 +58,6 @@ pub(super) fn routes(router: ApiRouter) -> ApiRouter {
         .routes(routes!(workers::leave))
 }
 
-fn trace_headers(headers: &HeaderMap) -> Result<proto::Headers, Failure> {
-    let correlation_id = header(headers, CORRELATION_ID)?.to_owned();
-    Ok(proto::Headers { correlation_id, traceparent: traceparent(headers), ..Default::default() })
-}
-
 fn queue_name(name: Option<&str>) -> Result<QueueName, Failure> {
     Ok(name.unwrap_or("default").parse::<QueueName>()?)
 }
@@ -85,8 +80,7 @@ pub(crate) async fn submit_one(
 #[utoipa::path(
     post, path = "/v1/jobs", tag = "jobs", operation_id = "submit_job",
     params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same job"),
-        ("X-Correlation-Id" = Option<String>, Header, description = "Default `correlation_id`, used if the job has none"),
-        ("traceparent" = Option<String>, Header, description = "W3C Trace Context of the trace that the job's runs belong to")),
+        ("X-Correlation-Id" = Option<String>, Header, description = "Default `correlation_id`, used if the job has none"), TraceParam),
     request_body = NewJob,
     responses(
         (status = 201, description = "The job was stored", body = Submitted, headers(("Location" = String, description = "Path of the job, or of the recurring task"))),
@@ -101,15 +95,16 @@ pub(super) async fn submit(
 ) -> Result<Response, Failure> {
     take_idempotency_key(&headers, &mut job.idempotency_key)?;
     let (caller, queue) = (caller.without_redirect(), queue_name(job.queue.as_deref())?);
-    let headers = trace_headers(&headers)?;
+    let correlation_id = header(&headers, CORRELATION_ID)?;
     let (location, submitted) = match job.schedule.take() {
         Some(schedule) => {
-            let task = job.into_task(&queue, schedule, &headers)?;
+            let task = job.into_task(&queue, schedule, correlation_id)?;
             let task = caller.call(task).await.inspect_err(|_| caller.count_rejected(1))?;
             (format!("/v1/tasks/{}", task.task_id), Submitted::from(task))
         }
         None => {
-            let job = submit_one(&caller, queue.as_str(), job.into_message(&headers)?).await?;
+            let job =
+                submit_one(&caller, queue.as_str(), job.into_message(correlation_id)?).await?;
             (format!("/v1/jobs/{}", job.job_id), Submitted::from(job))
         }
     };
@@ -121,7 +116,7 @@ pub(super) async fn submit(
 ///
 /// The `X-Correlation-Id` and `traceparent` headers apply to every job in the batch.
 #[utoipa::path(
-    post, path = "/v1/jobs/batch", tag = "jobs", operation_id = "submit_jobs", params(NamespaceParam), request_body = NewJobs,
+    post, path = "/v1/jobs/batch", tag = "jobs", operation_id = "submit_jobs", params(NamespaceParam, TraceParam), request_body = NewJobs,
     responses((status = 200, description = "The result for each job", body = SubmittedJobs), ErrorResponses)
 )]
 pub(super) async fn submit_batch(
@@ -142,7 +137,7 @@ pub(super) async fn submit_batch(
         } else if job.queue.as_ref().is_some_and(|job_queue| *job_queue != queue) {
             Err(Failure::invalid("queue: must match the queue of the batch"))
         } else {
-            trace_headers(&headers).and_then(|headers| Ok(job.into_message(&headers)?))
+            header(&headers, CORRELATION_ID).and_then(|id| Ok(job.into_message(id)?))
         };
         jobs.push(message.map_err(|failure| failure.prefix_path(&format!("jobs[{position}]")))?);
     }

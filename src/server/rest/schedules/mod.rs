@@ -17,13 +17,13 @@ use boomerang_wire::proto::CancellationRequest;
 use utoipa_axum::routes;
 
 use super::ApiRouter;
-use super::auth::caller::{HttpCaller, NamespaceParam};
+use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
 use super::error::{ErrorResponses, Failure};
 use super::json::{Json, Path, Query, json_response};
 use super::tasks::occurrences::{
     history_response, next_times_response, start_backfill, trigger_now,
 };
-use super::tasks::{list_page, set_paused, task_response, traceparent};
+use super::tasks::{list_page, set_paused, task_response};
 
 pub(super) fn routes(router: ApiRouter) -> ApiRouter {
     router
@@ -58,7 +58,7 @@ fn by_name(name: &str) -> String {
 /// progress finishes with the old definition. The name can be reused after the schedule has ended.
 #[utoipa::path(
     put, path = "/v1/schedules/{name}", tag = "schedules", operation_id = "put_schedule",
-    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam),
+    params(("name" = String, Path, min_length = 1, max_length = 128, example = "nightly"), NamespaceParam, TraceParam),
     request_body(content = NewTask, example = json!({
         "payload": "make the report", "every": "1d", "due": "2030-01-31T03:00:00Z",
         "callback": {"url": "http://127.0.0.1:9000/due"}
@@ -72,7 +72,6 @@ fn by_name(name: &str) -> String {
 pub(super) async fn put(
     caller: HttpCaller,
     Path(name): Path<String>,
-    headers: HeaderMap,
     Json(task): Json<NewTask>,
 ) -> Result<Response, Failure> {
     if task.name.as_ref().is_some_and(|body_name| *body_name != name) {
@@ -95,7 +94,7 @@ pub(super) async fn put(
         ));
     }
     let has_due_time = task.delay.is_some() || task.due.is_some();
-    let message = task.into_message(traceparent(&headers))?;
+    let message = task.into_message()?;
     // A delay of 0 keeps the due time of the existing schedule.
     let delay_ms = if has_due_time { message.delay_ms } else { 0 };
     let response = caller.call(proto::Task { name, schedule: true, delay_ms, ..message }).await;

@@ -25,12 +25,11 @@ use boomerang_wire::proto::{
 use utoipa_axum::routes;
 
 use super::ApiRouter;
-use super::auth::caller::{HttpCaller, NamespaceParam};
+use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
 use super::error::{ErrorResponses, Failure};
 use super::json::{Json, Path, Query, json_response, ok};
 
 pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
-const TRACEPARENT: &str = "traceparent";
 
 pub(super) fn routes(router: ApiRouter) -> ApiRouter {
     router
@@ -60,17 +59,6 @@ pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a str, 
     value.map_err(|_| Failure::invalid(format!("{name}: must be visible ASCII")))
 }
 
-/// Returns the `traceparent` header, or an empty string if it is absent or invalid. An invalid
-/// trace context is no reason to reject the task.
-pub(crate) fn traceparent(headers: &HeaderMap) -> String {
-    let value = header(headers, TRACEPARENT).unwrap_or_default();
-    if boomerang_task::Headers::new("", "", value).is_ok() {
-        value.to_owned()
-    } else {
-        String::new()
-    }
-}
-
 /// Copies the `Idempotency-Key` header into `field`, the body's `idempotency_key`. Fails if both
 /// are set and they differ.
 pub(super) fn take_idempotency_key(
@@ -97,8 +85,7 @@ pub(super) async fn register(caller: &HttpCaller, task: proto::Task) -> Result<R
 /// Responds after a quorum of replicas has stored the task on disk.
 #[utoipa::path(
     post, path = "/v1/tasks", tag = "tasks", operation_id = "create_task",
-    params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same task"),
-        ("traceparent" = Option<String>, Header, description = "W3C Trace Context of the trace that the task's deliveries belong to")),
+    params(NamespaceParam, ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same task"), TraceParam),
     request_body = NewTask,
     responses(
         (status = 201, description = "The task was stored", body = Registered, headers(("Location" = String, description = "Path of the task"))),
@@ -112,13 +99,13 @@ pub(super) async fn create(
     Json(mut task): Json<NewTask>,
 ) -> Result<Response, Failure> {
     take_idempotency_key(&headers, &mut task.idempotency_key)?;
-    register(&caller, task.into_message(traceparent(&headers))?).await
+    register(&caller, task.into_message()?).await
 }
 
 /// Register a batch of tasks
 #[utoipa::path(
     post, path = "/v1/tasks/batch", tag = "tasks", operation_id = "create_tasks",
-    params(NamespaceParam), request_body = NewTasks,
+    params(NamespaceParam, TraceParam), request_body = NewTasks,
     responses((status = 200, description = "The result for each task", body = BatchResult), ErrorResponses)
 )]
 pub(super) async fn create_batch(
@@ -135,8 +122,7 @@ pub(super) async fn create_batch(
         return Err(Failure::invalid("tasks: must not be empty"));
     }
     let message = |(position, task): (usize, NewTask)| {
-        task.into_message(String::new())
-            .map_err(|failure| failure.within(&format!("tasks[{position}]")))
+        task.into_message().map_err(|failure| failure.within(&format!("tasks[{position}]")))
     };
     let tasks = tasks.into_iter().enumerate().map(message).collect::<Result<Vec<_>, _>>()?;
     let count = tasks.len();

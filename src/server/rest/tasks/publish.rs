@@ -11,8 +11,8 @@ use serde::Deserialize;
 use serde::de::IntoDeserializer;
 use serde::de::value::Error;
 
-use super::{IDEMPOTENCY_KEY, header, register, traceparent};
-use crate::rest::auth::caller::{HttpCaller, NAMESPACE, PUBLISH_PREFIX};
+use super::{IDEMPOTENCY_KEY, header, register};
+use crate::rest::auth::caller::{HttpCaller, NAMESPACE, PUBLISH_PREFIX, TraceParam};
 use crate::rest::error::{ErrorResponses, Failure};
 use crate::rest::json::RawBody;
 
@@ -57,7 +57,7 @@ fn parse_header<T: for<'de> Deserialize<'de>>(
         ("Boomerang-Secret" = Option<String>, Header, description = "Secret for signing deliveries according to Standard Webhooks"),
         ("Boomerang-Name" = Option<String>, Header, description = "Name by which the task can be searched"),
         ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same task"),
-        ("traceparent" = Option<String>, Header, description = "W3C Trace Context of the trace that the task's deliveries belong to"),
+        TraceParam,
     ),
     request_body(content(("*/*")), description = "The payload, of any type"),
     responses(
@@ -120,7 +120,7 @@ pub(crate) async fn publish(
         content_type: text(CONTENT_TYPE.as_str())?,
         ..NewTask::default()
     };
-    let mut message = task.into_message(traceparent(&headers))?;
+    let mut message = task.into_message()?;
     message.payload = body;
     register(&caller, message).await
 }

@@ -16,7 +16,7 @@ use boomerang_wire::proto;
 use utoipa_axum::routes;
 
 use super::ApiRouter;
-use super::auth::caller::{HttpCaller, NamespaceParam};
+use super::auth::caller::{HttpCaller, NamespaceParam, TraceParam};
 use super::error::{ErrorResponses, Failure};
 use super::json::{Json, Path, Query, RawBody, json_response, ok};
 use super::tasks::{header, take_idempotency_key};
@@ -134,7 +134,7 @@ pub(super) async fn remove(
 #[utoipa::path(
     post, path = "/v1/workflows/{name}/runs", tag = "workflows", operation_id = "start_workflow",
     params(WorkflowPath, NamespaceParam,
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same run")),
+        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same run"), TraceParam),
     request_body = NewWorkflowRun,
     responses(
         (status = 201, description = "The run was stored", body = WorkflowStarted, headers(("Location" = String, description = "Path of the run"))),
@@ -171,7 +171,7 @@ pub(super) async fn start(
 #[utoipa::path(
     post, path = "/v1/workflow-events/{event}", tag = "workflows", operation_id = "publish_workflow_event",
     params(("event" = String, Path, description = "Event name", pattern = "^[A-Za-z0-9_][A-Za-z0-9_.:@-]{0,127}$", example = "order.placed"), NamespaceParam,
-        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same runs")),
+        ("Idempotency-Key" = Option<String>, Header, description = "Makes retries safe: requests with the same key return the same runs"), TraceParam),
     request_body = WorkflowEvent,
     responses((status = 200, description = "The runs that were started", body = WorkflowEventRuns), ErrorResponses)
 )]
