@@ -8,7 +8,7 @@ use clap::{ArgGroup, Args, Subcommand, ValueEnum, value_parser};
 
 use super::delivery::RetryArgs;
 use super::task::parse_label;
-use super::{millis, parse_bytes, parse_interval, parse_timeout};
+use super::{millis, parse_bytes, parse_interval, parse_timeout, traceparent};
 use boomerang_task::time_format::{parse_duration, parse_instant};
 use boomerang_task::{InstantMs, Invalid, QueueName, TaskId};
 use boomerang_wire::convert::retry_to;
@@ -140,8 +140,8 @@ pub struct Submit {
     #[arg(long, value_name = "TEXT")]
     #[arg(hide_short_help = true)]
     correlation_id: Option<String>,
-    /// W3C traceparent value of the trace that the job belongs to
-    #[arg(long, value_name = "TEXT", env = "TRACEPARENT")]
+    /// W3C traceparent value of the trace that the job belongs to [default: $TRACEPARENT]
+    #[arg(long, value_name = "TEXT")]
     #[arg(hide_short_help = true)]
     traceparent: Option<String>,
 
@@ -284,7 +284,7 @@ impl Submit {
             headers: non_default(proto::Headers {
                 content_type: String::new(),
                 correlation_id: self.correlation_id.unwrap_or_default(),
-                traceparent: self.traceparent.unwrap_or_default(),
+                traceparent: traceparent(self.traceparent.as_deref()),
             }),
         })
     }

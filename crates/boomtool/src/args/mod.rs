@@ -36,7 +36,7 @@ use super::ToolError;
 use backup::BackupCommand;
 use boomerang_client::{Credentials, Options, Tls};
 use boomerang_task::time_format::parse_duration;
-use boomerang_task::{ClientId, Invalid, NamespaceName};
+use boomerang_task::{ClientId, Headers, Invalid, NamespaceName};
 use client::{AuditArgs, ClientCommand, NamespaceCommand, QuotaCommand};
 use cluster::ClusterCommand;
 use dlq::DlqCommand;
@@ -439,6 +439,14 @@ impl Global {
 /// Converts to milliseconds, saturating. Parsed durations always fit.
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The value of `--traceparent`, or else of `TRACEPARENT`, or else an empty string. An invalid
+/// variable is ignored, because the user may not have set it.
+pub fn traceparent(flag: Option<&str>) -> String {
+    let inherited =
+        || std::env::var("TRACEPARENT").ok().filter(|text| Headers::is_traceparent(text));
+    flag.map(str::to_owned).or_else(inherited).unwrap_or_default()
 }
 
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {

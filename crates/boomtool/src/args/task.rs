@@ -8,7 +8,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::delivery::PolicyArgs;
-use super::{millis, parse_interval, parse_timeout};
+use super::{millis, parse_interval, parse_timeout, traceparent};
 use boomerang_client::{Dedup, Due, Registration, TaskFilter, TaskState};
 use boomerang_task::time_format::{parse_duration, parse_instant};
 use boomerang_task::{ClientRef, Headers, InstantMs, Invalid, Missed, Recurrence, Tags, TaskRef};
@@ -245,8 +245,8 @@ pub struct TaskSpec {
     #[arg(long, value_name = "TEXT")]
     #[arg(hide_short_help = true)]
     pub correlation_id: Option<String>,
-    /// W3C traceparent value of the trace that the task belongs to
-    #[arg(long, value_name = "TEXT", env = "TRACEPARENT")]
+    /// W3C traceparent value of the trace that the task belongs to [default: $TRACEPARENT]
+    #[arg(long, value_name = "TEXT")]
     #[arg(hide_short_help = true)]
     pub traceparent: Option<String>,
     #[command(flatten)]
@@ -281,7 +281,7 @@ impl TaskSpec {
             headers: Headers::new(
                 self.content_type.as_deref().unwrap_or_default(),
                 self.correlation_id.as_deref().unwrap_or_default(),
-                self.traceparent.as_deref().unwrap_or_default(),
+                &traceparent(self.traceparent.as_deref()),
             )?,
             settings: self.policy.settings()?,
         })

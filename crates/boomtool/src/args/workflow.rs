@@ -257,8 +257,8 @@ pub struct Start {
     /// Idempotency key: using it again returns the existing run
     #[arg(long, alias = "idempotency-key", value_name = "KEY")]
     pub dedup_key: Option<String>,
-    /// W3C traceparent value of the trace that the run belongs to
-    #[arg(long, value_name = "TEXT", env = "TRACEPARENT")]
+    /// W3C traceparent value of the trace that the run belongs to [default: $TRACEPARENT]
+    #[arg(long, value_name = "TEXT")]
     #[arg(hide_short_help = true)]
     pub traceparent: Option<String>,
 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::args::traceparent;
 use super::args::workflow::{Apply, Start, WorkflowCommand, WorkflowRef};
 use super::display::{non_empty, or_dash};
 use super::task::payload;
@@ -64,7 +65,7 @@ pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(
             )?;
         }
         WorkflowCommand::Run { workflow: WorkflowRef { name, version }, start, watch } => {
-            let traceparent = start.traceparent.clone().unwrap_or_default();
+            let traceparent = traceparent(start.traceparent.as_deref());
             let (input, dedup_key) = input_and_key(start, context)?;
             let proto::StartWorkflowResponse { run_id, version, duplicate, .. } = client
                 .call(proto::StartWorkflowRequest { name, version, input, dedup_key, traceparent })
@@ -137,7 +138,7 @@ async fn publish(
     start: Start,
     context: &Context,
 ) -> Result<(), ToolError> {
-    let traceparent = start.traceparent.clone().unwrap_or_default();
+    let traceparent = traceparent(start.traceparent.as_deref());
     let (input, dedup_key) = input_and_key(start, context)?;
     let runs = client
         .call(proto::PublishEventRequest { event, input, dedup_key, traceparent })
