@@ -5,9 +5,10 @@
 //! does not join the thread, which may be blocked in a DNS lookup.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::fmt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use boomerang_base::flags::{InvalidFlag, SettingView, invalid_flag, read_flag_file, within};
@@ -15,16 +16,18 @@ use boomerang_base::metrics::Metrics;
 use boomerang_base::trace::{Attribute, Sampler, Span, SpanKind, TraceContext, Tracer};
 use opentelemetry::trace::{self as otel, Link, SpanContext, Status, TraceState};
 use opentelemetry::{InstrumentationScope, KeyValue, SpanId, TraceFlags, TraceId};
+use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
 use opentelemetry_otlp::{
     Compression, Protocol, WithExportConfig, WithHttpConfig, WithTonicConfig,
 };
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter, SpanLinks};
 use percent_encoding::percent_decode_str;
-use reqwest::header::{HeaderName, HeaderValue};
+use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::metadata::MetadataMap;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use url::Url;
 
@@ -41,6 +44,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub struct Config {
     endpoint: Url,
     is_grpc: bool,
+    headers: HeaderMap,
     gzip: bool,
     request_timeout: Duration,
     /// Trusted CA certificates in PEM format. `None` selects the system's.
@@ -171,20 +175,22 @@ impl Variables<'_> {
         Ok(url)
     }
 
-    /// The exporter reads the headers from the environment itself, but it ignores invalid ones.
-    fn check_headers(&mut self) -> Result<(), InvalidFlag> {
+    /// The exporter also reads these variables, but it ignores invalid headers, and lets an empty
+    /// variable for traces override the general one.
+    fn headers(&mut self) -> Result<HeaderMap, InvalidFlag> {
         let name = self.exporter_variable("HEADERS");
-        let mut masked = Vec::new();
+        let (mut headers, mut masked) = (HeaderMap::new(), Vec::new());
         for (key, value) in self.pairs(&name)? {
-            if HeaderName::from_bytes(key.as_bytes()).is_err()
-                || HeaderValue::from_str(&value).is_err()
-            {
+            let (Ok(header), Ok(value)) =
+                (HeaderName::from_bytes(key.as_bytes()), HeaderValue::from_str(&value))
+            else {
                 return Err(invalid_flag(&name, "contains an invalid header name or value"));
-            }
+            };
+            headers.insert(header, value);
             masked.push(format!("{key}=***"));
         }
         self.show(&name, masked.join(","));
-        Ok(())
+        Ok(headers)
     }
 
     fn ca(&mut self) -> Result<Option<Vec<u8>>, InvalidFlag> {
@@ -274,12 +280,13 @@ impl Config {
             ["PROTOCOL", "COMPRESSION", "TIMEOUT"].map(|option| env.exporter_variable(option));
         let is_grpc = env.choice(&protocol, &["http/protobuf", "grpc"])? == "grpc";
         let endpoint = env.endpoint(is_grpc)?;
-        env.check_headers()?;
+        let headers = env.headers()?;
         let queue_size = env.number("OTEL_BSP_MAX_QUEUE_SIZE", 2_048, QUEUE_SIZE_MAX)?;
         let size = env.number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", queue_size.min(512), queue_size)?;
         Ok(Some(Self {
             endpoint,
             is_grpc,
+            headers,
             gzip: env.choice(&compression, &["none", "gzip"])? == "gzip",
             request_timeout: env.millis(&request_timeout, 10_000)?,
             ca: env.ca()?,
@@ -297,10 +304,15 @@ impl Config {
     }
 
     /// Does not connect. Must be called inside a Tokio runtime.
-    fn exporter(&self, node_id: u64) -> Result<opentelemetry_otlp::SpanExporter, BuildError> {
+    fn exporter(
+        &self,
+        node_id: u64,
+        cause: &FailureCause,
+    ) -> Result<opentelemetry_otlp::SpanExporter, BuildError> {
         // The clients panic without a process-wide provider. An error means that there is one.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let mut exporter = if self.is_grpc { self.grpc_exporter()? } else { self.http_exporter()? };
+        let mut exporter =
+            if self.is_grpc { self.grpc_exporter()? } else { self.http_exporter(cause)? };
         let mut attributes = BTreeMap::from([
             ("service.version".to_owned(), VERSION.to_owned()),
             ("service.instance.id".to_owned(), node_id.to_string()),
@@ -314,6 +326,7 @@ impl Config {
     fn grpc_exporter(&self) -> Result<opentelemetry_otlp::SpanExporter, BuildError> {
         let mut builder = opentelemetry_otlp::SpanExporter::builder()
             .with_tonic()
+            .with_metadata(MetadataMap::from_headers(self.headers.clone()))
             .with_endpoint(self.endpoint.as_str())
             .with_timeout(self.request_timeout);
         if self.gzip {
@@ -332,9 +345,13 @@ impl Config {
         Ok(builder.build()?)
     }
 
-    fn http_exporter(&self) -> Result<opentelemetry_otlp::SpanExporter, BuildError> {
+    fn http_exporter(
+        &self,
+        cause: &FailureCause,
+    ) -> Result<opentelemetry_otlp::SpanExporter, BuildError> {
         // A redirect could send the configured headers to another host.
         let mut client = reqwest::Client::builder()
+            .default_headers(self.headers.clone())
             .timeout(self.request_timeout)
             .redirect(reqwest::redirect::Policy::none());
         if let Some(pem) = &self.ca {
@@ -351,7 +368,7 @@ impl Config {
             .with_protocol(Protocol::HttpBinary)
             .with_endpoint(self.endpoint.as_str())
             .with_timeout(self.request_timeout)
-            .with_http_client(client.build()?);
+            .with_http_client(HttpTransport { client: client.build()?, cause: cause.clone() });
         if self.gzip {
             builder = WithHttpConfig::with_compression(builder, Compression::Gzip);
         }
@@ -359,7 +376,36 @@ impl Config {
     }
 }
 
-type BuildError = Box<dyn std::error::Error + Send + Sync>;
+type BuildError = Box<dyn Error + Send + Sync>;
+
+/// Why the last HTTP request got no response. The exporter reports only a "network error", whether
+/// the port is closed or the certificate is invalid.
+#[derive(Debug, Clone, Default)]
+struct FailureCause(Arc<Mutex<Option<String>>>);
+
+impl FailureCause {
+    fn replace(&self, cause: Option<String>) -> Option<String> {
+        std::mem::replace(&mut *self.0.lock().expect("no thread panics with the lock"), cause)
+    }
+}
+
+#[derive(Debug)]
+struct HttpTransport {
+    client: reqwest::Client,
+    cause: FailureCause,
+}
+
+#[tonic::async_trait]
+impl HttpClient for HttpTransport {
+    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        let result = self.client.send_bytes(request).await;
+        // Skip the outermost error, whose URL may have a key in its query.
+        let source = result.as_ref().err().and_then(|error| error.source());
+        let root = std::iter::successors(source, |&error| error.source()).last();
+        self.cause.replace(root.map(|error| error.to_string()));
+        result
+    }
+}
 
 /// The running exporter. Stops when dropped.
 pub(crate) struct Telemetry {
@@ -388,12 +434,14 @@ impl Telemetry {
             };
             runtime.block_on(async move {
                 let _running = running;
-                let exporter = match config.exporter(node_id) {
+                let cause = FailureCause::default();
+                let exporter = match config.exporter(node_id, &cause) {
                     Ok(exporter) => exporter,
                     Err(error) => return drop(report_start.send(Err(error))),
                 };
                 let _ = report_start.send(Ok(()));
-                Box::pin(export(&exporter, spans, config.batching, &metrics.tracer, &stop)).await;
+                let tracer = &metrics.tracer;
+                Box::pin(export(&exporter, &cause, spans, config.batching, tracer, &stop)).await;
             });
         };
         let failed = |error: &dyn fmt::Debug| {
@@ -415,6 +463,7 @@ impl Telemetry {
 /// Exports batches until `stop` is cancelled and the queue is empty.
 async fn export(
     exporter: &impl SpanExporter,
+    cause: &FailureCause,
     mut spans: mpsc::Receiver<Span>,
     batching: Batching,
     tracer: &Tracer,
@@ -449,6 +498,7 @@ async fn export(
             Ok(Err(error)) => error.to_string(),
             Err(_) => "timed out".to_owned(),
         };
+        let error = cause.replace(None).unwrap_or(error);
         tracer.dropped.inc_by(count);
         if Instant::now() >= next_log_at {
             next_log_at = Instant::now() + FAILURE_LOG_INTERVAL;
@@ -519,6 +569,7 @@ fn span_data(span: Span, scope: &InstrumentationScope) -> SpanData {
 mod tests {
     use boomerang_base::trace::SpanKey;
     use opentelemetry_sdk::error::OTelSdkResult;
+    use tokio::io::AsyncReadExt;
 
     use super::*;
 
@@ -626,9 +677,38 @@ mod tests {
                 record_spans(tracer, 5);
                 stop.cancel();
             };
-            tokio::join!(export(&exporter, spans, batching, tracer, &stop), produce);
+            let cause = FailureCause::default();
+            tokio::join!(export(&exporter, &cause, spans, batching, tracer, &stop), produce);
             assert_eq!((tracer.exported.get(), tracer.dropped.get()), expected);
         }
+    }
+
+    /// Exports an empty batch to a collector that closes the connection, and returns the request.
+    async fn failed_request(words: &str, cause: &FailureCause) -> String {
+        let collector = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = collector.local_addr().unwrap();
+        let config = parse(&format!("~ENDPOINT=http://{address}?key=hidden {words}"));
+        let exporter = config.unwrap().unwrap().exporter(1, cause).unwrap();
+        let receive = async move {
+            let (mut connection, _) = collector.accept().await.unwrap();
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                request.push(connection.read_u8().await.unwrap());
+            }
+            String::from_utf8(request).unwrap()
+        };
+        let (result, request) = tokio::join!(Box::pin(exporter.export(Vec::new())), receive);
+        assert!(result.is_err());
+        request
+    }
+
+    #[tokio::test]
+    async fn http_export_sends_the_headers_and_keeps_the_cause_of_a_failure() {
+        let cause = FailureCause::default();
+        let request = failed_request("~HEADERS=api-key=a%20b ~TRACES_HEADERS=", &cause).await;
+        assert!(request.contains("api-key: a b\r\n"), "{request}");
+        let cause = cause.replace(None).expect("the cause should be kept");
+        assert!(!cause.contains("hidden"), "{cause}");
     }
 
     #[tokio::test]
