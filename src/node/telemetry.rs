@@ -683,12 +683,15 @@ mod tests {
         }
     }
 
-    /// Exports an empty batch to a collector that closes the connection, and returns the request.
-    async fn failed_request(words: &str, cause: &FailureCause) -> String {
+    #[tokio::test]
+    async fn http_export_sends_the_headers_and_keeps_the_cause_of_a_failure() {
         let collector = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = collector.local_addr().unwrap();
-        let config = parse(&format!("~ENDPOINT=http://{address}?key=hidden {words}"));
-        let exporter = config.unwrap().unwrap().exporter(1, cause).unwrap();
+        let words =
+            format!("~ENDPOINT=http://{address}?key=hidden ~HEADERS=key=a%20b ~TRACES_HEADERS=");
+        let cause = FailureCause::default();
+        let exporter = parse(&words).unwrap().unwrap().exporter(1, &cause).unwrap();
+        // Closes the connection and the port without responding.
         let receive = async move {
             let (mut connection, _) = collector.accept().await.unwrap();
             let mut request = Vec::new();
@@ -698,15 +701,7 @@ mod tests {
             String::from_utf8(request).unwrap()
         };
         let (result, request) = tokio::join!(Box::pin(exporter.export(Vec::new())), receive);
-        assert!(result.is_err());
-        request
-    }
-
-    #[tokio::test]
-    async fn http_export_sends_the_headers_and_keeps_the_cause_of_a_failure() {
-        let cause = FailureCause::default();
-        let request = failed_request("~HEADERS=api-key=a%20b ~TRACES_HEADERS=", &cause).await;
-        assert!(request.contains("api-key: a b\r\n"), "{request}");
+        assert!(result.is_err() && request.contains("key: a b\r\n"), "{request}");
         let cause = cause.replace(None).expect("the cause should be kept");
         assert!(!cause.contains("hidden"), "{cause}");
     }

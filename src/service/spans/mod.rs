@@ -16,6 +16,7 @@ use boomerang_wire::{for_each_operation, proto};
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation::AnyResponse;
+use crate::problem::Problem;
 
 /// The span of a sampled request. It is recorded even if the request is abandoned, because the
 /// request may have created work that refers to it.
@@ -79,6 +80,12 @@ impl RequestSpan {
         let code = match response {
             Ok(payload) => {
                 ResponseStatus::from_payload(payload).and_then(|status| Code::from_status(&status))
+            }
+            // A redirect is part of normal operation.
+            Err(Problem { code: Code::NotLeader, detail: Some(detail), .. })
+                if !detail.leader_address.is_empty() =>
+            {
+                None
             }
             Err(problem) => Some(problem.code),
         };

@@ -13,7 +13,9 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::RequestSpan;
 use crate::api;
+use crate::problem::Problem;
 use crate::test_util::{HOUR_MS, ReceiverBehavior, TestNode, local_task, unrouted_task};
 
 const CALLER: TraceContext = TraceContext { trace_id: 7, span_id: 8, sampled: true };
@@ -333,4 +335,17 @@ async fn trace_context_does_not_change_a_schedules_definition() {
     };
     fixture.call(&fixture.client(), schedule.clone()).await.unwrap();
     assert!(call(&fixture, schedule).await.duplicate);
+}
+
+#[tokio::test(start_paused = true)]
+async fn redirect_is_not_an_error_but_a_missing_leader_is() {
+    let fixture = start_node().await;
+    let mut queue = enable(&fixture, DEFAULT_SAMPLER);
+    for leader in ["leader:1", ""] {
+        let span =
+            RequestSpan::start(&fixture.node, &fixture.client(), &mut local_task().into(), None);
+        let detail = proto::Detail { leader_address: leader.into(), ..Default::default() };
+        span.unwrap().finish(&Err(Problem::not_leader("", detail)));
+    }
+    assert_eq!(paths(&collect(&mut queue).await), ["Registration", "Registration!not_leader"]);
 }

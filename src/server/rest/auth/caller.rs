@@ -265,8 +265,8 @@ pub(crate) struct NamespaceParam {
     namespace: Option<String>,
 }
 
-/// The `traceparent` header, for the operations that create work. [`HttpCaller`] reads it from every
-/// request.
+/// The `traceparent` header, for the operations that create work. [`HttpCaller`] reads it from
+/// every request.
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "used only to generate the OpenAPI document")]
