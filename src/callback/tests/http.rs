@@ -156,8 +156,10 @@ async fn delivery_posts_payload_with_headers() {
 
     let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
     sent.headers = Headers::new("text/plain; charset=utf-8", "order 7", parent).unwrap();
+    sent.payload.clear();
     attempt(&callbacks, sent).await.unwrap();
     let second = recorded.recv().await.unwrap();
+    assert_eq!(second.header("content-length"), "0");
     assert_eq!(second.header("content-type"), "text/plain; charset=utf-8");
     assert_eq!(second.header("x-boomerang-correlation-id"), "order 7");
     assert_eq!(second.header("traceparent"), parent);
