@@ -24,7 +24,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 
 sys.path.insert(0, str(ROOT / "sdk/python/src"))
-from boomerang_sdk import Boomerang, JobFailure, Receiver, Refused, Worker  # noqa: E402
+from boomerang_sdk import Boomerang, JobFailure, Receiver, Refused, Worker, Workflow  # noqa: E402
 
 ROTEL = Path(importlib.util.find_spec("rotel").origin).with_name("rotel-agent")
 PASSWORD = "tracing-test"
@@ -37,8 +37,8 @@ def serve(add_cleanup, respond):
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_POST(self):
-            status = respond(self.headers, self.rfile.read(int(self.headers["Content-Length"])))
-            self.send_response(status)
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            self.send_response(respond(self.headers, body))
             self.send_header("Content-Length", "0")
             self.end_headers()
 
@@ -213,8 +213,8 @@ class TracingTest(unittest.TestCase):
         callback = self.webhook(lambda _: None)
         (directory / "ship.yaml").write_text(
             f"""steps:
-              - {{id: pack, queue: shell, command: "{" ".join(boomtool)} job submit --queue label x"}}
-              - {{id: notify, after: [pack], callback: "{callback["url"]}", signed: true}}"""
+              - {{id: pack, queue: shell, command: "{" ".join(boomtool)} job submit --handler x"}}
+              - {{id: notify, after: [pack], callback: {{url: "{callback["url"]}", signed: true}}}}"""
         )
         run(*boomtool, "workflow", "apply", directory / "ship.yaml", "--secret", SECRET)
         key = run(*boomtool, "client", "key", "admin").stdout
@@ -227,7 +227,7 @@ class TracingTest(unittest.TestCase):
         workflow = "app > StartWorkflow > run ship"
         self.assert_trace(
             self.traced(lambda: self.client(self.node).start_workflow("ship")),
-            f"{workflow} > step pack > process shell > SubmitJobs",
+            f"{workflow} > step pack > deliver queue > process shell > SubmitJobs",
             f"{workflow} > step notify > deliver http > webhook",
             exact=False,
         )
@@ -245,6 +245,19 @@ class TracingTest(unittest.TestCase):
             delivery = "wait task > deliver http"
             self.assert_trace(trace_id, "wait task", delivery, f"{delivery} > webhook")
 
+    def test_repeated_request_in_another_trace_is_a_duplicate(self):
+        client = self.client(self.node)
+        task = {"callback": self.webhook(lambda _: None), "delay": 3600}
+        for request in (
+            lambda: client.schedule(**task, idempotency_key="once"),
+            lambda: client.put_schedule("hourly", callback=task["callback"], every=3600),
+            lambda: client.submit_job(queue="idle", idempotency_key="once"),
+            lambda: client.submit_job(queue="idle", schedule={"every": 60}, idempotency_key="many"),
+        ):
+            ids = [request().id, request().id]
+            self.traced(lambda: ids.append(request().id))
+            self.assertEqual(len(set(ids)), 1, ids)
+
     def test_trace_survives_failover(self):
         certs = temp_dir(self.addCleanup)
         run(BIN / "boomerang", "certs", "--out", certs, "--node", "node,127.0.0.1")
@@ -261,6 +274,16 @@ class TracingTest(unittest.TestCase):
             for node_id, address in addresses.items()
         ]
         client = self.client(*(node.wait_until_ready() for node in nodes))
+
+        # Every replica applies the run's commands, but only the leader may export its spans.
+        nap = Workflow("nap")
+        nap.step("a", sleep=0.01)
+        client.put_workflow(nap)
+        run_span = "app > StartWorkflow > run nap"
+        nap_trace = self.traced(lambda: client.start_workflow("nap"))
+        nap_spans = "app", "app > StartWorkflow", run_span, f"{run_span} > step a"
+        self.assert_trace(nap_trace, *nap_spans)
+
         killed = threading.Event()
         self.work(client, "slow", lambda _: killed.wait(90))
         trace_id = self.traced(lambda: client.submit_job(queue="slow"))
@@ -273,6 +296,7 @@ class TracingTest(unittest.TestCase):
         leader.process.stop(signal.SIGKILL)
         killed.set()
         self.assert_trace(trace_id, "app > SubmitJobs > process slow > handler", exact=False)
+        self.assert_trace(nap_trace, *nap_spans)
 
     def test_unresponsive_collector_affects_nothing(self):
         collector = socket.create_server(("127.0.0.1", 0))
