@@ -166,8 +166,10 @@ pub fn main(panel: EmbeddedFiles) -> ExitCode {
     };
     cli.log.log_format.select();
     // openraft logs errors during every normal shutdown, and the node reports its real failures.
+    // The verifier would log each attempt to reach an HTTPS server with an untrusted certificate.
     // The filter overrides these defaults.
-    let filter = match EnvFilter::try_new(format!("info,openraft=off,{}", cli.log.log)) {
+    let defaults = "info,openraft=off,rustls_platform_verifier=off";
+    let filter = match EnvFilter::try_new(format!("{defaults},{}", cli.log.log)) {
         Ok(filter) => filter,
         Err(error) => return usage_error(&format!("--log: {error}")),
     };
