@@ -3288,7 +3288,7 @@ pub struct ActivityResponse {
     /// The last 60 full seconds, oldest first.
     #[prost(message, repeated, tag = "3")]
     pub seconds: ::prost::alloc::vec::Vec<ActivitySecond>,
-    /// Histogram of how late attempts were dispatched. Each key is a lateness in microseconds, rounded
+    /// Histogram of how late first attempts were sent. Each key is a lateness in microseconds, rounded
     /// up by at most 12.5%, and its value is the number of attempts.
     #[prost(map = "uint64, uint64", tag = "4")]
     pub lateness_us: ::std::collections::HashMap<u64, u64>,
