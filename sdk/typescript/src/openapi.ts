@@ -2247,8 +2247,8 @@ export interface components {
             per_second: components["schemas"]["Rates"];
             /**
              * Format: double
-             * @description Median delay between a task's due time and its dispatch, in milliseconds; absent if no task
-             *     fired. It is read from a histogram, so it can be up to 12.5% too high
+             * @description Median delay from a task's due time until its first attempt is sent, in milliseconds; absent
+             *     if there was none. It is read from a histogram, so it can be up to 12.5% too high
              */
             lateness_p50_ms?: number | null;
             /**
@@ -4935,7 +4935,10 @@ export interface operations {
                 "Boomerang-Name"?: string | null;
                 /** @description Makes retries safe: requests with the same key return the same task */
                 "Idempotency-Key"?: string | null;
-                /** @description W3C Trace Context of the trace that the task's deliveries belong to */
+                /**
+                 * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
+                 *     belong to that trace. An invalid value is ignored
+                 */
                 traceparent?: string | null;
             };
             path: {
@@ -5062,7 +5065,10 @@ export interface operations {
             header?: {
                 /** @description Makes retries safe: requests with the same key return the same task */
                 "Idempotency-Key"?: string | null;
-                /** @description W3C Trace Context of the trace that the task's deliveries belong to */
+                /**
+                 * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
+                 *     belong to that trace. An invalid value is ignored
+                 */
                 traceparent?: string | null;
             };
             path?: never;
@@ -5117,7 +5123,13 @@ export interface operations {
                  */
                 namespace?: string;
             };
-            header?: never;
+            header?: {
+                /**
+                 * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
+                 *     belong to that trace. An invalid value is ignored
+                 */
+                traceparent?: string | null;
+            };
             path?: never;
             cookie?: never;
         };
@@ -6088,7 +6100,13 @@ export interface operations {
                  */
                 namespace?: string;
             };
-            header?: never;
+            header?: {
+                /**
+                 * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
+                 *     belong to that trace. An invalid value is ignored
+                 */
+                traceparent?: string | null;
+            };
             path: {
                 /** @example nightly */
                 name: string;
@@ -7072,7 +7090,10 @@ export interface operations {
                 "Idempotency-Key"?: string | null;
                 /** @description Default `correlation_id`, used if the job has none */
                 "X-Correlation-Id"?: string | null;
-                /** @description W3C Trace Context of the trace that the job's runs belong to */
+                /**
+                 * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
+                 *     belong to that trace. An invalid value is ignored
+                 */
                 traceparent?: string | null;
             };
             path?: never;
@@ -7127,7 +7148,13 @@ export interface operations {
                  */
                 namespace?: string;
             };
-            header?: never;
+            header?: {
+                /**
+                 * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
+                 *     belong to that trace. An invalid value is ignored
+                 */
+                traceparent?: string | null;
+            };
             path?: never;
             cookie?: never;
         };
@@ -8596,6 +8623,11 @@ export interface operations {
             header?: {
                 /** @description Makes retries safe: requests with the same key return the same run */
                 "Idempotency-Key"?: string | null;
+                /**
+                 * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
+                 *     belong to that trace. An invalid value is ignored
+                 */
+                traceparent?: string | null;
             };
             path: {
                 /** @example nap */
@@ -8655,6 +8687,11 @@ export interface operations {
             header?: {
                 /** @description Makes retries safe: requests with the same key return the same runs */
                 "Idempotency-Key"?: string | null;
+                /**
+                 * @description W3C Trace Context of the caller's span. The tasks, jobs or runs that the request creates
+                 *     belong to that trace. An invalid value is ignored
+                 */
+                traceparent?: string | null;
             };
             path: {
                 /**
