@@ -2,7 +2,7 @@
 # Runs the benchmarks that bench.sh does not cover, and prints one JSON object per line.
 #
 # Single node: idle cost, memory, startup time, lateness by protocol, registration (pipelined, over
-# TLS, batched and with deduplication keys), dispatch of many tasks that are due at once (`drain`),
+# TLS, batched and with idempotency keys), dispatch of many tasks that are due at once (`drain`),
 # lists, fairness, jobs, workflows, cron and backups. Three nodes: batches, lateness, namespace
 # isolation, ten failovers and idle cost. See bench-rest.sh for HTTP versus TCP, and bench-bullmq.sh
 # for BullMQ.
@@ -51,15 +51,15 @@ for _ in $(seq "$RUNS"); do
         --node-flag=--insecure-plaintext
 done
 
-echo "== registration, 100 tasks per request, without and with deduplication keys" >&2
+echo "== registration, 100 tasks per request, without and with idempotency keys" >&2
 for _ in $(seq "$RUNS"); do
     one_node register --tasks 500000 --connections 4 --inflight 16 --batch 100
-    one_node register --tasks 500000 --connections 4 --inflight 16 --batch 100 --dedup-keys
+    one_node register --tasks 500000 --connections 4 --inflight 16 --batch 100 --idempotency-keys
 done
 
 echo "== 3,000,000 tasks in batches of 100, without and with keys ('slices' shows any slowdown)" >&2
 one_node register --tasks 3000000 --connections 4 --inflight 16 --batch 100
-one_node register --tasks 3000000 --connections 4 --inflight 16 --batch 100 --dedup-keys
+one_node register --tasks 3000000 --connections 4 --inflight 16 --batch 100 --idempotency-keys
 
 for protocol in grpc http udp; do
     echo "== 20,000 tasks over 20 s, delivered over $protocol" >&2

@@ -161,7 +161,7 @@ fn simulated_schedules_and_workflows_keep_invariants() {
         ("runs", "succeeded"),
         ("steps", "followed"),
         ("outputs", "passed_on"),
-        ("cancels", "not_begun"),
+        ("cancels", "not_started"),
         ("once", "again"),
     ];
     for (checker, name) in required_counts {

@@ -559,7 +559,7 @@ fn health_signal(result: &Result<(), Failure>) -> HealthSignal {
         | FailureClass::Timeout
         | FailureClass::Broken
         | FailureClass::Unreachable => HealthSignal::Failed(failure.clone()),
-        FailureClass::BadStatus | FailureClass::BadAnswer => HealthSignal::Responded,
+        FailureClass::BadStatus | FailureClass::BadResponse => HealthSignal::Responded,
         // These failures do not reflect the receiver's health.
         FailureClass::TooLarge
         | FailureClass::CircuitOpen

@@ -34,7 +34,7 @@ pub(crate) fn check_envelope(target: &str, body: Bytes) -> AttemptResult {
         _ => {
             let text =
                 format!("{target}: the response is not an envelope with a callback response");
-            Err(Failure::new(FailureClass::BadAnswer, text))
+            Err(Failure::new(FailureClass::BadResponse, text))
         }
     }
 }

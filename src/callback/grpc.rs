@@ -107,7 +107,7 @@ impl GrpcTransport {
             Err(_) => Err(failures::response_timeout(endpoint.as_str(), time_limit).into()),
             Ok(Err(_)) => {
                 let text = format!("{endpoint}: the response is not valid gRPC");
-                Err(Failure::new(FailureClass::BadAnswer, text).into())
+                Err(Failure::new(FailureClass::BadResponse, text).into())
             }
             Ok(Ok(Err(status))) => Err(status_to_error(endpoint.as_str(), &status, time_limit)),
             Ok(Ok(Ok(response))) => {

@@ -317,7 +317,7 @@ fn request_failure(target: &str, error: &legacy::Error) -> Failure {
     }
     if is_parse_error(error) {
         let text = format!("{target}: the response is not HTTP");
-        return Failure::new(FailureClass::BadAnswer, text);
+        return Failure::new(FailureClass::BadResponse, text);
     }
     failures::connection_lost(target, error)
 }

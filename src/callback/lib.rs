@@ -231,7 +231,7 @@ pub struct JobOrigin {
     pub tags: Tags,
     /// Present if the task is a step of a workflow.
     pub step: Option<StepOrigin>,
-    /// The job's deduplication key. All deliveries of one attempt use the same key, on any node.
+    /// The job's idempotency key. All deliveries of one attempt use the same key, on any node.
     pub key: String,
     /// If true, cancels the job or workflow run with this key and prevents later submissions under
     /// the key.

@@ -388,7 +388,7 @@ fn check_maybe_response(target: &str, maybe_response: MaybeResponse) -> AttemptR
         None => {
             let text =
                 format!("{target}: the receiver sent a message that is not a callback response");
-            Err(Failure::new(FailureClass::BadAnswer, text))
+            Err(Failure::new(FailureClass::BadResponse, text))
         }
     }
 }
@@ -406,14 +406,14 @@ impl SequentialConnection {
             }
             // The length prefix exceeds the frame size limit.
             Some(Err(error)) if error.kind() == ErrorKind::InvalidData => Err(Failure::new(
-                FailureClass::BadAnswer,
+                FailureClass::BadResponse,
                 format!("{target}: the response is not a valid frame: {error}"),
             )),
             Some(Err(error)) => Err(failures::connection_lost(target, &error)),
             Some(Ok(frame)) => {
                 decode_response(frame.freeze()).map(parse_response).map_err(|error| {
                     Failure::new(
-                        FailureClass::BadAnswer,
+                        FailureClass::BadResponse,
                         format!("{target}: the response is not an envelope: {error}"),
                     )
                 })

@@ -148,7 +148,7 @@ async fn call_address(
 fn check_bare_response(target: &str, body: Bytes) -> AttemptResult {
     let response = CallbackResponse::decode(body).map_err(|error| {
         Failure::new(
-            FailureClass::BadAnswer,
+            FailureClass::BadResponse,
             format!("{target}: the response is not a callback response: {error}"),
         )
     })?;

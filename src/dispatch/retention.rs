@@ -1,4 +1,4 @@
-//! Finds expired data and proposes its removal: deduplication keys, idle senders, old history,
+//! Finds expired data and proposes its removal: idempotency keys, idle senders, old history,
 //! workflow runs and [`dead_letters`](crate::dead_letters). The same loop runs the
 //! [`history`](crate::history) limit check, which only warns.
 //!
@@ -25,9 +25,9 @@ use crate::propose::Proposal;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of rows removed from the deduplication expiry index per request. Each row lists
-/// the deduplication keys of one Raft log entry.
+/// the idempotency keys of one Raft log entry.
 const INDEX_ROWS_MAX: usize = 1_000;
-/// Approximate limit on the deduplication keys removed per request. Once a request exceeds it, no
+/// Approximate limit on the idempotency keys removed per request. Once a request exceeds it, no
 /// further index row is added.
 const KEYS_MAX: usize = 4_000;
 
@@ -128,7 +128,7 @@ pub(crate) fn probe_index_start(
     Ok(exceeds_gap.then_some(DueIndexProbe { probes: meta.due_index_start.probes, first_ms }))
 }
 
-/// Finds expired deduplication keys, senders and history. `from` is the scan position in the expiry
+/// Finds expired idempotency keys, senders and history. `from` is the scan position in the expiry
 /// index. Earlier rows have been deleted, and their tombstones would slow the scan.
 fn find_expired(
     group: GroupId,

@@ -44,7 +44,7 @@ faults! {
     LagAppliedIndex = "lag-applied-index",
     /// Timers fire before they are due.
     FireEarly = "fire-early",
-    /// Deduplication keys are not checked.
+    /// Idempotency keys are not checked.
     SkipDedup = "skip-dedup",
     /// A new leader skips overdue tasks.
     SkipOverdue = "skip-overdue",
@@ -125,7 +125,7 @@ faults! {
     WrongOutput = "wrong-output",
     /// A workflow step that is cancelled while it waits for its dependencies is still delivered.
     DeliverCancelledStep = "deliver-cancelled-step",
-    /// A job with a deduplication key is stored after the deadline for storing it has passed, which
+    /// A job with an idempotency key is stored after the deadline for storing it has passed, which
     /// can create a duplicate (`src/shard`).
     StoreLate = "store-late",
     /// A node with a hung disk or a stuck dispatcher keeps its leaderships.

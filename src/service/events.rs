@@ -230,18 +230,18 @@ impl Filter {
 
 fn event_type_to_proto(event_type: EventType) -> event::What {
     match event_type {
-        EventType::Registered => event::What::Registered,
+        EventType::Registered => event::What::Created,
         EventType::Changed => event::What::Changed,
         EventType::Paused => event::What::Paused,
         EventType::Resumed => event::What::Resumed,
         EventType::Cancelled => event::What::Cancelled,
         EventType::Dispatched => event::What::Dispatched,
-        EventType::Acknowledged => event::What::Acknowledged,
+        EventType::Acknowledged => event::What::Succeeded,
         EventType::Retried => event::What::Retried,
-        EventType::Dead => event::What::Dead,
+        EventType::Dead => event::What::Failed,
         EventType::Missed => event::What::Missed,
-        EventType::LeadershipGained => event::What::Leads,
-        EventType::LeadershipLost => event::What::LeadsNoMore,
+        EventType::LeadershipGained => event::What::LeadershipGained,
+        EventType::LeadershipLost => event::What::LeadershipLost,
         EventType::NodeUp => event::What::NodeUp,
         EventType::NodeDown => event::What::NodeDown,
         EventType::WorkerUp => event::What::WorkerUp,
@@ -307,7 +307,7 @@ mod tests {
             "there should be no further events"
         );
         let registrations_only =
-            ListEventsRequest { what: vec![event::What::Registered.into()], ..Default::default() };
+            ListEventsRequest { what: vec![event::What::Created.into()], ..Default::default() };
         assert_eq!(
             fixture.call(&fixture.admin(), registrations_only).await.unwrap().events.len(),
             3,

@@ -121,15 +121,15 @@ impl TaskTargets {
         let (queue, job) =
             build_job(&policy.callback, payload, headers.as_deref(), &origin.tags, origin.key)?;
         let job = NewJob { retry: Some(retry_to(&policy.retry)), ..job };
-        // To cancel by deduplication key, first submit a job with that key that is already marked
+        // To cancel by idempotency key, first submit a job with that key that is already marked
         // as cancelled. If a job with the key exists, the submission returns its ID, which is then
         // used to cancel it. Otherwise the cancelled job takes the key, which blocks a late
         // submission of the real job.
-        for dedup_key in
-            origin.cancels.into_iter().chain(is_cancellation.then(|| job.dedup_key.clone()))
+        for idempotency_key in
+            origin.cancels.into_iter().chain(is_cancellation.then(|| job.idempotency_key.clone()))
         {
             let (job_to_cancel, task_origin) = (
-                NewJob { dedup_key, ..job.clone() },
+                NewJob { idempotency_key, ..job.clone() },
                 TaskOrigin { is_cancellation: true, ..task_origin },
             );
             let job_id =
@@ -190,7 +190,7 @@ impl TaskTargets {
             name: delivery.policy.callback.endpoint.to_string(),
             version: step.map_or(0, |step| step.version),
             input: delivery.payload,
-            dedup_key: origin.key,
+            idempotency_key: origin.key,
             started_by: step
                 .map_or_else(|| format!("task:{task}"), |step| format!("run:{}", step.run)),
             depth: step.map_or(0, |step| step.depth + 1),
@@ -206,8 +206,9 @@ impl TaskTargets {
             recalled: origin.is_cancellation,
             ..Default::default()
         };
-        for dedup_key in origin.cancels {
-            let earlier_run = PlaceRunRequest { dedup_key, recalled: true, ..request.clone() };
+        for idempotency_key in origin.cancels {
+            let earlier_run =
+                PlaceRunRequest { idempotency_key, recalled: true, ..request.clone() };
             let run_id = self
                 .retry_until_definite(session, CancelJob, || {
                     start::start(&self.service, session, earlier_run.clone()).boxed()
@@ -510,7 +511,7 @@ pub(crate) fn check(
     if !callback.is_queue() {
         return Ok(Json::value("payload", &payload).map(drop)?);
     }
-    // Use a placeholder deduplication key, because the real job will have one.
+    // Use a placeholder idempotency key, because the real job will have one.
     let (queue, job) = build_job(callback, payload, headers, tags, "key".to_owned())?;
     let settings =
         queues::settings(node, session.caller.owner.namespace, &queue)?.unwrap_or_default();
@@ -522,7 +523,7 @@ fn build_job(
     payload: Bytes,
     headers: Option<&Headers>,
     tags: &Tags,
-    dedup_key: String,
+    idempotency_key: String,
 ) -> Result<(QueueName, NewJob), Invalid> {
     let mut job = job_from_payload(payload, headers)?;
     if let Some(name) = tags.name() {
@@ -532,7 +533,7 @@ fn build_job(
     if job.timeout_ms == 0 {
         job.timeout_ms = callback.options.timeout_ms.unwrap_or(0);
     }
-    Ok((callback.endpoint.as_str().parse()?, NewJob { dedup_key, ..job }))
+    Ok((callback.endpoint.as_str().parse()?, NewJob { idempotency_key, ..job }))
 }
 
 /// The failure class and message for a job that finished unsuccessfully.
@@ -648,7 +649,7 @@ mod tests {
         assert_eq!((&second.job_id, second.attempt), (&first.job_id, 2));
         assert_eq!(second.progress, "attempt 1");
         for job in [first, second] {
-            assert_eq!(job.dedup_key, format!("{id}/0/1"));
+            assert_eq!(job.idempotency_key, format!("{id}/0/1"));
             assert_eq!(
                 (&job.task_id, job.client_id.as_str(), job.max_attempts),
                 (&id, "orders", 2)
@@ -665,7 +666,7 @@ mod tests {
             format!("{dead_letter:?}").contains("failed: out of paper"),
             "the dead letter should contain the job run's error: {dead_letter:?}"
         );
-        assert!(copy.dedup_key.ends_with(&dead_letter.dead_letter_id), "{copy:?}");
+        assert!(copy.idempotency_key.ends_with(&dead_letter.dead_letter_id), "{copy:?}");
         assert_eq!(dead_letter.attempts, 2);
         let get =
             proto::GetTaskRequest { task_id: id.clone(), history: true, ..Default::default() };
@@ -677,7 +678,7 @@ mod tests {
         };
         fixture.call(&fixture.client(), replay).await.unwrap();
         let replayed = work(&fixture, "mail", Outcome::Complete).await;
-        assert!(replayed.dedup_key.starts_with(&format!("{id}/0/1/")), "{replayed:?}");
+        assert!(replayed.idempotency_key.starts_with(&format!("{id}/0/1/")), "{replayed:?}");
         assert_eq!((replayed.attempt, replayed.progress.len()), (1, 0));
         assert_eq!(poll(&fixture, "mail").await, [], "no job should follow a success");
         assert_eq!(
@@ -849,7 +850,7 @@ mod tests {
             "attempt 1 of occurrence 0",
         );
         assert_eq!(
-            work(&fixture, &queue, Outcome::Complete).await.dedup_key,
+            work(&fixture, &queue, Outcome::Complete).await.idempotency_key,
             format!("{task_id}/0/1")
         );
         assert_eq!(

@@ -237,7 +237,7 @@ pub struct SenderSequence {
     pub acknowledged_below: u64,
 }
 
-/// A deduplication key. Until it expires, repeating the registration or trigger returns the
+/// An idempotency key. Until it expires, repeating the registration or trigger returns the
 /// original result and stores nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dedup {
@@ -393,7 +393,7 @@ pub struct Purge {
 /// Deletes rows whose retention period has passed.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Prune {
-    /// The expired deduplication keys, given as rows of the expiry index. Each row lists keys that
+    /// The expired idempotency keys, given as rows of the expiry index. Each row lists keys that
     /// expire at the same time, and is identified by that time and its first key.
     pub dedup: Vec<(InstantMs, DedupHash)>,
     /// Idle senders (see [`SenderSequence`]), each with the time of its last registration as the
@@ -509,7 +509,7 @@ pub enum Reply {
         id: TaskId,
         due_ms: InstantMs,
     },
-    /// The result of an earlier trigger with the same deduplication key. Nothing was changed.
+    /// The result of an earlier trigger with the same idempotency key. Nothing was changed.
     AlreadyTriggered {
         id: TaskId,
         due_ms: InstantMs,
@@ -570,7 +570,7 @@ pub enum Reply {
     StaleSequence,
     /// The client has reached its quota or its limit of bulk changes. Nothing was stored.
     OverQuota,
-    /// A different request already used the deduplication key, and created the task `id`. Nothing
+    /// A different request already used the idempotency key, and created the task `id`. Nothing
     /// was stored.
     DedupKeyConflict {
         id: TaskId,

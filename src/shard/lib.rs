@@ -280,7 +280,7 @@ struct Shard<'a, 'b> {
     payloads: PayloadChanges,
     usage: Usage,
     labels: LabelChanges,
-    /// The deduplication keys added by this batch, by expiry time.
+    /// The idempotency keys added by this batch, by expiry time.
     expiries: BTreeMap<InstantMs, Vec<DedupHash>>,
     /// The deduplication state of each sender (client instance) that has registrations in this
     /// batch.
@@ -589,7 +589,7 @@ pub fn delivered_as(id: TaskId, task: &TaskRow, occurrence: u64) -> (TaskId, u64
     }
 }
 
-/// Returns the deduplication key of the job or workflow run that the attempt at `cursor` starts or
+/// Returns the idempotency key of the job or workflow run that the attempt at `cursor` starts or
 /// cancels. Also returns the keys of any jobs or runs that earlier occurrences started and that
 /// this attempt supersedes. The attempt must cancel those first.
 pub fn job_keys(id: TaskId, task: &TaskRow, cursor: &CursorRow) -> (String, Vec<String>) {

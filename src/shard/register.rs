@@ -1,6 +1,6 @@
 //! Task registration.
 //!
-//! Rows changed: task, payload, due-time index, policy, deduplication key, expiry index, sender,
+//! Rows changed: task, payload, due-time index, policy, idempotency key, expiry index, sender,
 //! schedule.
 
 use boomerang_faults::Fault;
@@ -62,7 +62,7 @@ impl Shard<'_, '_> {
             return Ok(reply);
         }
         if let Some(dedup) = dedup
-            && let Some(reply) = self.check_dedup_key(dedup)?
+            && let Some(reply) = self.check_idempotency_key(dedup)?
         {
             return Ok(reply);
         }
@@ -121,7 +121,7 @@ impl Shard<'_, '_> {
         }
         self.add_at(id, &task, &initial_cursor)?;
         if let Some(dedup) = dedup {
-            self.put_dedup_key(dedup, id, due_ms);
+            self.put_idempotency_key(dedup, id, due_ms);
         }
         if let Some(sequence) = sequence {
             self.record_sequence(sequence, id, due_ms);
@@ -130,9 +130,9 @@ impl Shard<'_, '_> {
         Ok(Reply::Registered { id, due_ms, duplicate: false })
     }
 
-    /// The reply to a registration whose deduplication key is already in use, or `None` if the key
+    /// The reply to a registration whose idempotency key is already in use, or `None` if the key
     /// is free.
-    fn check_dedup_key(&self, dedup: Dedup) -> Result<Option<Reply>, StoreError> {
+    fn check_idempotency_key(&self, dedup: Dedup) -> Result<Option<Reply>, StoreError> {
         let Some(DedupRow { id, due_ms, request_hash, .. }) = self.dedup_row(dedup)? else {
             return Ok(None);
         };
@@ -142,7 +142,7 @@ impl Shard<'_, '_> {
         }))
     }
 
-    /// Returns the row of a deduplication key, unless the key has expired.
+    /// Returns the row of an idempotency key, unless the key has expired.
     pub(crate) fn dedup_row(&self, dedup: Dedup) -> Result<Option<DedupRow>, StoreError> {
         let row: Option<DedupRow> = self.rows.get(&Key::dedup(self.group, dedup.hash))?;
         // An expired key counts as free even if its row has not been pruned yet. If the key is
@@ -151,18 +151,18 @@ impl Shard<'_, '_> {
         Ok(row.filter(|row| row.expires_ms > self.meta.now_ms && !Fault::SkipDedup.is_on()))
     }
 
-    pub(crate) fn put_dedup_key(&mut self, dedup: Dedup, id: TaskId, due_ms: InstantMs) {
+    pub(crate) fn put_idempotency_key(&mut self, dedup: Dedup, id: TaskId, due_ms: InstantMs) {
         let Dedup { hash, expires_ms, request_hash } = dedup;
         self.rows
             .put(Key::dedup(self.group, hash), &DedupRow { id, due_ms, expires_ms, request_hash });
         self.expiries.entry(expires_ms).or_default().push(hash);
     }
 
-    /// Adds this batch's deduplication keys to the expiry index, with one row per expiry time.
+    /// Adds this batch's idempotency keys to the expiry index, with one row per expiry time.
     pub(crate) fn store_expiries(&mut self) {
         for (expires_ms, hashes) in std::mem::take(&mut self.expiries) {
             // Rows from different batches never collide: the row key contains the expiry time and
-            // the first deduplication key. That key can be reused only after it has expired, and it
+            // the first idempotency key. That key can be reused only after it has expired, and it
             // then gets a later expiry time.
             self.rows.put(Key::dedup_expiry(self.group, expires_ms, hashes[0]), &hashes);
         }

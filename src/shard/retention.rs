@@ -1,6 +1,6 @@
 //! Deletes rows whose retention period has passed.
 //!
-//! Rows changed: deduplication key, expiry index, sender, task history, hourly history count.
+//! Rows changed: idempotency key, expiry index, sender, task history, hourly history count.
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -22,7 +22,7 @@ impl Shard<'_, '_> {
             for hash in hashes {
                 let key = Key::dedup(self.group, hash);
                 let row: Option<DedupRow> = self.rows.get(&key)?;
-                // Keep a deduplication key that was reused after it expired. It now has a new
+                // Keep an idempotency key that was reused after it expired. It now has a new
                 // expiry time, and is listed in another row of the expiry index.
                 if row.is_some_and(|row| row.expires_ms == expires_ms) {
                     self.rows.delete(key);

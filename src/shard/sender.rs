@@ -1,6 +1,6 @@
 //! Deduplicates retried registrations by sender and sequence number.
 //!
-//! A client that gets no response must retry without creating a second task. A deduplication key
+//! A client that gets no response must retry without creating a second task. An idempotency key
 //! guarantees this for as long as the client chooses, but costs two rows per task. Numbering the
 //! registrations is cheaper, and a client instance that does so is called a *sender*. Each
 //! registration also acknowledges the responses that the sender has received so far (Ongaro's Raft

@@ -270,7 +270,7 @@ impl Shard<'_, '_> {
         let rows = rows.into_iter().map(|(key, value)| Ok((self.parse_migrated_key(&key)?, value)));
         let rows = rows.collect::<Result<Vec<_>, StoreError>>()?;
         self.rows.prefetch(rows.iter().map(|((key, _), _)| key.clone()).collect())?;
-        // The expiry index of deduplication keys is not migrated, because each of its rows lists
+        // The expiry index of idempotency keys is not migrated, because each of its rows lists
         // keys from many slots. Rebuild it for the imported keys.
         let mut expiries: BTreeMap<InstantMs, Vec<DedupHash>> = BTreeMap::new();
         for ((key, parsed), value) in rows {
@@ -310,7 +310,7 @@ impl Shard<'_, '_> {
         }
         for (expires_ms, mut hashes) in expiries {
             let key = Key::dedup_expiry(self.group, expires_ms, hashes[0]);
-            // An expiry index row is identified by its expiry time and the first deduplication key
+            // An expiry index row is identified by its expiry time and the first idempotency key
             // that it lists. The row may already exist if that key's slot left this shard and is
             // now coming back, because `Clear` does not delete these rows. Keep the other keys that
             // the row lists, so that they are still pruned when they expire.

@@ -1,6 +1,6 @@
 //! Triggers and backfills: deliveries that a client requests outside a task's regular due times.
 //!
-//! Rows changed: task, payload, due-time index, cursor, policy, child tasks, deduplication key.
+//! Rows changed: task, payload, due-time index, cursor, policy, child tasks, idempotency key.
 
 use std::ops::Range;
 
@@ -48,12 +48,12 @@ impl Shard<'_, '_> {
         if task.is_recurring() {
             self.add(copy, &one_shot_copy(&task, due_ms))?;
             self.emit_scheduled(copy, &task, due_ms);
-            // Store the deduplication key only for a recurring task. Each key then comes with a
+            // Store the idempotency key only for a recurring task. Each key then comes with a
             // copy that counts against the quota, which bounds the number of keys. Triggering a
             // one-shot task creates no copy, so nothing would limit the number of keys stored for
             // it.
             if let Some(dedup) = dedup {
-                self.put_dedup_key(dedup, copy, due_ms);
+                self.put_idempotency_key(dedup, copy, due_ms);
             }
             return Ok(Reply::Triggered { id: copy, due_ms });
         }

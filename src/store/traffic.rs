@@ -12,7 +12,7 @@ use std::time::Duration;
 /// Minimum put rate of a bulk load, which corresponds to about 50,000 tasks per second.
 const BULK_ROWS_PER_SECOND: f64 = 150_000.0;
 /// Minimum number of puts per read or delete in a bulk load. The ratio falls far below this when
-/// tasks fire or are registered with deduplication keys, because both cause many reads or deletes.
+/// tasks fire or are registered with idempotency keys, because both cause many reads or deletes.
 const BULK_PUTS_PER_READ: u64 = 20;
 /// A bulk load ends once its criteria have not been met for this long.
 const BULK_PAUSE_MAX: Duration = Duration::from_millis(1_500);
@@ -94,11 +94,7 @@ mod tests {
         let classify = |counts| run_one_second(&mut Workload::default(), counts, false);
         assert_eq!(classify((600_000, 0, 2_000)), (true, false), "batches");
         assert_eq!(classify((30_000, 0, 100)), (false, false), "few batches");
-        assert_eq!(
-            classify((600_000, 0, 150_000)),
-            (false, true),
-            "batches with deduplication keys"
-        );
+        assert_eq!(classify((600_000, 0, 150_000)), (false, true), "batches with idempotency keys");
         assert_eq!(
             classify((600_000, 60_000, 2_000)),
             (false, true),

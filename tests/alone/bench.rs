@@ -48,7 +48,7 @@ fn nightly_register_starts_cluster_and_reports_cost() {
     let _alone = alone();
     let report = bench(
         "register --nodes 3 --shards 6 --tasks 3000 --batch 100 --connections 2 --inflight 2 \
-         --dedup-keys",
+         --idempotency-keys",
     );
     assert_eq!(
         (number(&report, "/configuration/nodes"), number(&report, "/configuration/shards")),

@@ -129,7 +129,7 @@ fn run_with_leader_kills(steps: usize, kills: usize) {
     call_with_retry(&runtime, &client, put);
     let start = proto::StartWorkflowRequest {
         name: "long".into(),
-        dedup_key: "once".into(),
+        idempotency_key: "once".into(),
         ..Default::default()
     };
     let run_id = call_with_retry(&runtime, &client, start).run_id;
@@ -224,7 +224,7 @@ fn waiting_steps_survive_slot_migration_and_node_crashes() {
     let start = |key: usize| {
         let start = proto::StartWorkflowRequest {
             name: "w".into(),
-            dedup_key: key.to_string(),
+            idempotency_key: key.to_string(),
             ..Default::default()
         };
         call_with_retry(&runtime, &client, start).run_id

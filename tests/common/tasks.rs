@@ -11,7 +11,7 @@ use futures::StreamExt;
 
 use super::TIMEOUT;
 
-/// Tasks per request. A batch without deduplication keys goes to a single shard.
+/// Tasks per request. A batch without idempotency keys goes to a single shard.
 const BATCH: usize = 512;
 const BATCHES_IN_FLIGHT: usize = 4;
 

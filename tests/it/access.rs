@@ -185,7 +185,7 @@ async fn removing_client_cancels_its_tasks_on_all_nodes() {
     put_client(&admin, "orders", &["producer"]).await;
     let orders = login(&cluster.nodes[0], "orders", None).await.unwrap();
     let registered = orders.register_batch(vec![task_due_in_an_hour(); TASKS]).await.unwrap();
-    // A batch without deduplication keys goes to one shard. Single registrations are spread over
+    // A batch without idempotency keys goes to one shard. Single registrations are spread over
     // the shards of all nodes.
     let mut task_ids: Vec<_> =
         registered.into_iter().map(|result| result.unwrap().task_id).collect();

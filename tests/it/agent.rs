@@ -156,7 +156,7 @@ async fn shell_job_failure_cancellation_and_timeout_are_reported() {
             .unwrap()
             .events
             .into_iter()
-            .find(|event| event.what() == What::Dead)
+            .find(|event| event.what() == What::Failed)
     };
     let event = until("the job's failure event", failure_event).await;
     assert_eq!(event.correlation_id, "order-7", "the event lacks the correlation id: {event:?}");

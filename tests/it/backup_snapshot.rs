@@ -19,7 +19,7 @@ const BACKUPS: usize = 12;
 const MARKER: &[u8] = b"backup-test:";
 
 /// Registers tasks until `stop` is set, each after the previous one was acknowledged. Their
-/// deduplication keys spread them over the shards.
+/// idempotency keys spread them over the shards.
 fn write(mut client: ProtoClient, writer: u8, acknowledged: &AtomicU32, stop: &AtomicBool) {
     let callback = proto::CallbackConfig { endpoint: "127.0.0.1:1".into(), ..Default::default() };
     while !stop.load(Ordering::SeqCst) {
@@ -28,7 +28,7 @@ fn write(mut client: ProtoClient, writer: u8, acknowledged: &AtomicU32, stop: &A
         let task = proto::Task {
             payload: payload.into(),
             delay_ms: 3_600_000,
-            dedup_key: format!("{writer}-{number}"),
+            idempotency_key: format!("{writer}-{number}"),
             callback: Some(callback.clone()),
             ..Default::default()
         };

@@ -711,8 +711,11 @@ fn registration_errors_name_the_invalid_field() {
     let named = |name: &str| Task { name: name.into(), ..task() };
     let labelled =
         |labels: Vec<(String, String)>| Task { labels: labels.into_iter().collect(), ..task() };
-    let with_key =
-        |key: &str, ttl_ms| Task { dedup_key: key.into(), dedup_ttl_ms: ttl_ms, ..task() };
+    let with_key = |key: &str, ttl_ms| Task {
+        idempotency_key: key.into(),
+        idempotency_ttl_ms: ttl_ms,
+        ..task()
+    };
     let recurring =
         |recurrence| Task { repeat_interval_ms: 1_000, recurrence: Some(recurrence), ..task() };
     let missed =
@@ -731,8 +734,8 @@ fn registration_errors_name_the_invalid_field() {
     let rejected = |name, task, text| case(name, task, Status::InvalidRequest, text);
     let cases = [
         rejected("both due time and delay", Task { due_ms: now_ms(), ..task() }, "due_ms:..."),
-        rejected("a long key", with_key(&long, 0), "dedup_key:..."),
-        rejected("an unlimited key TTL", with_key("k", u64::MAX), "dedup_ttl_ms:..."),
+        rejected("a long key", with_key(&long, 0), "idempotency_key:..."),
+        rejected("an unlimited key TTL", with_key("k", u64::MAX), "idempotency_ttl_ms:..."),
         rejected("a long name", named(&long), "name:..."),
         rejected("a name with a NUL byte", named("a\u{0}b"), "name:..."),
         rejected(

@@ -195,9 +195,12 @@ fn boomtool_manages_queues_jobs_and_workers() {
     assert_eq!(task[0]["task"], job.task_id);
     fixture.assert_prints(&format!("task get {}", job.task_id), &["every 1h"]);
 
-    let profile =
-        Some(proto::WorkerProfile { slots: 4, beat_interval_ms: 600_000, ..Default::default() });
-    fixture.call(proto::WorkerBeatRequest {
+    let profile = Some(proto::WorkerProfile {
+        slots: 4,
+        heartbeat_interval_ms: 600_000,
+        ..Default::default()
+    });
+    fixture.call(proto::WorkerHeartbeatRequest {
         worker_id: "ann".into(),
         profile,
         ..Default::default()

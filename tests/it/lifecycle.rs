@@ -187,7 +187,7 @@ async fn attempt_count_and_last_failure_survive_restart() {
     let history = task_history(&client, registered.task_id).await;
     assert_eq!(
         (history.len(), history[0].outcome, history[0].attempts),
-        (1, Outcome::Dead, 4),
+        (1, Outcome::Failed, 4),
         "task history: {history:?}"
     );
 }
@@ -395,7 +395,7 @@ async fn dead_letter_copy_is_delivered_with_its_own_retries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dedup_key_is_honored_across_restart() {
+async fn idempotency_key_is_honored_across_restart() {
     let mut node = NodeProcess::start_on_fixed_port(&[]);
     let client = admin(&node).await;
     let other_client = non_admin_client(&node, &client, "other", ClientLimits::default()).await;
@@ -815,7 +815,7 @@ async fn list_applies_filters() {
     assert_eq!(ids(&client, state(TaskState::Paused)).await, ids_at(&[11]), "paused");
     assert_eq!(ids(&client, state(TaskState::Retrying)).await, [failing.task_id], "retrying");
     assert_eq!(ids(&client, state(TaskState::Scheduled)).await.len(), 12, "scheduled");
-    assert_eq!(ids(&client, state(TaskState::Out)).await, [], "in flight");
+    assert_eq!(ids(&client, state(TaskState::Running)).await, [], "in flight");
     assert_eq!(
         ids(&client, TaskFilter { recurring: Some(true), ..all() }).await,
         ids_at(&[0, 3, 6, 9]),
@@ -937,7 +937,7 @@ async fn history_records_outcomes_unless_disabled() {
     let actual = (entry.outcome, entry.attempts, entry.due_ms);
     assert_eq!(
         actual,
-        (Outcome::Acknowledged, 2, registered.due_ms),
+        (Outcome::Succeeded, 2, registered.due_ms),
         "outcome, attempts and due time: {entry:?}"
     );
     let dispatched_ms = entry.dispatched_ms.unwrap();

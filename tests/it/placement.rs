@@ -127,19 +127,19 @@ impl TestCluster {
     /// Restarts the stopped `node`, and waits until node 1 has received its status. Node 1 then
     /// has evidence against any earlier snapshot of that node.
     fn restart_until_polled(&mut self, node: u64) {
-        let wait_until_answers = |cluster: &Self, answers: bool| {
-            wait_for(&format!("node {node} answers: {answers}"), || {
+        let wait_until_reachable = |cluster: &Self, reachable: bool| {
+            wait_for(&format!("node {node} reachable: {reachable}"), || {
                 let nodes = cluster.node_list(1).ok_or("no response")?.nodes;
                 // A starting node reports that it is stopping.
                 let is_up = nodes
                     .iter()
-                    .any(|listed| listed.node_id == node && listed.answers && !listed.stopping);
-                if is_up == answers { Ok(()) } else { Err("not yet") }
+                    .any(|listed| listed.node_id == node && listed.reachable && !listed.stopping);
+                if is_up == reachable { Ok(()) } else { Err("not yet") }
             });
         };
-        wait_until_answers(self, false);
+        wait_until_reachable(self, false);
         self.node(node).restart();
-        wait_until_answers(self, true);
+        wait_until_reachable(self, true);
     }
 }
 
@@ -373,7 +373,7 @@ fn three_nodes_bootstrap_and_replace_lost_node() {
     let down_node =
         cluster.node_list(1).unwrap().nodes.into_iter().find(|node| node.node_id == 3).unwrap();
     assert!(
-        !down_node.answers && down_node.away_since_ms > 0 && down_node.replicas == 0,
+        !down_node.reachable && down_node.unreachable_since_ms > 0 && down_node.replicas == 0,
         "a down node should lose its replicas: {down_node:?}"
     );
 

@@ -153,7 +153,7 @@ fn redirect_points_to_shard_leader() {
         let key = format!("key {n}");
         let shard = owner_of(DedupHash::new(admin, &key).unwrap().slot());
         let leader = leaders[&shard];
-        let keyed = proto::Task { dedup_key: key, ..task("keyed") };
+        let keyed = proto::Task { idempotency_key: key, ..task("keyed") };
         for step in 1..=2 {
             let response = registration_response(
                 sessions[(leader + step) % 3].call(Payload::RegistrationRequest(keyed.clone())),
@@ -212,8 +212,8 @@ fn redirect_points_to_shard_leader() {
 
 fn check_registration_batch_routing(cluster: &ThreeNodes) {
     let tasks = (0..200).map(|n| {
-        let dedup_key = if n % 2 == 0 { format!("batch {n}") } else { String::new() };
-        proto::Task { dedup_key, ..task(&n.to_string()) }
+        let idempotency_key = if n % 2 == 0 { format!("batch {n}") } else { String::new() };
+        proto::Task { idempotency_key, ..task(&n.to_string()) }
     });
     let batch = proto::RegistrationBatch { tasks: tasks.collect(), origin: None };
     let mut ids: Vec<Vec<String>> = Vec::new();
@@ -271,8 +271,8 @@ fn cancellations(response: Payload) -> Vec<proto::CancellationResponse> {
 /// Each cancellation takes effect once, whichever node receives it. A client that follows redirects
 /// gets a redirect for each task whose shard another node leads.
 fn check_cancellation_batch_routing(cluster: &ThreeNodes) {
-    let tasks =
-        (0..120).map(|n| proto::Task { dedup_key: format!("cancel {n}"), ..task(&n.to_string()) });
+    let tasks = (0..120)
+        .map(|n| proto::Task { idempotency_key: format!("cancel {n}"), ..task(&n.to_string()) });
     let batch = proto::RegistrationBatch { tasks: tasks.collect(), origin: None };
     let response = registration_batch_response(
         cluster.proto_client(0, false).call(Payload::RegistrationBatch(batch)),
@@ -511,7 +511,7 @@ async fn rust_client_works_after_failover() {
     let again = client.register(again).await.unwrap();
     assert!(
         again.duplicate && again.task_id == ids[0],
-        "the caller's deduplication key should survive the failover: {again:?}"
+        "the caller's idempotency key should survive the failover: {again:?}"
     );
     let filter = TaskFilter { limit: 1_000, ..Default::default() };
     assert_eq!(

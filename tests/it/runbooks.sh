@@ -82,7 +82,7 @@ has_only_expected_tasks() {
     boomtool task list --all --json | jq -r .id | sort | diff <(sort tasks) -
 }
 
-is_delivering() { boomtool cluster status --json | jq -se 'all(.answers and .paused_shards == 0)'; }
+is_delivering() { boomtool cluster status --json | jq -se 'all(.reachable and .paused_shards == 0)'; }
 
 # Checks that the cluster is whole, has exactly the tasks in the file `tasks`, and accepts another.
 check_cluster() {

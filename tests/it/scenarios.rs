@@ -331,7 +331,7 @@ fn labels(tags: &Tags) -> Value {
 fn task_json(view: &TaskView) -> Value {
     let state = match view.state {
         TaskState::Paused => "paused",
-        TaskState::Out => "out",
+        TaskState::Running => "out",
         TaskState::Retrying => "retrying",
         _ => "scheduled",
     };

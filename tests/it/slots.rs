@@ -75,7 +75,7 @@ async fn rebalance_to_more_shards_loses_no_tasks() {
             let again = client.register(task_due_in_an_hour(checks * 11 % TASKS)).await.unwrap();
             assert!(
                 again.duplicate && again.task_id == registered[checks * 11 % TASKS].task_id,
-                "the deduplication key should still match: {again:?}"
+                "the idempotency key should still match: {again:?}"
             );
             checks += 1;
         }

@@ -37,7 +37,7 @@ fn leader_failures_neither_lose_nor_duplicate_jobs() {
     let task =
         task_for_job("mail", &proto::NewJob { work, lease_ms: 3_600_000, ..Default::default() });
     // Register one task per shard, so that every node leads a task that is waiting for its job to
-    // finish. Each job's deduplication key is `<task ID>/<occurrence>/<attempt>`.
+    // finish. Each job's idempotency key is `<task ID>/<occurrence>/<attempt>`.
     let mut keys = BTreeSet::new();
     for shard in 0..SHARDS {
         let slot = Slots::even(SHARDS).first_slot_of(ShardId(shard)).unwrap().0.into();
@@ -74,7 +74,7 @@ fn leader_failures_neither_lose_nor_duplicate_jobs() {
         let in_flight = call_with_retry(client, &tasks)
             .tasks
             .into_iter()
-            .filter(|task| task.state() == proto::TaskState::Out);
+            .filter(|task| task.state() == proto::TaskState::Running);
         (in_flight.count() == keys.len()).then_some(())
     });
 
@@ -93,7 +93,7 @@ fn leader_failures_neither_lose_nor_duplicate_jobs() {
         jobs.iter().all(|job| !job.cancelling),
         "a leader change should not cancel a job: {jobs:?}"
     );
-    let mut job_keys: Vec<_> = jobs.into_iter().map(|job| job.dedup_key).collect();
+    let mut job_keys: Vec<_> = jobs.into_iter().map(|job| job.idempotency_key).collect();
     job_keys.sort();
     assert_eq!(job_keys, Vec::from_iter(keys), "each task should have exactly one job");
 }
@@ -110,7 +110,7 @@ fn jobs_leases_and_keys_migrate_with_their_slots() {
     let put = proto::PutQueueRequest { name: "mail".into(), settings: Some(settings) };
     call_with_retry(client, &put);
     let jobs = (0..200)
-        .map(|key| proto::NewJob { dedup_key: key.to_string(), ..Default::default() })
+        .map(|key| proto::NewJob { idempotency_key: key.to_string(), ..Default::default() })
         .collect();
     let submit = proto::SubmitJobsRequest { queue: "mail".into(), jobs };
     call_with_retry(client, &submit);

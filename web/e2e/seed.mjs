@@ -76,7 +76,7 @@ async function seedJobs() {
     await api("POST jobs/batch", { queue, jobs: times(20, (n) => ({ name: `${queue}-${n}`, handler: "render" })) });
   }
   for (const id of ["worker-1", "worker-2"]) {
-    await api(`PUT workers/${id}`, { slots: 8, queues: ["mail", "video"], beat_interval: "30s" });
+    await api(`PUT workers/${id}`, { slots: 8, queues: ["mail", "video"], heartbeat_interval: "30s" });
     const heartbeat = () =>
       api(`POST workers/${id}/heartbeat`, { cpu_millis: 1500, memory_bytes: 4e8 }).catch(() => {});
     await heartbeat();

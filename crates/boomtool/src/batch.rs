@@ -52,8 +52,8 @@ struct Line {
     overlap: Option<bool>,
     count: Option<u64>,
     until: Option<Time>,
-    dedup_key: Option<String>,
-    dedup_ttl: Option<Time>,
+    idempotency_key: Option<String>,
+    idempotency_ttl: Option<Time>,
     name: Option<String>,
     labels: Option<BTreeMap<String, String>>,
     content_type: Option<String>,
@@ -141,8 +141,13 @@ impl Line {
         override_field(&mut spec.missed, "missed", self.missed, |text| parse_missed(&text))?;
         override_field(&mut spec.count, "count", self.count, Ok)?;
         override_field(&mut spec.until, "until", self.until, Time::timestamp)?;
-        override_field(&mut spec.dedup_key, "dedup_key", self.dedup_key, Ok)?;
-        override_field(&mut spec.dedup_ttl, "dedup_ttl", self.dedup_ttl, Time::duration)?;
+        override_field(&mut spec.idempotency_key, "idempotency_key", self.idempotency_key, Ok)?;
+        override_field(
+            &mut spec.idempotency_ttl,
+            "idempotency_ttl",
+            self.idempotency_ttl,
+            Time::duration,
+        )?;
         override_field(&mut spec.name, "name", self.name, Ok)?;
         override_field(&mut spec.content_type, "content_type", self.content_type, Ok)?;
         override_field(&mut spec.correlation_id, "correlation_id", self.correlation_id, Ok)?;
@@ -330,7 +335,7 @@ mod tests {
     fn line_fields_override_flag_defaults() {
         let text = r#"
             {"payload":"a","in":"5s"}
-            {"payload":{"k":1},"at":"2030-01-31T08:00:00Z","name":"n","labels":{"a":"2"},"dedup_key":"d","dedup_ttl":1000}
+            {"payload":{"k":1},"at":"2030-01-31T08:00:00Z","name":"n","labels":{"a":"2"},"idempotency_key":"d","idempotency_ttl":1000}
             {"payload_base64":"/wA=","every":60000,"missed":"all:3","overlap":true,"callback":"http://h/x","secret":"s"}
             {"payload":"","attempts":2,"backoff":"fixed","dead_letters":"ops"}"#;
         let defaults = TaskSpec {

@@ -117,8 +117,8 @@ impl Action {
                             )
                         }
                     };
-                    let attempt_out = in_flight.map(|(_, attempt)| attempt);
-                    let paused = model::Paused { paused: true, due: None, attempt_out };
+                    let attempt_in_flight = in_flight.map(|(_, attempt)| attempt);
+                    let paused = model::Paused { paused: true, due: None, attempt_in_flight };
                     TaskResult::success(
                         text,
                         merged(paused, json!({ "id": id, "result": "paused" })),
@@ -142,7 +142,7 @@ impl Action {
                     let resumed = model::Paused {
                         paused: false,
                         due: Instant::unless_zero(due_ms),
-                        attempt_out: None,
+                        attempt_in_flight: None,
                     };
                     TaskResult::success(
                         text,

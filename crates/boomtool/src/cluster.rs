@@ -106,7 +106,7 @@ async fn status(client: &Client, context: &Context) -> Result<(), ToolError> {
 
 fn node_state(node: &ClusterNode) -> &'static str {
     match node {
-        _ if !node.answers => "unreachable",
+        _ if !node.reachable => "unreachable",
         _ if !node.stall.is_empty() => "stalled",
         _ if !node.corruption.is_empty() => "corrupt",
         _ if node.stopping => "not ready",
@@ -121,13 +121,13 @@ fn node_state(node: &ClusterNode) -> &'static str {
 fn node_row(node: &ClusterNode) -> Vec<String> {
     let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
     let mut state = node_state(node).to_owned();
-    if !node.answers && node.away_since_ms > 0 {
-        state = format!("unreachable since {}", due_text(node.away_since_ms));
+    if !node.reachable && node.unreachable_since_ms > 0 {
+        state = format!("unreachable since {}", due_text(node.unreachable_since_ms));
     }
     if !node.stall.is_empty() {
         state = format!("{state}: {}", node.stall);
     }
-    if !node.answers && node.draining {
+    if !node.reachable && node.draining {
         state.push_str(", draining");
     }
     vec![
@@ -136,7 +136,7 @@ fn node_row(node: &ClusterNode) -> Vec<String> {
         node.replicas.to_string(),
         node.leaders.to_string(),
         or_dash(&node.zone),
-        if node.answers { clock_text(node.clock_ahead_us) } else { "-".into() },
+        if node.reachable { clock_text(node.clock_ahead_us) } else { "-".into() },
         or_dash(&node.version),
         or_dash(&node.tcp),
         or_dash(&node.http),
@@ -319,7 +319,7 @@ async fn upgrade(
 
 async fn repair_clock(client: &Client, dry_run: bool, context: &Context) -> Result<(), ToolError> {
     for group in client.cluster_groups().await?.groups {
-        let ClockRepair { ahead_ms, repaired, may_be_out: maybe_in_flight, .. } =
+        let ClockRepair { ahead_ms, repaired, possibly_in_flight: maybe_in_flight, .. } =
             client.repair_clock(group.group, dry_run).await?;
         let shard = shard_name(group.group);
         let ahead = format!("{}.{:03} s ahead", ahead_ms / 1000, ahead_ms % 1000);
@@ -339,7 +339,7 @@ async fn repair_clock(client: &Client, dry_run: bool, context: &Context) -> Resu
                     "group": group.group,
                     "ahead_ms": ahead_ms,
                     "repaired": repaired,
-                    "may_be_out": maybe_in_flight,
+                    "possibly_in_flight": maybe_in_flight,
                 })
             },
         )?;
@@ -405,7 +405,7 @@ async fn transfer_leaders(
     }
     poll_until_done(context, async || {
         let nodes = client.cluster_nodes().await?.nodes;
-        Ok(match nodes.into_iter().find(|status| status.node_id == node && status.answers) {
+        Ok(match nodes.into_iter().find(|status| status.node_id == node && status.reachable) {
             None => Some(format!("node {node} is unreachable")),
             Some(status) if status.leaders == 0 => None,
             Some(status) => {
@@ -490,7 +490,7 @@ mod tests {
             node_id,
             tcp: format!("h{node_id}:9973"),
             version: "1".into(),
-            answers: true,
+            reachable: true,
             replicas,
             leaders: 2,
             clock_ahead_us: -1_540,
@@ -539,7 +539,7 @@ mod tests {
             ClusterReplica { node_id: 3, voter: true, lag: Some(9), ..Default::default() };
         assert_eq!(replica_text(&ClusterReplica { stuck: true, ..replica }, 1), "3(stuck)");
         assert_eq!(replica_text(&ClusterReplica { lost: true, ..replica }, 1), "3(lost)");
-        let node = ClusterNode { answers: true, unusable_replicas: 1, ..Default::default() };
+        let node = ClusterNode { reachable: true, unusable_replicas: 1, ..Default::default() };
         assert_eq!(node_state(&node), "under-replicated");
     }
 
@@ -587,8 +587,11 @@ mod tests {
             match request.ask.unwrap() {
                 Ask::Nodes(_) => {
                     let remaining = 1_u32.saturating_sub(polls.fetch_add(1, Ordering::Relaxed));
-                    let down_node =
-                        ClusterNode { answers: false, away_since_ms: 1_000, ..node(2, remaining) };
+                    let down_node = ClusterNode {
+                        reachable: false,
+                        unreachable_since_ms: 1_000,
+                        ..node(2, remaining)
+                    };
                     let nodes = vec![ClusterNode { paused_shards: 2, ..node(1, 5) }, down_node];
                     let placement = Placement::Etcd.into();
                     response(Some(Answer::Nodes(ClusterNodes {
@@ -634,12 +637,12 @@ mod tests {
                 Ask::ResumeDelivery(_) | Ask::CountOverdue(_) => rejection("unexpected request"),
                 Ask::RepairClock(args) => {
                     let repaired = !args.dry_run;
-                    let may_be_out = if repaired { 3 } else { 0 };
+                    let possibly_in_flight = if repaired { 3 } else { 0 };
                     response(Some(Answer::ClockRepair(ClockRepair {
                         group: args.group,
                         ahead_ms: 3_600_050,
                         repaired,
-                        may_be_out,
+                        possibly_in_flight,
                     })))
                 }
                 Ask::Move(args) => {

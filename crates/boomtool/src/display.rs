@@ -199,7 +199,7 @@ pub fn state_text(state: TaskState) -> &'static str {
         TaskState::Unspecified => "-",
         TaskState::Scheduled => "scheduled",
         TaskState::Retrying => "retrying",
-        TaskState::Out => "out",
+        TaskState::Running => "out",
         TaskState::Paused => "paused",
     }
 }

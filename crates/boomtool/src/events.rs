@@ -122,7 +122,7 @@ mod tests {
                 Event { task_id: "t1".into(), client_id: "orders".into(), ..Default::default() };
             let events = match request.next_token.as_str() {
                 "" => vec![
-                    event_of(What::Registered, Event { due_ms: 1_896_076_800_000, ..task.clone() }),
+                    event_of(What::Created, Event { due_ms: 1_896_076_800_000, ..task.clone() }),
                     event_of(
                         What::Cancelled,
                         Event { correlation_id: "order-7".into(), ..task.clone() },
@@ -135,7 +135,7 @@ mod tests {
                 "e1" => vec![
                     Event { count: 7, ..event_of(What::Dispatched, Event::default()) },
                     event_of(
-                        What::Leads,
+                        What::LeadershipGained,
                         Event { group: Some(3), node_id: 2, ..Default::default() },
                     ),
                     event_of(

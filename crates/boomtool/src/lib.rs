@@ -414,7 +414,7 @@ mod tests {
         for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
             let (printed, result) = boomtool(&format!("completions {shell}")).await;
             result.unwrap();
-            assert!(printed.contains("replay") && printed.contains("dedup-key"), "{shell}");
+            assert!(printed.contains("replay") && printed.contains("idempotency-key"), "{shell}");
         }
     }
 

@@ -385,7 +385,7 @@ mod tests {
     async fn help_succeeds() {
         let (printed, result) = shell("", "help\nhelp task register\ntask list --help\n").await;
         result.unwrap();
-        for part in ["exit, or Ctrl-D", "--dedup-key", "--watch"] {
+        for part in ["exit, or Ctrl-D", "--idempotency-key", "--watch"] {
             assert!(printed.contains(part), "{part}: {printed}");
         }
     }

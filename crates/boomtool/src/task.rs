@@ -588,7 +588,7 @@ mod tests {
     #[tokio::test]
     async fn register_sends_all_flags() {
         let (address, requests) = fake_node().await;
-        let line = "task register x --every 1m --missed all:5 --dedup-key k --dedup-ttl 1h --name \
+        let line = "task register x --every 1m --missed all:5 --idempotency-key k --idempotency-ttl 1h --name \
                     n --label a=b --callback udp://h:1 --ack --callback-timeout 2s --attempts 3 \
                     --jitter 10 --dead-letters ops";
         boomtool(&format!("{line} --addr {address}")).await.1.unwrap();
@@ -602,7 +602,7 @@ mod tests {
         let retry = task.retry.as_ref().unwrap();
         assert_eq!((retry.max_attempts, retry.jitter_percent), (3, 10));
         assert_eq!(
-            (task.dedup_key.as_str(), task.dedup_ttl_ms, task.name.as_str()),
+            (task.idempotency_key.as_str(), task.idempotency_ttl_ms, task.name.as_str()),
             ("k", 3_600_000, "n")
         );
         assert_eq!(
@@ -664,7 +664,7 @@ mod tests {
         let object: Value = serde_json::from_str(&printed).unwrap();
         assert_eq!(
             object,
-            json!({ "id": id, "result": "paused", "paused": true, "attempt_out": 1 })
+            json!({ "id": id, "result": "paused", "paused": true, "attempt_in_flight": 1 })
         );
     }
 
@@ -679,7 +679,7 @@ mod tests {
             let polls_left = *remaining;
             *remaining = remaining.saturating_sub(1);
             let past = proto::Occurrence {
-                outcome: proto::occurrence::Outcome::Dead.into(),
+                outcome: proto::occurrence::Outcome::Failed.into(),
                 due_ms: 1_896_076_800_000,
                 ended_ms: 1_896_076_801_000,
                 dispatched_ms: 1_896_076_800_004,

@@ -60,7 +60,7 @@ fn row(worker: &Worker) -> Vec<String> {
         format!("{} of {}", load.job_ids.len(), profile.slots),
         format!("{} of {}", cores(load.cpu_millis), cores(capacity.cpu_millis)),
         format!("{} of {}", HumanBytes(load.memory_bytes), HumanBytes(capacity.memory_bytes)),
-        due_text(worker.last_beat_ms),
+        due_text(worker.last_heartbeat_ms),
         due_text(worker.last_poll_ms),
         or_dash(&truncate(&load.job_ids.join(" "), JOBS_WIDTH)),
     ]

@@ -435,9 +435,9 @@ impl ClusterMember {
         let origin = |task: &proto::Task| {
             task.origin.clone().map(|origin| (origin.sender, origin.slot, origin.number))
         };
-        let is_duplicate = |stored: &proto::Task| match task.dedup_key.is_empty() {
+        let is_duplicate = |stored: &proto::Task| match task.idempotency_key.is_empty() {
             true => origin(stored) == origin(&task),
-            false => stored.dedup_key == task.dedup_key,
+            false => stored.idempotency_key == task.idempotency_key,
         };
         let existing = state.stored.iter().position(is_duplicate);
         let index = existing.unwrap_or(state.stored.len());

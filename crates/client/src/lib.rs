@@ -33,7 +33,7 @@
 //! - A request that was certainly not executed (wrong leader, expired session, no connection) is
 //!   resent to the current leader.
 //! - A request that may have been executed is resent only if it is idempotent. This covers reads
-//!   and registrations. A node recognizes a resent registration by its deduplication key, or else
+//!   and registrations. A node recognizes a resent registration by its idempotency key, or else
 //!   by a sequence number that the client assigns (see [`Options::retry_registrations`]). A
 //!   failover therefore only delays reads and registrations, and no task is stored twice.
 //! - A cancellation, update or pause whose response is lost fails with

@@ -72,7 +72,7 @@ pub struct Options {
     /// Maximum number of in-flight requests, from 1 to 1,048,576. Further requests wait. Default:
     /// 4,096.
     pub inflight_max: usize,
-    /// In a cluster, assigns a sequence number to each registration that has no deduplication key,
+    /// In a cluster, assigns a sequence number to each registration that has no idempotency key,
     /// so that it can be retried after a lost response and still be stored only once. Default:
     /// `true`.
     pub retry_registrations: bool,

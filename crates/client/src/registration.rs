@@ -58,7 +58,7 @@ pub struct Registration {
     pub settings: TaskSettings,
 }
 
-/// A deduplication key. While the key is retained, registrations with the same client and key
+/// An idempotency key. While the key is retained, registrations with the same client and key
 /// create one task and get the same response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dedup {
@@ -102,7 +102,7 @@ pub struct Registered {
     pub task_id: TaskId,
     /// The first due time.
     pub due_ms: InstantMs,
-    /// Whether the deduplication key was already used, in which case this is the original result.
+    /// Whether the idempotency key was already used, in which case this is the original result.
     /// Also set if an identical schedule already existed.
     pub duplicate: bool,
     /// Whether the schedule replaced an existing one with the same name.
@@ -122,15 +122,15 @@ impl Registration {
             // still due immediately.
             Due::At(due_ms) => (0, due_ms.max(1)),
         };
-        let (dedup_key, dedup_ttl_ms) =
+        let (idempotency_key, idempotency_ttl_ms) =
             self.dedup.map_or((String::new(), 0), |dedup| (dedup.key, dedup.ttl_ms.unwrap_or(0)));
         proto::Task {
             payload: self.payload,
             delay_ms,
             repeat_interval_ms: self.recurrence.map_or(0, |recurrence| recurrence.interval_ms),
             due_ms,
-            dedup_key,
-            dedup_ttl_ms,
+            idempotency_key,
+            idempotency_ttl_ms,
             name: self.tags.name().unwrap_or_default().to_owned(),
             labels: self.tags.labels().iter().cloned().collect(),
             callback: self.settings.callback(),
@@ -211,7 +211,7 @@ impl Client {
                         error::check(response.response_status())?;
                         registered(&response)
                     });
-                    // Tasks with sequence numbers have no deduplication key, so a duplicate can
+                    // Tasks with sequence numbers have no idempotency key, so a duplicate can
                     // only come from the client's own retry. Do not report it to the caller.
                     let hide_own_retry = |original: Registered| Registered {
                         duplicate: original.duplicate && !has_sequence,
@@ -349,7 +349,7 @@ mod tests {
         let (request, result) = exchange(response, register).await;
         assert!(result.unwrap().duplicate);
         let Payload::RegistrationRequest(task) = request else { panic!("{request:?}") };
-        assert_eq!((task.dedup_key.as_str(), task.dedup_ttl_ms), ("order-1", 60_000));
+        assert_eq!((task.idempotency_key.as_str(), task.idempotency_ttl_ms), ("order-1", 60_000));
         assert_eq!((task.name.as_str(), task.labels.get(&label.0)), ("nightly", Some(&label.1)));
         assert_eq!(task.callback.unwrap().endpoint, "http://h/x");
         assert_eq!(

@@ -665,7 +665,7 @@ mod tests {
     async fn finished_task_returns_only_history() {
         let past = proto::Occurrence {
             occurrence: 3,
-            outcome: proto::occurrence::Outcome::Dead.into(),
+            outcome: proto::occurrence::Outcome::Failed.into(),
             attempts: 5,
             failure: Some(proto::Failure { class: 99, text: "new".into(), at_ms: 8 }),
             ..Default::default()

@@ -302,7 +302,7 @@ impl Router {
             if sequence.is_some()
                 && let Ok(Payload::RegistrationResponse(response)) = &mut response
             {
-                // The task has no deduplication key, so a duplicate can only come from the client's
+                // The task has no idempotency key, so a duplicate can only come from the client's
                 // own retry. Do not report it to the caller.
                 response.duplicate = false;
             }
@@ -812,7 +812,7 @@ impl Router {
             part.indexes.push(index);
             part.tasks.push(task);
         }
-        // Tasks without a deduplication key stay together, so that they go to one shard in one log
+        // Tasks without an idempotency key stay together, so that they go to one shard in one log
         // entry.
         if !unkeyed.tasks.is_empty() {
             let node = map.round_robin_leader(self.round_robin.fetch_add(1, Ordering::Relaxed));
@@ -953,7 +953,7 @@ pub(super) struct BatchPart {
     /// The index of each task in the original batch.
     pub indexes: Vec<usize>,
     pub tasks: Vec<proto::Task>,
-    /// Sequence numbers, if the tasks have no deduplication key.
+    /// Sequence numbers, if the tasks have no idempotency key.
     pub sequence: Option<(proto::Origin, SequenceGuard)>,
 }
 
@@ -1096,7 +1096,7 @@ mod tests {
 
     #[test]
     fn only_idempotent_requests_are_resent() {
-        let keyed = proto::Task { dedup_key: "k".into(), ..Default::default() };
+        let keyed = proto::Task { idempotency_key: "k".into(), ..Default::default() };
         let keyed = Payload::RegistrationRequest(keyed);
         let unkeyed = Payload::RegistrationRequest(proto::Task::default());
         let cancel = Payload::CancellationRequest(proto::CancellationRequest::default());

@@ -143,7 +143,7 @@ pub struct DeadLetter {
     pub retry: Option<Retry>,
     /// The destination that receives a copy of the dead letter. Empty if there is none.
     pub destination: String,
-    /// The delivery status of the copy: empty, `under way` (in progress), `delivered`, or the error
+    /// The delivery status of the copy: empty, `in progress` (in progress), `delivered`, or the error
     /// if delivery failed.
     pub copy: String,
     /// The message that the other fields were parsed from.

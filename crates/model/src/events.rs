@@ -17,24 +17,24 @@ use crate::times::Instant;
 #[schema(as = EventKind)]
 pub enum What {
     Unknown,
-    Registered,
+    Created,
     Changed,
     Paused,
     Resumed,
     Cancelled,
     /// An attempt was dispatched
     Dispatched,
-    Acknowledged,
+    Succeeded,
     /// An attempt failed and will be retried
     Retried,
     /// The last attempt failed
-    Dead,
+    Failed,
     /// Occurrences that could not start on time were skipped, or merged into the next one
     Missed,
     /// A node became the leader of a shard
-    Leads,
+    LeadershipGained,
     /// A node stopped leading a shard
-    LeadsNoMore,
+    LeadershipLost,
     /// A node became reachable
     NodeUp,
     /// A node has been unreachable for three seconds
@@ -53,18 +53,18 @@ pub enum What {
 
 const EVENT_KINDS: [(What, event::What); 20] = [
     (What::Unknown, event::What::Unknown),
-    (What::Registered, event::What::Registered),
+    (What::Created, event::What::Created),
     (What::Changed, event::What::Changed),
     (What::Paused, event::What::Paused),
     (What::Resumed, event::What::Resumed),
     (What::Cancelled, event::What::Cancelled),
     (What::Dispatched, event::What::Dispatched),
-    (What::Acknowledged, event::What::Acknowledged),
+    (What::Succeeded, event::What::Succeeded),
     (What::Retried, event::What::Retried),
-    (What::Dead, event::What::Dead),
+    (What::Failed, event::What::Failed),
     (What::Missed, event::What::Missed),
-    (What::Leads, event::What::Leads),
-    (What::LeadsNoMore, event::What::LeadsNoMore),
+    (What::LeadershipGained, event::What::LeadershipGained),
+    (What::LeadershipLost, event::What::LeadershipLost),
     (What::NodeUp, event::What::NodeUp),
     (What::NodeDown, event::What::NodeDown),
     (What::WorkerUp, event::What::WorkerUp),

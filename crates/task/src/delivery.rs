@@ -136,7 +136,7 @@ pub enum FailureClass {
     /// The receiver responded with an error status.
     BadStatus,
     /// The response could not be parsed.
-    BadAnswer,
+    BadResponse,
     /// The connection was lost before the response arrived.
     Broken,
     /// DNS lookup, routing or the TLS handshake failed.
@@ -158,7 +158,7 @@ impl fmt::Display for FailureClass {
             FailureClass::Refused => "refused",
             FailureClass::Timeout => "timeout",
             FailureClass::BadStatus => "bad status",
-            FailureClass::BadAnswer => "bad answer",
+            FailureClass::BadResponse => "bad response",
             FailureClass::Broken => "broken",
             FailureClass::Unreachable => "unreachable",
             FailureClass::TooLarge => "too large",

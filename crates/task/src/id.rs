@@ -158,7 +158,7 @@ impl fmt::Display for DeadLetterId {
     }
 }
 
-/// The hash under which a deduplication key is stored and routed. It includes the owner, so keys of
+/// The hash under which an idempotency key is stored and routed. It includes the owner, so keys of
 /// different owners do not collide.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DedupHash(pub [u8; 16]);
@@ -170,7 +170,7 @@ impl DedupHash {
     pub fn new(owner: Owner, key: &str) -> Result<Self, Invalid> {
         if key.len() > Self::KEY_BYTES_MAX {
             return Err(Invalid::new(format!(
-                "dedup_key: {} bytes, the limit is {}",
+                "idempotency_key: {} bytes, the limit is {}",
                 key.len(),
                 Self::KEY_BYTES_MAX
             )));
@@ -194,7 +194,7 @@ impl DedupHash {
         Ok(Self::new(owner, sender)?.in_slot(slot))
     }
 
-    /// Hashes the deduplication key of a request to trigger `task` manually. The result differs for
+    /// Hashes the idempotency key of a request to trigger `task` manually. The result differs for
     /// each task and maps to the task's slot.
     pub fn for_trigger(owner: Owner, key: &str, task: TaskId) -> Result<Self, Invalid> {
         let Self(mut hash) = Self::new(owner, key)?;

@@ -1,4 +1,4 @@
-//! Data partitioning. Tasks and deduplication keys map permanently to slots, each slot belongs to
+//! Data partitioning. Tasks and idempotency keys map permanently to slots, each slot belongs to
 //! one shard, and each shard is replicated by one Raft group.
 
 use std::fmt;

@@ -186,7 +186,7 @@ pub fn failure_class_to(class: FailureClass) -> proto::FailureClass {
         FailureClass::Refused => proto::FailureClass::Refused,
         FailureClass::Timeout => proto::FailureClass::Timeout,
         FailureClass::BadStatus => proto::FailureClass::BadStatus,
-        FailureClass::BadAnswer => proto::FailureClass::BadAnswer,
+        FailureClass::BadResponse => proto::FailureClass::BadResponse,
         FailureClass::Broken => proto::FailureClass::Broken,
         FailureClass::Unreachable => proto::FailureClass::Unreachable,
         FailureClass::TooLarge => proto::FailureClass::TooLarge,
@@ -205,7 +205,7 @@ pub fn failure_class_from(number: i32) -> Result<Option<FailureClass>, Invalid> 
         proto::FailureClass::Refused => FailureClass::Refused,
         proto::FailureClass::Timeout => FailureClass::Timeout,
         proto::FailureClass::BadStatus => FailureClass::BadStatus,
-        proto::FailureClass::BadAnswer => FailureClass::BadAnswer,
+        proto::FailureClass::BadResponse => FailureClass::BadResponse,
         proto::FailureClass::Broken => FailureClass::Broken,
         proto::FailureClass::Unreachable => FailureClass::Unreachable,
         proto::FailureClass::TooLarge => FailureClass::TooLarge,
@@ -347,7 +347,7 @@ pub fn merge_policy(
 
 /// Builds a task that submits `job` to `queue` when it is due. The caller may add a recurrence.
 ///
-/// The job's name, labels, due time, deduplication key, retry policy, correlation ID and trace
+/// The job's name, labels, due time, idempotency key, retry policy, correlation ID and trace
 /// context move to the task. Equal jobs produce equal payloads, so the server can recognize a
 /// repeated registration.
 pub fn task_for_job(queue: &str, job: &proto::NewJob) -> proto::Task {
@@ -369,7 +369,7 @@ pub fn task_for_job(queue: &str, job: &proto::NewJob) -> proto::Task {
         labels: take(&mut job.labels),
         delay_ms: take(&mut job.delay_ms),
         due_ms: take(&mut job.due_ms),
-        dedup_key: take(&mut job.dedup_key),
+        idempotency_key: take(&mut job.idempotency_key),
         retry: job.retry.take(),
         payload: encode_deterministic(job),
         ..Default::default()
@@ -411,9 +411,10 @@ pub fn job_from_payload(
     let mut job = proto::NewJob::decode(payload).map_err(|error| {
         Invalid::new(format!("payload: has the job content type but is not a valid job: {error}"))
     })?;
-    if job.delay_ms > 0 || job.due_ms > 0 || !job.dedup_key.is_empty() || job.retry.is_some() {
+    if job.delay_ms > 0 || job.due_ms > 0 || !job.idempotency_key.is_empty() || job.retry.is_some()
+    {
         return Err(Invalid::new(
-            "payload: delay_ms, due_ms, dedup_key and retry belong to the task, not to its job",
+            "payload: delay_ms, due_ms, idempotency_key and retry belong to the task, not to its job",
         ));
     }
     let job_headers = job.headers.take().unwrap_or_default();
@@ -490,9 +491,11 @@ mod tests {
                 ..Default::default()
             }
         };
-        let task =
-            task_for_job("mail@eu", &proto::NewJob { delay_ms: 9, dedup_key: "k".into(), ..job() });
-        assert_eq!((task.delay_ms, task.dedup_key.as_str()), (9, "k"));
+        let task = task_for_job(
+            "mail@eu",
+            &proto::NewJob { delay_ms: 9, idempotency_key: "k".into(), ..job() },
+        );
+        assert_eq!((task.delay_ms, task.idempotency_key.as_str()), (9, "k"));
         assert_eq!(
             redacted_url(&callback_from(task.callback.as_ref().unwrap()).unwrap()),
             "queue://mail@eu"

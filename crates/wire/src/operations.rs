@@ -70,7 +70,7 @@ macro_rules! for_each_operation {
             PutDateListRequest: PutDateListRequest => PutDateListResponse, idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
             ListDateListsRequest: ListDateListsRequest => ListDateListsResponse, read_only, See, |_, _| Target::SYSTEM_READ;
             DeleteDateListRequest: DeleteDateListRequest => DeleteDateListResponse, non_idempotent, Administer, |_, _| Target::SYSTEM_WRITE;
-            StartBulkRequest: StartBulkRequest => StartBulkResponse, |request| keyed_effect(&request.dedup_key), Change, |_, _| Target::SYSTEM_WRITE;
+            StartBulkRequest: StartBulkRequest => StartBulkResponse, |request| keyed_effect(&request.idempotency_key), Change, |_, _| Target::SYSTEM_WRITE;
             ListBulkRequest: ListBulkRequest => ListBulkResponse, read_only, See, |_, _| Target::SYSTEM_READ;
             StopBulkRequest: StopBulkRequest => StopBulkResponse, idempotent, Change, |_, _| Target::SYSTEM_READ;
             GetTaskRequest: GetTaskRequest => GetTaskResponse, read_only, See, |request, context| context.task(&request.task_id, Access::Read);
@@ -114,7 +114,7 @@ macro_rules! for_each_operation {
             ListQueuesRequest: ListQueuesRequest => ListQueuesResponse, read_only, See, |_, _| Target::Any;
             PurgeQueueRequest: PurgeQueueRequest => PurgeQueueResponse, non_idempotent, Operate, |_, _| Target::Any;
             DeleteQueueRequest: DeleteQueueRequest => DeleteQueueResponse, non_idempotent, Operate, |_, _| Target::SYSTEM_WRITE;
-            WorkerBeatRequest: WorkerBeatRequest => WorkerBeatResponse, idempotent, Work, |_, _| Target::SYSTEM_WRITE;
+            WorkerHeartbeatRequest: WorkerHeartbeatRequest => WorkerHeartbeatResponse, idempotent, Work, |_, _| Target::SYSTEM_WRITE;
             DrainWorkerRequest: DrainWorkerRequest => DrainWorkerResponse, idempotent, Operate, |_, _| Target::SYSTEM_WRITE;
             ListWorkersRequest: ListWorkersRequest => ListWorkersResponse, read_only, See, |_, _| Target::SYSTEM_READ;
             PartitionRequest: PartitionRequest => PartitionResponse, partition_effect, Internal, |request, context| context.partition(request);
@@ -122,8 +122,8 @@ macro_rules! for_each_operation {
             GetWorkflowRequest: GetWorkflowRequest => GetWorkflowResponse, read_only, See, |_, _| Target::SYSTEM_READ;
             ListWorkflowsRequest: ListWorkflowsRequest => ListWorkflowsResponse, read_only, See, |_, _| Target::SYSTEM_READ;
             DeleteWorkflowRequest: DeleteWorkflowRequest => DeleteWorkflowResponse, non_idempotent, Change, |_, _| Target::SYSTEM_WRITE;
-            StartWorkflowRequest: StartWorkflowRequest => StartWorkflowResponse, |request| keyed_effect(&request.dedup_key), Register, |_, _| Target::Any;
-            PublishEventRequest: PublishEventRequest => PublishEventResponse, |request| keyed_effect(&request.dedup_key), Register, |_, _| Target::Any;
+            StartWorkflowRequest: StartWorkflowRequest => StartWorkflowResponse, |request| keyed_effect(&request.idempotency_key), Register, |_, _| Target::Any;
+            PublishEventRequest: PublishEventRequest => PublishEventResponse, |request| keyed_effect(&request.idempotency_key), Register, |_, _| Target::Any;
             PlaceRunRequest: PlaceRunRequest => PlaceRunResponse, place_run_effect, Internal, |request, context| context.place_run(request);
             GetWorkflowRunRequest: GetWorkflowRunRequest => GetWorkflowRunResponse, read_only, See, |request, context| context.job(&request.run_id, Access::Read);
             ListWorkflowRunsRequest: ListWorkflowRunsRequest => ListWorkflowRunsResponse, read_only, See, |_, _| Target::Page;
@@ -151,9 +151,9 @@ fn idempotent<M>(_: &M) -> Effect {
     Effect::Idempotent
 }
 
-/// A write is idempotent if it has a deduplication key.
-fn keyed_effect(dedup_key: &str) -> Effect {
-    if dedup_key.is_empty() { Effect::NonIdempotent } else { Effect::Idempotent }
+/// A write is idempotent if it has an idempotency key.
+fn keyed_effect(idempotency_key: &str) -> Effect {
+    if idempotency_key.is_empty() { Effect::NonIdempotent } else { Effect::Idempotent }
 }
 
 /// A registration is safe to resend if the shard deduplicates it. The exception is a one-shot
@@ -185,7 +185,7 @@ fn submit_effect(request: &proto::SubmitJobsRequest) -> Effect {
 }
 
 fn jobs_effect(jobs: &[proto::NewJob]) -> Effect {
-    if jobs.iter().any(|job| job.dedup_key.is_empty()) {
+    if jobs.iter().any(|job| job.idempotency_key.is_empty()) {
         Effect::NonIdempotent
     } else {
         Effect::Idempotent
@@ -196,7 +196,7 @@ fn place_run_effect(request: &proto::PlaceRunRequest) -> Effect {
     if request.ask() == proto::place_run_request::Ask::Catalog {
         Effect::ReadOnly
     } else {
-        keyed_effect(&request.dedup_key)
+        keyed_effect(&request.idempotency_key)
     }
 }
 
@@ -420,7 +420,7 @@ mod tests {
     }
 
     fn keyed(key: &str) -> proto::Task {
-        proto::Task { dedup_key: key.into(), ..Default::default() }
+        proto::Task { idempotency_key: key.into(), ..Default::default() }
     }
 
     fn schedule(name: &str) -> proto::Task {

@@ -63,7 +63,7 @@ problems! {
     /// was not executed.
     LimitReached = "limit_reached", Overloaded, "remove what is no longer needed, or have the limit raised";
     /// It is unknown whether the request was executed.
-    MaybeDone = "maybe_done", Error, "check whether the request took effect before retrying, or use a deduplication key";
+    MaybeDone = "maybe_done", Error, "check whether the request took effect before retrying, or use an idempotency key";
     /// An internal error occurred on the node.
     Failed = "failed", Error, "check the node's log for the cause";
 }

@@ -114,7 +114,7 @@ impl Effect {
 #[derive(Debug, Clone, Copy)]
 pub struct RoutingContext<'a> {
     /// `None` in a client that has not authenticated yet, and so cannot compute the slots of its
-    /// deduplication keys.
+    /// idempotency keys.
     pub owner: Option<Owner>,
     /// The slot map known to the client or node that is routing the request.
     pub slots: &'a Slots,
@@ -183,7 +183,7 @@ impl RoutingContext<'_> {
 
 /// Returns the shard that must store a new task, or `None` if the node may choose.
 ///
-/// A schedule is placed by the hash of its name, and a task with a deduplication key by the hash of
+/// A schedule is placed by the hash of its name, and a task with an idempotency key by the hash of
 /// that key. Any other task goes to the slot that its sender chose, if it has one. A sender is a
 /// client instance that numbers its registrations to make retries idempotent.
 pub fn group_of_task(
@@ -198,7 +198,7 @@ pub fn group_of_task(
             .map_err(|_| Unroutable)?;
         return Ok(hash.map(|hash| slots.group_of(hash.slot())));
     }
-    if task.dedup_key.is_empty() {
+    if task.idempotency_key.is_empty() {
         return task
             .origin
             .as_ref()
@@ -206,7 +206,7 @@ pub fn group_of_task(
             .transpose();
     }
     let Some(owner) = owner else { return Ok(None) };
-    let hash = DedupHash::new(owner, &task.dedup_key).map_err(|_| Unroutable)?;
+    let hash = DedupHash::new(owner, &task.idempotency_key).map_err(|_| Unroutable)?;
     Ok(Some(slots.group_of(hash.slot())))
 }
 
@@ -217,7 +217,7 @@ pub fn slot_of_origin(origin: &proto::Origin) -> Result<Slot, Unroutable> {
 
 /// Whether the shard recognizes a repeated registration of this task and stores it only once.
 pub fn is_deduplicated(task: &proto::Task) -> bool {
-    !task.dedup_key.is_empty() || task.origin.is_some() || task.schedule
+    !task.idempotency_key.is_empty() || task.origin.is_some() || task.schedule
 }
 
 /// Chooses the response to return to the caller after retries. `earlier` is the response to an

@@ -109,7 +109,7 @@ impl Worker {
             never = self.heartbeat_loop() => match never {},
             () = Box::pin(self.work(Arc::new(runner))) => {}
         }
-        let leave = proto::WorkerBeatRequest { leave: true, ..self.heartbeat_request() };
+        let leave = proto::WorkerHeartbeatRequest { leave: true, ..self.heartbeat_request() };
         // Best effort: if this fails, the cluster eventually marks the worker as dead, which is
         // harmless.
         let _ = timeout(BACKOFF_MAX, self.shared.control.call(leave)).await;
@@ -124,10 +124,12 @@ impl Worker {
             version: env!("CARGO_PKG_VERSION").into(),
             host: settings::host(),
             queues: settings.queues.iter().map(|queue| queue.name.to_string()).collect(),
-            beat_interval_ms: settings.heartbeat_interval.as_millis() as u64,
+            heartbeat_interval_ms: settings.heartbeat_interval.as_millis() as u64,
         };
-        let request =
-            proto::WorkerBeatRequest { profile: Some(profile.clone()), ..self.heartbeat_request() };
+        let request = proto::WorkerHeartbeatRequest {
+            profile: Some(profile.clone()),
+            ..self.heartbeat_request()
+        };
         let mut backoff = Backoff::up_to(BACKOFF_MAX);
         while let Err(error) = self.shared.control.call(request.clone()).await {
             if is_permanent(&error) {
@@ -164,9 +166,9 @@ impl Worker {
         }
     }
 
-    fn heartbeat_request(&self) -> proto::WorkerBeatRequest {
+    fn heartbeat_request(&self) -> proto::WorkerHeartbeatRequest {
         let worker_id = self.shared.settings.worker_id.to_string();
-        proto::WorkerBeatRequest { worker_id, load: Some(self.load()), ..Default::default() }
+        proto::WorkerHeartbeatRequest { worker_id, load: Some(self.load()), ..Default::default() }
     }
 
     fn load(&self) -> proto::WorkerLoad {

@@ -144,7 +144,7 @@ impl Load {
         join_all((0..MARKERS_PER_ROUND).map(|_| self.create(Kind::Marker, OPEN_QUEUE))).await;
     }
 
-    /// Creates an item and returns its ID. Its deduplication key makes retries safe, and selects a
+    /// Creates an item and returns its ID. Its idempotency key makes retries safe, and selects a
     /// random shard.
     fn create(
         &self,
@@ -175,7 +175,7 @@ impl Load {
         let callback = match kind {
             Kind::Job => {
                 let work = Some(proto::Work { payload: "job".into(), ..Default::default() });
-                let jobs = vec![proto::NewJob { work, dedup_key: key, ..Default::default() }];
+                let jobs = vec![proto::NewJob { work, idempotency_key: key, ..Default::default() }];
                 let request = proto::SubmitJobsRequest { queue: queue.to_owned(), jobs };
                 let job = Box::pin(self.client.call(request)).await?.jobs.pop();
                 let job = job.ok_or_else(|| missing("the job"))?;
@@ -184,8 +184,11 @@ impl Load {
             }
             Kind::Run => {
                 let name = queue.to_owned();
-                let request =
-                    proto::StartWorkflowRequest { name, dedup_key: key, ..Default::default() };
+                let request = proto::StartWorkflowRequest {
+                    name,
+                    idempotency_key: key,
+                    ..Default::default()
+                };
                 return Ok(Box::pin(self.client.call(request)).await?.run_id);
             }
             Kind::QueueTask => Callback::new(Protocol::Queue, queue)?,

@@ -1,7 +1,7 @@
 //! Groups the operations and deliveries of a history by task, for use by the checkers.
 //!
 //! A task is identified by its [`Token`], the number that the workload puts in its payload. All
-//! registrations with the same deduplication key belong to one task. A task's operations and
+//! registrations with the same idempotency key belong to one task. A task's operations and
 //! deliveries are kept in history order.
 
 use std::collections::HashMap;

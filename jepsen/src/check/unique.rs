@@ -1,4 +1,4 @@
-//! Checks that registrations with the same deduplication key create one task, with one ID and one
+//! Checks that registrations with the same idempotency key create one task, with one ID and one
 //! due time.
 //!
 //! At most one response may report `duplicate: false`. It is valid for all responses to report

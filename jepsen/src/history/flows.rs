@@ -84,12 +84,12 @@ pub enum WorkflowCallResult {
     Ledger {
         entries: Vec<LedgerEntry>,
     },
-    /// The workflow run was cancelled. `not_begun` lists the steps that had not started.
-    /// `may_be_out` lists the steps that may be in flight, and is `None` if the server truncated
+    /// The workflow run was cancelled. `not_started` lists the steps that had not started.
+    /// `possibly_in_flight` lists the steps that may be in flight, and is `None` if the server truncated
     /// that list.
     Cancelled {
-        not_begun: BTreeSet<String>,
-        may_be_out: Option<BTreeSet<String>>,
+        not_started: BTreeSet<String>,
+        possibly_in_flight: Option<BTreeSet<String>>,
     },
     Run {
         state: State,

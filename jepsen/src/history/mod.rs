@@ -149,7 +149,7 @@ pub struct Registration {
     pub missed: Missed,
     /// Number of occurrences after which the task ends.
     pub count: Option<u64>,
-    /// Deduplication key. Registrations with the same key create only one task. That task carries
+    /// Idempotency key. Registrations with the same key create only one task. That task carries
     /// the token of the first registration that took effect.
     pub key: Option<String>,
     /// Maximum number of attempts before an occurrence becomes a dead letter.

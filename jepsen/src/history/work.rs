@@ -36,7 +36,7 @@ pub enum JobCall {
         occurrences: u64,
     },
     /// Reports that the worker is alive. Unlike `Heartbeat`, it names no job lease.
-    WorkerBeat {
+    WorkerHeartbeat {
         worker: String,
     },
     Poll {
@@ -69,7 +69,7 @@ impl JobCall {
             JobCall::PutQueue { .. } => "put-queue",
             JobCall::Submit { .. } => "submit",
             JobCall::HandOver { .. } => "hand-over",
-            JobCall::WorkerBeat { .. } => "worker-beat",
+            JobCall::WorkerHeartbeat { .. } => "worker-beat",
             JobCall::Poll { .. } => "poll",
             JobCall::Heartbeat { .. } => "heartbeat",
             JobCall::Finish { .. } => "finish",
@@ -84,7 +84,7 @@ impl JobCall {
 #[serde(rename_all = "snake_case")]
 pub enum Key {
     Dedup(String),
-    /// A deduplication key and a unique key. The unique key only selects the queue partition. It
+    /// An idempotency key and a unique key. The unique key only selects the queue partition. It
     /// never causes a conflict, because submissions with different tokens never share it.
     DedupAndUnique(String, String),
     Unique(String),

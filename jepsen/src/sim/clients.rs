@@ -75,7 +75,7 @@ pub struct Client {
     rng: SmallRng,
     /// Number of tokens issued so far.
     tokens: u64,
-    /// Number of deduplication keys used so far.
+    /// Number of idempotency keys used so far.
     keys: u64,
     tasks: Vec<OwnTask>,
     policies: BTreeMap<(u32, &'static str), Arc<Policy>>,

@@ -1,4 +1,4 @@
-//! Repeats a registration with the same deduplication key until it succeeds, then up to twice more.
+//! Repeats a registration with the same idempotency key until it succeeds, then up to twice more.
 //! All repetitions must return the same task.
 
 use rand::RngExt;

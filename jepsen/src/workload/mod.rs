@@ -7,7 +7,7 @@
 //! - [`one_shot`]: tasks that are due once, read with get and list
 //! - [`races`]: cancellations and edits near the due time
 //! - [`recurring`]: recurring tasks
-//! - [`dedup`]: repeated registrations with the same deduplication key
+//! - [`dedup`]: repeated registrations with the same idempotency key
 //! - [`dead_letters`]: tasks whose receiver rejects some or all attempts
 //! - [`fenced`]: tasks whose receiver tracks fencing tokens, and sometimes responds late or not at
 //!   all

@@ -55,7 +55,7 @@ impl Requester {
         self.client_id.to_string()
     }
 
-    /// Registers a task. The due time and deduplication key come from `registration`, and all other
+    /// Registers a task. The due time and idempotency key come from `registration`, and all other
     /// settings from `request`.
     pub async fn register(
         &self,

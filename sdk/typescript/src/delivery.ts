@@ -91,7 +91,7 @@ export class Delivery {
       deadLetterId === undefined ? undefined : { id: deadLetterId, attempts: number("dead-attempts"), error: text("dead-error") ?? "" };
   }
 
-  /** Deduplication key. It is the same for all attempts of an occurrence or dead letter copy. */
+  /** Idempotency key. It is the same for all attempts of an occurrence or dead letter copy. */
   get key(): string {
     return this.deadLetter?.id ?? `${this.task}.${this.occurrence}`;
   }

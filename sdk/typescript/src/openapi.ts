@@ -3487,7 +3487,7 @@ export interface components {
              * Format: int32
              * @description Number of an attempt that may be in flight despite the pause, starting at 1
              */
-            attempt_out?: number | null;
+            attempt_in_flight?: number | null;
         };
         /**
          * @description A payload and its headers, encoded as in a request: as `payload` if possible, else
@@ -4414,7 +4414,7 @@ export interface components {
             profile: components["schemas"]["WorkerProfile"];
             load: components["schemas"]["WorkerLoad"];
             registered: components["schemas"]["Instant"];
-            last_beat: components["schemas"]["Instant"];
+            last_heartbeat: components["schemas"]["Instant"];
             last_poll?: components["schemas"]["Instant"] | null;
         };
         /**
@@ -4488,7 +4488,7 @@ export interface components {
             host?: string;
             /** @description Queues that the worker polls, up to 32 */
             queues?: string[];
-            beat_interval?: components["schemas"]["Span"] | null;
+            heartbeat_interval?: components["schemas"]["Span"] | null;
         };
         /**
          * @description State of a worker
@@ -4538,13 +4538,13 @@ export interface components {
         /** @description The cancelled steps. The lists may be truncated, but the counts are complete */
         WorkflowCancelled: {
             /** @description Steps that were not dispatched and never will be */
-            not_begun: string[];
+            not_started: string[];
             /** @description Steps that may be in flight: an attempt may have reached its receiver or worker */
-            may_be_out: string[];
+            possibly_in_flight: string[];
             /** Format: int32 */
-            not_begun_count: number;
+            not_started_count: number;
             /** Format: int32 */
-            may_be_out_count: number;
+            possibly_in_flight_count: number;
             /**
              * @description True if the cancellation is durable but had not reached every step within five seconds. The
              *     lists and counts are then empty; repeat the request to get them

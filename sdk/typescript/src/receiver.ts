@@ -74,7 +74,7 @@ export class Receiver {
   async read(headers: Headers, body: Uint8Array): Promise<Delivery> {
     await verify(this.#keys, headers, body, { now: Date.now(), tolerance: this.#tolerance });
     const delivery = new Delivery(headers, body);
-    // The deduplication key comes from unsigned headers, which an attacker who replays the request
+    // The idempotency key comes from unsigned headers, which an attacker who replays the request
     // could change to evade deduplication. The signed `webhook-id` must therefore match the key.
     if (delivery.key !== headers.get("webhook-id")) {
       throw new Refused("webhook-id does not match the X-Boomerang headers", { status: 401 });

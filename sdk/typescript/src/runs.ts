@@ -189,11 +189,11 @@ export function parseRunEntry(wire: Wire["WorkflowHistoryEntry"]): RunEntry {
 /** The steps affected by a cancellation. The lists may be truncated; the counts are exact. */
 export interface CancelledRun {
   /** Steps that had not started and never will. */
-  notBegun: string[];
+  notStarted: string[];
   /** Steps that may be in flight: an attempt may have reached the receiver or worker. */
-  mayBeOut: string[];
-  notBegunCount: number;
-  mayBeOutCount: number;
+  possiblyInFlight: string[];
+  notStartedCount: number;
+  possiblyInFlightCount: number;
   /**
    * True if the cancellation is durable but has not reached every step yet. The lists are then
    * empty. Call `cancelWorkflowRun` again to get them.
@@ -203,10 +203,10 @@ export interface CancelledRun {
 
 export function parseCancelledRun(wire: Wire["WorkflowCancelled"]): CancelledRun {
   return {
-    notBegun: wire.not_begun,
-    mayBeOut: wire.may_be_out,
-    notBegunCount: wire.not_begun_count,
-    mayBeOutCount: wire.may_be_out_count,
+    notStarted: wire.not_started,
+    possiblyInFlight: wire.possibly_in_flight,
+    notStartedCount: wire.not_started_count,
+    possiblyInFlightCount: wire.possibly_in_flight_count,
     inProgress: wire.in_progress ?? false,
   };
 }

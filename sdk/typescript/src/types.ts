@@ -346,7 +346,7 @@ export interface Paused {
   /** Next due time, or `undefined` while paused. */
   due: Date | undefined;
   /** An attempt that may still be in flight although the task is paused, numbered from 1. */
-  attemptOut: number | undefined;
+  attemptInFlight: number | undefined;
 }
 
 /** A task history entry: the outcome of one occurrence, or of several consecutive ones. */
@@ -532,7 +532,7 @@ export function parseChanged(wire: Wire["Changed"]): Changed {
 }
 
 export function parsePaused(wire: Wire["Paused"]): Paused {
-  return { paused: wire.paused, due: mapOptional(wire.due, parseTime), attemptOut: wire.attempt_out ?? undefined };
+  return { paused: wire.paused, due: mapOptional(wire.due, parseTime), attemptInFlight: wire.attempt_in_flight ?? undefined };
 }
 
 export function parseOccurrence(wire: Wire["Occurrence"]): Occurrence {

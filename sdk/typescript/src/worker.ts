@@ -84,7 +84,7 @@ export class Worker {
     this.#concurrency = slots;
     this.#capacity = capacity;
     this.#pollWait = toMillis(options.pollWait ?? 2_000);
-    this.#registration = { capacity: toWire(capacity), slots, version, host, queues: this.#queues, beatInterval: heartbeatInterval };
+    this.#registration = { capacity: toWire(capacity), slots, version, host, queues: this.#queues, heartbeatInterval: heartbeatInterval };
     if (!(slots >= 1 && this.#pollWait > 0)) throw new RangeError("concurrency must be at least 1, and pollWait must be greater than 0");
   }
 

@@ -455,7 +455,7 @@ fn is_response(outcome: &Outcome) -> bool {
     match outcome {
         Outcome::Acknowledged | Outcome::AcknowledgedWithOutput(_) => true,
         Outcome::Failed(failure) => {
-            matches!(failure.class, FailureClass::BadStatus | FailureClass::BadAnswer)
+            matches!(failure.class, FailureClass::BadStatus | FailureClass::BadResponse)
         }
     }
 }

@@ -180,7 +180,7 @@ async fn invalid_grpc_response_fails_without_panic() {
     tokio::spawn(async move { axum::serve(listener, router).await });
     assert_failed(
         deliver_once(&callbacks, &target).await,
-        FailureClass::BadAnswer,
+        FailureClass::BadResponse,
         &["not valid gRPC"],
     );
 

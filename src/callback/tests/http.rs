@@ -444,7 +444,7 @@ async fn transport_errors_are_classified() {
         &webhook(raw_server(b"SSH-2.0-OpenSSH_9.6\r\n\r\n", false).await, "/x"),
     )
     .await;
-    assert_failed(result, FailureClass::BadAnswer, &["not HTTP"]);
+    assert_failed(result, FailureClass::BadResponse, &["not HTTP"]);
 }
 
 #[tokio::test]
@@ -625,7 +625,7 @@ async fn envelope_endpoint_exchanges_envelopes() {
     );
     assert_failed(
         deliver_once(&callbacks, &webhook(address, "/empty#envelope")).await,
-        FailureClass::BadAnswer,
+        FailureClass::BadResponse,
         &["not an envelope"],
     );
 }

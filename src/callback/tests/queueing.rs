@@ -447,7 +447,7 @@ async fn only_transport_failures_open_breaker() {
         (FailureClass::Broken, true),
         (FailureClass::Unreachable, true),
         (FailureClass::BadStatus, false),
-        (FailureClass::BadAnswer, false),
+        (FailureClass::BadResponse, false),
         (FailureClass::TooLarge, false),
     ] {
         let target = callback(&format!("tcp://{class:?}:1"));

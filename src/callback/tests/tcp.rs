@@ -121,16 +121,16 @@ async fn responses_and_errors_are_classified() {
         ),
         (
             ReceiverAction::SendWrongMessage,
-            FailureClass::BadAnswer,
+            FailureClass::BadResponse,
             "a message that is not a callback response",
         ),
         (
             ReceiverAction::SendTooManyElements,
-            FailureClass::BadAnswer,
+            FailureClass::BadResponse,
             "too many list or map elements",
         ),
-        (ReceiverAction::SendGarbage, FailureClass::BadAnswer, "not an envelope"),
-        (ReceiverAction::SendOversizedFrame, FailureClass::BadAnswer, "not a valid frame"),
+        (ReceiverAction::SendGarbage, FailureClass::BadResponse, "not an envelope"),
+        (ReceiverAction::SendOversizedFrame, FailureClass::BadResponse, "not a valid frame"),
         (ReceiverAction::Disconnect, FailureClass::Broken, "closed before the response"),
         (ReceiverAction::Ignore, FailureClass::Timeout, "no response within 150 ms"),
     ] {

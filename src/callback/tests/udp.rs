@@ -82,7 +82,7 @@ async fn acknowledged_attempt_waits_for_response() {
     let target = acknowledged_callback(receiver(|_| vec![0xff; 5]).await);
     assert_failed(
         deliver_once(&callbacks, &target).await,
-        FailureClass::BadAnswer,
+        FailureClass::BadResponse,
         &["not a callback response"],
     );
     let silent_socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();

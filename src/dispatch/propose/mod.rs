@@ -131,7 +131,7 @@ pub enum Proposal {
         due: Due,
         recurrence: Option<Recurrence>,
         tags: Option<Tags>,
-        /// The deduplication key, its TTL in milliseconds, and the hash of the request.
+        /// The idempotency key, its TTL in milliseconds, and the hash of the request.
         dedup: Option<(DedupHash, u64, RequestHash)>,
         sequence: Option<SenderSequence>,
         payload: Bytes,
@@ -165,7 +165,7 @@ pub enum Proposal {
     Trigger {
         id: TaskId,
         access_scope: AccessScope,
-        /// The deduplication key and its TTL in milliseconds.
+        /// The idempotency key and its TTL in milliseconds.
         dedup: Option<(DedupHash, u64)>,
     },
     /// Delivers again the occurrences that were due in this time range (inclusive).

@@ -286,7 +286,7 @@ impl Incarnation {
         Self { groups, store, proposer, _running: (syncing, disk_tx) }
     }
 
-    /// Registers a task that is due in one second, with a deduplication key that lasts a day.
+    /// Registers a task that is due in one second, with an idempotency key that lasts a day.
     /// Returns its due time and whether it was a duplicate.
     async fn register(&self, key: &str) -> (InstantMs, bool) {
         let callback = Callback::new(Protocol::Tcp, "h:1").unwrap();
@@ -355,7 +355,7 @@ async fn restarted_single_voter_skips_election_timeout() {
 }
 
 /// Expiry is judged by the shard's time, which is the latest timestamp in its log. If the leader
-/// used its own slow clock, new deduplication keys and delays would expire as soon as they were
+/// used its own slow clock, new idempotency keys and delays would expire as soon as they were
 /// stored.
 #[tokio::test(start_paused = true)]
 async fn leader_with_slow_clock_continues_from_logged_time() {

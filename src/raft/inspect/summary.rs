@@ -36,7 +36,7 @@ pub struct Summary {
     shards: u16,
     tasks: u64,
     dead_letters: u64,
-    dedup_keys: u64,
+    idempotency_keys: u64,
     /// Empty unless this node hosts the system shard.
     clients: Vec<String>,
     api_keys: u64,
@@ -77,7 +77,7 @@ struct GroupSummary {
     paused: bool,
     tasks: u64,
     dead_letters: u64,
-    dedup_keys: u64,
+    idempotency_keys: u64,
     /// Number of state rows of each kind.
     rows: BTreeMap<&'static str, u64>,
     /// Uncompressed size of the state rows' keys and values.
@@ -162,7 +162,7 @@ impl GroupScan {
             paused: false,
             tasks: 0,
             dead_letters: 0,
-            dedup_keys: 0,
+            idempotency_keys: 0,
             rows: BTreeMap::new(),
             bytes: 0,
             digest: String::new(),
@@ -211,7 +211,7 @@ impl SummaryBuilder {
         match &parsed {
             Parsed::Task(_) => scan.summary.tasks += 1,
             Parsed::DeadLetter(_) => scan.summary.dead_letters += 1,
-            Parsed::Dedup(_) => scan.summary.dedup_keys += 1,
+            Parsed::Dedup(_) => scan.summary.idempotency_keys += 1,
             Parsed::Client(name) => self.clients.push(name.clone()),
             Parsed::ApiKey(_) => self.api_keys += 1,
             _ => {}
@@ -349,7 +349,7 @@ impl Summary {
             shards: identity.shards,
             tasks: sum(|group| group.tasks),
             dead_letters: sum(|group| group.dead_letters),
-            dedup_keys: sum(|group| group.dedup_keys),
+            idempotency_keys: sum(|group| group.idempotency_keys),
             clients: builder.clients,
             api_keys: builder.api_keys,
             groups,
@@ -390,7 +390,7 @@ impl Summary {
             "{}, {}, {}",
             pluralize(self.tasks, "task"),
             pluralize(self.dead_letters, "dead letter"),
-            pluralize(self.dedup_keys, "deduplication key")
+            pluralize(self.idempotency_keys, "idempotency key")
         )?;
         if self.groups.iter().any(|group| group.group == GroupId::SYSTEM) {
             let ellipsis = if self.clients.len() > CLIENTS_LISTED_MAX { ", ..." } else { "" };
@@ -437,7 +437,7 @@ impl Summary {
                 group.nodes(),
                 group.tasks.to_string(),
                 group.dead_letters.to_string(),
-                group.dedup_keys.to_string(),
+                group.idempotency_keys.to_string(),
             ]
         });
         let rows: Vec<_> = std::iter::once(HEADER.map(str::to_owned)).chain(rows).collect();

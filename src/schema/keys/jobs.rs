@@ -93,7 +93,7 @@ pub enum WorkKey {
     Count(Partition, Hash),
     /// A finished job. The number increases in the order in which the partition's jobs finished.
     Ended(Partition, u64),
-    /// The job that holds the deduplication key or unique key with this hash.
+    /// The job that holds the idempotency key or unique key with this hash.
     KeyHolder(Partition, Hash),
     Queue(NamespaceId, QueueName),
     Worker(NamespaceId, WorkerId),
@@ -107,7 +107,7 @@ pub enum WorkKey {
     /// finished job that was submitted by a task, it is when the job will be deleted.
     Deadline(InstantMs, TaskId),
     /// A dedup pointer, which locates a job that is stored in another partition. The partition in
-    /// this key is the owning partition: the one that the job's deduplication key hashes to.
+    /// this key is the owning partition: the one that the job's idempotency key hashes to.
     Pointer(Partition, Hash),
     /// Indexes dedup pointers by the time of their next check. The partition is the owning
     /// partition.

@@ -333,7 +333,7 @@ impl Key {
         (Self::new(group.0, SENDER, &[]), Self::new(group.0, SENDER + 1, &[]))
     }
 
-    /// Index entries for the deduplication keys that expire at or before `until_ms`.
+    /// Index entries for the idempotency keys that expire at or before `until_ms`.
     pub fn dedup_expiry_range(group: GroupId, until_ms: InstantMs) -> (Self, Self) {
         let until = until_ms.saturating_add(1);
         (

@@ -117,7 +117,7 @@ pub enum RunPrefix {
     Workflows(NamespaceId),
 }
 
-/// Hashes several fields. The result never equals the hash of a task's deduplication key, because
+/// Hashes several fields. The result never equals the hash of a task's idempotency key, because
 /// the hashed bytes end with 0xfe, which cannot occur in a UTF-8 key.
 pub fn hash_fields(fields: &[&[u8]]) -> DedupHash {
     let with_field = |hash: Sha256, field: &&[u8]| {

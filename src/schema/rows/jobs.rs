@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use crate::codec::stored;
 use crate::keys::jobs::Hash;
 
-/// A job's settings, fixed at submission. `dedup_key`, `unique_key` and `concurrency_key` are empty
+/// A job's settings, fixed at submission. `idempotency_key`, `unique_key` and `concurrency_key` are empty
 /// if the job does not use them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
@@ -25,7 +25,7 @@ pub struct JobSpec {
     pub lease_ms: u64,
     /// Time limit for one job run; 0 means no limit.
     pub timeout_ms: u64,
-    pub dedup_key: String,
+    pub idempotency_key: String,
     pub unique_key: String,
     pub concurrency_key: String,
     /// The task that submitted the job, if any.
@@ -39,7 +39,7 @@ impl JobSpec {
     pub fn bytes(&self) -> usize {
         let needs: usize =
             self.needs.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
-        let keys = self.dedup_key.len() + self.unique_key.len() + self.concurrency_key.len();
+        let keys = self.idempotency_key.len() + self.unique_key.len() + self.concurrency_key.len();
         256 + self.tags.bytes()
             + self.headers.as_ref().map_or(0, |headers| headers.bytes())
             + needs
@@ -249,11 +249,11 @@ pub struct EndedRow {
     pub ended_ms: InstantMs,
 }
 
-/// The job that holds a deduplication key or a unique key.
+/// The job that holds an idempotency key or a unique key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyHolderRow(pub TaskId);
 
-/// A dedup pointer. Each deduplication key hashes to one partition, called its owning partition. A
+/// A dedup pointer. Each idempotency key hashes to one partition, called its owning partition. A
 /// job can be stored in a different partition than the one that owns its key. The owning partition
 /// then stores this pointer to the job's partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

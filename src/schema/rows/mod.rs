@@ -174,9 +174,9 @@ impl TaskKind {
 pub struct CancelJobOf {
     /// The job's `task_id`.
     pub task: TaskId,
-    /// The job's deduplication key.
+    /// The job's idempotency key.
     pub key: String,
-    /// Deduplication keys of the jobs of earlier occurrences, which this task cancels too. The
+    /// Idempotency keys of the jobs of earlier occurrences, which this task cancels too. The
     /// cancelled task's attempt was supposed to cancel those jobs, but may not have done so yet.
     pub superseded: Vec<String>,
 }
@@ -443,7 +443,7 @@ impl UsageRow {
     }
 }
 
-/// The result of a registration with a deduplication key, retained until the key expires.
+/// The result of a registration with an idempotency key, retained until the key expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DedupRow {
     pub id: TaskId,
@@ -743,7 +743,7 @@ stored! {
     CursorRow: "a cursor",
     DeadLetterRow: "a dead letter",
     UsageRow: "a usage counter",
-    DedupRow: "a deduplication key",
+    DedupRow: "an idempotency key",
     HistoryRow: "history",
     ShardMetaRow: "shard meta",
     NamespaceRow: "a namespace",

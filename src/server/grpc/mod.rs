@@ -341,7 +341,7 @@ serve_workers! {
         list_queues: ListQueuesRequest => ListQueuesResponse;
         purge_queue: PurgeQueueRequest => PurgeQueueResponse;
         delete_queue: DeleteQueueRequest => DeleteQueueResponse;
-        worker_beat: WorkerBeatRequest => WorkerBeatResponse;
+        worker_heartbeat: WorkerHeartbeatRequest => WorkerHeartbeatResponse;
         drain_worker: DrainWorkerRequest => DrainWorkerResponse;
         list_workers: ListWorkersRequest => ListWorkersResponse;
     }

@@ -175,7 +175,7 @@ impl AlarmCollector {
         let (id, skew_ms) = (node.node_id, node.clock_ahead_us.unsigned_abs() / 1_000);
         let mut raise = |kind, text| self.raise(kind, Some(id.to_string()), text);
         let is_drained = node.draining && node.replicas == 0;
-        if !node.answers && !is_drained {
+        if !node.reachable && !is_drained {
             raise(AlarmKind::NodeDown, format!("Node {id} is not responding."));
         }
         if !node.stall.is_empty() {
@@ -199,7 +199,7 @@ impl AlarmCollector {
                 format!("Node {id} cannot connect to {destinations} and relays its callbacks."),
             );
         }
-        if node.answers && skew_ms >= CLOCK_SKEW_MS {
+        if node.reachable && skew_ms >= CLOCK_SKEW_MS {
             raise(
                 AlarmKind::ClockSkew,
                 format!("The clock of node {id} differs from this node's by {skew_ms} ms."),
@@ -291,7 +291,7 @@ impl AlarmCollector {
             // A task with an attempt in flight is not overdue. Attempts can take a long time,
             // especially those that wait for a job.
             overdue_count = overdue_count.saturating_sub(
-                call(node, session.clone(), count_request(proto::TaskState::Out)).await?.count,
+                call(node, session.clone(), count_request(proto::TaskState::Running)).await?.count,
             );
         }
         if overdue_count > 0 {
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn corrupt_or_stalled_node_is_critical_and_shows_the_cause() {
-        let healthy = || proto::ClusterNode { answers: true, ..Default::default() };
+        let healthy = || proto::ClusterNode { reachable: true, ..Default::default() };
         let corrupt = proto::ClusterNode { corruption: "the cause".into(), ..healthy() };
         let stalled = proto::ClusterNode { stall: "the cause".into(), ..healthy() };
         for node in [corrupt, stalled] {

@@ -321,8 +321,10 @@ pub(crate) fn nodes(service: &AdminService) -> proto::ClusterNodes {
                 u64::try_from(peer.received_at.elapsed().as_millis()).unwrap_or(u64::MAX);
             service.node.clock.now_ms().saturating_sub(silent_ms)
         });
-        let away_since =
-            view.as_ref().and_then(|view| view.down.get(&id)).map(|away_since| away_since.since_ms);
+        let unreachable_since = view
+            .as_ref()
+            .and_then(|view| view.down.get(&id))
+            .map(|unreachable_since| unreachable_since.since_ms);
         proto::ClusterNode {
             node_id: id,
             peer: node.peer,
@@ -330,8 +332,8 @@ pub(crate) fn nodes(service: &AdminService) -> proto::ClusterNodes {
             http: node.http,
             zone: node.zone,
             version: node.version,
-            answers: status.is_some(),
-            away_since_ms: silent_since.or(away_since).unwrap_or(0),
+            reachable: status.is_some(),
+            unreachable_since_ms: silent_since.or(unreachable_since).unwrap_or(0),
             draining: view.as_ref().is_some_and(|view| view.drains.contains(&id)),
             stopping: status.is_some_and(|status| status.stopping),
             replicas: saturating_u32(assigned_replicas.max(hosted_replicas)),

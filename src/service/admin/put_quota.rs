@@ -170,7 +170,7 @@ mod tests {
         let fixture = TestNode::start().await.with_all_shards().await;
         let shop = register_client(&fixture, "shop").await;
         fixture.call(&fixture.admin(), quota_of("shop", tasks(1))).await.unwrap();
-        let task_with_key = |key: &str| Task { dedup_key: key.into(), ..unrouted_task() };
+        let task_with_key = |key: &str| Task { idempotency_key: key.into(), ..unrouted_task() };
         let first = fixture.call(&shop, task_with_key("a")).await.unwrap();
         let again = fixture.call(&shop, task_with_key("a")).await.unwrap();
         assert!(again.duplicate && again.task_id == first.task_id, "{again:?}");

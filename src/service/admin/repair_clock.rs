@@ -72,7 +72,7 @@ pub(crate) async fn repair(
                 .await;
                 let TaskBatch { tasks, last } = read.expect("the index scan does not panic")?;
                 until = last.map(|(due_ms, id)| Key::due_index(group, due_ms, id));
-                report.may_be_out += tasks.len() as u64;
+                report.possibly_in_flight += tasks.len() as u64;
                 if !tasks.is_empty() {
                     propose_rewind(
                         &service.node,
@@ -241,7 +241,7 @@ mod tests {
         assert!(!report.repaired && report.ahead_ms.abs_diff(2 * HOUR_MS) < 10_000, "{report:?}");
         let report = run_repair(&fixture, false).await;
         assert_eq!(
-            (report.repaired, report.may_be_out),
+            (report.repaired, report.possibly_in_flight),
             (true, BATCH_TASKS_MAX as u64 + 7),
             "the repair should mark every task as possibly in flight: {report:?}"
         );

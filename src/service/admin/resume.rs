@@ -248,11 +248,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn overdue_tasks_wait_for_the_resume_and_follow_its_choice() {
-        use Outcome::{Acknowledged, Dead, Merged, Skipped};
+        use Outcome::{Failed, Merged, Skipped, Succeeded};
         for (overdue, once, recurring, dispatches, dead_letters) in [
-            (Overdue::Fire, Acknowledged, [(Acknowledged, 1), (Merged, 4)], 4, 0),
+            (Overdue::Fire, Succeeded, [(Succeeded, 1), (Merged, 4)], 4, 0),
             (Overdue::Skip, Skipped, [(Skipped, 4), (Skipped, 1)], 1, 0),
-            (Overdue::DeadLetter, Dead, [(Skipped, 4), (Dead, 1)], 1, 3),
+            (Overdue::DeadLetter, Failed, [(Skipped, 4), (Failed, 1)], 1, 3),
         ] {
             let old = TestNode::start().await.with_all_shards().await;
             let timetable = Some(timetable_to(&Timetable::cron("0 * * * *")).into());
@@ -271,7 +271,7 @@ mod tests {
 
             assert!(resume_all(&fixture, overdue).await.was_paused);
             sleep(A_WHILE).await;
-            assert_eq!(history(&fixture, &new).await, [(Acknowledged, 1)], "{overdue:?}");
+            assert_eq!(history(&fixture, &new).await, [(Succeeded, 1)], "{overdue:?}");
             assert_eq!(history(&fixture, &one_time).await, [(once, 1)], "{overdue:?}");
             assert_eq!(history(&fixture, &hourly).await, recurring, "{overdue:?}");
             assert_eq!(history(&fixture, &cron).await, recurring, "{overdue:?}");
@@ -314,7 +314,7 @@ mod tests {
         };
         fixture.call(&fixture.admin(), finish).await.unwrap();
         sleep(A_WHILE).await;
-        assert_eq!(history(&fixture, &submitted).await, [(Outcome::Acknowledged, 1)]);
+        assert_eq!(history(&fixture, &submitted).await, [(Outcome::Succeeded, 1)]);
         assert_eq!(history(&fixture, &not_submitted).await, [(Outcome::Skipped, 1)]);
     }
 

@@ -27,7 +27,7 @@ use crate::node::Node;
 use crate::problem::Problem;
 use crate::tasks::trigger::TRIGGER_KEY_TTL_MS;
 
-/// Age at which a running change fails. It is well below the TTL of a trigger's deduplication key,
+/// Age at which a running change fails. It is well below the TTL of a trigger's idempotency key,
 /// so a change that repeats a page of tasks cannot trigger one twice.
 pub(crate) const RUNNING_MS_MAX: u64 = TRIGGER_KEY_TTL_MS / 2;
 /// Maximum number of owners whose changes are returned in one page.

@@ -3,7 +3,7 @@
 //! Each step lists one page of tasks, changes them through [`crate::api`] on behalf of the client
 //! that started the change, and then stores the page cursor and the counts. A new leader resumes
 //! from the stored cursor, so it may repeat one page. That is safe: cancel, pause and resume are
-//! idempotent, and each trigger carries a deduplication key. However, the counts may omit the tasks
+//! idempotent, and each trigger carries an idempotency key. However, the counts may omit the tasks
 //! on that page that the old leader had already changed.
 //!
 //! Namespaces are served round-robin, one step each, and so are the clients within a namespace. A
@@ -266,9 +266,10 @@ impl Step<'_> {
         }
         let change_one = |task_id| async move {
             if action == BulkAction::Trigger {
-                let dedup_key = format!("bulk-{}-{}", self.change.number, self.change.started_ms);
+                let idempotency_key =
+                    format!("bulk-{}-{}", self.change.number, self.change.started_ms);
                 return Ok(!self
-                    .call_as_leader(TriggerTaskRequest { task_id, dedup_key })
+                    .call_as_leader(TriggerTaskRequest { task_id, idempotency_key })
                     .await?
                     .duplicate);
             }
@@ -496,10 +497,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn dedup_key_starts_one_change() {
+    async fn idempotency_key_starts_one_change() {
         let (fixture, shop) = with_tasks(0).await;
         let start_with_key =
-            |action| StartBulkRequest { dedup_key: "k".into(), ..start_for_all(action) };
+            |action| StartBulkRequest { idempotency_key: "k".into(), ..start_for_all(action) };
         let first = fixture.call(&shop, start_with_key(Action::Pause)).await.unwrap();
         assert_eq!(fixture.call(&shop, start_with_key(Action::Pause)).await.unwrap(), first);
         assert_problem(

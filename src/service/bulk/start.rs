@@ -42,7 +42,8 @@ async fn start(
 ) -> Result<StartBulkResponse, Problem> {
     let caller = &session.caller;
     let spec = build_spec(&service.node, session, &request)?;
-    let key = if request.dedup_key.is_empty() { random_hex(16) } else { request.dedup_key };
+    let key =
+        if request.idempotency_key.is_empty() { random_hex(16) } else { request.idempotency_key };
     let number = u64::from_be_bytes(
         *DedupHash::new(caller.owner, &key)?.0.first_chunk().expect("8 of 16 bytes"),
     );

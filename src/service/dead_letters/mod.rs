@@ -412,7 +412,7 @@ pub(crate) fn to_proto(
         destination: policy.dead_letter.unwrap_or_default(),
         copy: match copy {
             CopyState::None => String::new(),
-            CopyState::InProgress => "under way".into(),
+            CopyState::InProgress => "in progress".into(),
             CopyState::Delivered => "delivered".into(),
             CopyState::Failed(failure) => failure.to_string(),
         },

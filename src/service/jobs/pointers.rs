@@ -1,6 +1,6 @@
 //! Requests that maintain dedup pointers.
 //!
-//! Each deduplication key has an *owning partition*, chosen by its hash. If the key's job is stored
+//! Each idempotency key has an *owning partition*, chosen by its hash. If the key's job is stored
 //! in another partition, the owning partition holds a *dedup pointer* to it.
 //! [`boomerang_shard::jobs::pointers`] explains why the protocol is safe.
 

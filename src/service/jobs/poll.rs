@@ -19,7 +19,7 @@ use boomerang_wire::problems::Code;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::partition_request::{Ask, Claim};
 use boomerang_wire::proto::{
-    FinishJobRequest, Lease, PartitionResponse, PollRequest, PollResponse, WorkerBeatRequest,
+    FinishJobRequest, Lease, PartitionResponse, PollRequest, PollResponse, WorkerHeartbeatRequest,
     worker,
 };
 use futures::future::{BoxFuture, join_all};
@@ -209,7 +209,7 @@ impl ActivePoll {
             RecentPoll { reported_at: Instant::now(), reserved_by: self.reserved_by },
         );
         let (service, session) = (self.service.clone(), self.session.clone());
-        let request = WorkerBeatRequest {
+        let request = WorkerHeartbeatRequest {
             worker_id: self.worker.1.to_string(),
             polled: true,
             ..Default::default()

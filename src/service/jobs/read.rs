@@ -122,7 +122,7 @@ pub(crate) fn job_to_proto(
         max_attempts: spec.retry.attempts_max,
         lease_ms: spec.lease_ms,
         timeout_ms: spec.timeout_ms,
-        dedup_key: spec.dedup_key,
+        idempotency_key: spec.idempotency_key,
         unique_key: spec.unique_key,
         concurrency_key: spec.concurrency_key,
         headers: Some(proto::Headers {

@@ -102,7 +102,7 @@ pub(super) fn rejection_to_problem(rejection: WorkRejection, group: GroupId) -> 
              retry the workflow run",
         ),
         WorkRejection::Misplaced => Problem::overloaded(
-            "dedup_key: a submission with this key and a different concurrency or unique key may \
+            "idempotency_key: a submission with this key and a different concurrency or unique key may \
              still be in progress",
             MISPLACED_RETRY_AFTER,
         ),

@@ -76,14 +76,20 @@ pub(crate) fn check(
     job: proto::NewJob,
 ) -> Result<NewJob, Problem> {
     let proto::NewJob {
-        delay_ms, due_ms, timeout_ms, dedup_key, unique_key, concurrency_key, ..
+        delay_ms,
+        due_ms,
+        timeout_ms,
+        idempotency_key,
+        unique_key,
+        concurrency_key,
+        ..
     } = job;
     let work = job.work.unwrap_or_default();
     check_work(&work)?;
     node.config.limits.for_client(session.limits).check_payload(work.payload.len())?;
     node.due(session, (delay_ms > 0).then_some(delay_ms), due_ms)?;
     for (field, key) in [
-        ("dedup_key", &dedup_key),
+        ("idempotency_key", &idempotency_key),
         ("unique_key", &unique_key),
         ("concurrency_key", &concurrency_key),
     ] {
@@ -120,7 +126,7 @@ pub(crate) fn check(
         retry: job.retry.as_ref().map_or(Ok(queue.retry), retry_from)?,
         lease_ms,
         timeout_ms,
-        dedup_key,
+        idempotency_key,
         unique_key,
         concurrency_key,
         task: None,
@@ -171,10 +177,10 @@ struct PendingJob {
     request_index: usize,
     job: proto::NewJob,
     /// The partition that owns the job's concurrency key, or else its unique key, or else its
-    /// deduplication key. Chosen round-robin if the job has no key.
+    /// idempotency key. Chosen round-robin if the job has no key.
     preferred_partition: u8,
-    /// The hash of the deduplication key, and the partition that owns it. `None` if the job has no
-    /// deduplication key or the queue has only one partition.
+    /// The hash of the idempotency key, and the partition that owns it. `None` if the job has no
+    /// idempotency key or the queue has only one partition.
     dedup_owner: Option<(Hash, u8)>,
     /// Where to send the job next.
     location: KeyLocation,
@@ -190,7 +196,7 @@ impl PendingJob {
         let key_owner = |key: &String| {
             KeyKind::Dedup.hash_key(key).map(|key| (key, owning_partition(key, partitions)))
         };
-        let dedup = key_owner(&job.dedup_key);
+        let dedup = key_owner(&job.idempotency_key);
         let preferred_partition = key_owner(&job.concurrency_key)
             .or_else(|| key_owner(&job.unique_key))
             .or(dedup)
@@ -337,7 +343,7 @@ pub(crate) struct TaskOrigin {
     pub is_cancellation: bool,
 }
 
-/// Whether a deduplication key starts with `TASK/OCCURRENCE/ATTEMPT`, the form that tasks use for
+/// Whether an idempotency key starts with `TASK/OCCURRENCE/ATTEMPT`, the form that tasks use for
 /// their jobs. Clients must not use this form. If a client submitted such a key first, the task or
 /// workflow step would get the client's job as a duplicate instead of submitting its own.
 fn is_task_key(key: &str) -> bool {
@@ -358,9 +364,9 @@ pub(crate) async fn submit(
     origin: Option<TaskOrigin>,
 ) -> Result<Vec<SubmittedJob>, Problem> {
     let task = origin.map(|origin| origin.task);
-    if task.is_none() && jobs.iter().any(|job| is_task_key(&job.dedup_key)) {
+    if task.is_none() && jobs.iter().any(|job| is_task_key(&job.idempotency_key)) {
         return Err(Problem::invalid(
-            "dedup_key: the form UUID/NUMBER/NUMBER is reserved for tasks; add a prefix",
+            "idempotency_key: the form UUID/NUMBER/NUMBER is reserved for tasks; add a prefix",
         ));
     }
     if !(1..=BATCH_TASKS_MAX).contains(&jobs.len()) {

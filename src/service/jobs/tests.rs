@@ -154,13 +154,13 @@ impl Fixture {
             .unwrap()
     }
 
-    async fn register(&self, beat_interval_ms: u64) {
+    async fn register(&self, heartbeat_interval_ms: u64) {
         let profile =
-            Some(WorkerProfile { capacity: cores(4), beat_interval_ms, ..Default::default() });
+            Some(WorkerProfile { capacity: cores(4), heartbeat_interval_ms, ..Default::default() });
         self.test_node
             .call(
                 &self.worker,
-                WorkerBeatRequest { worker_id: "w".into(), profile, ..Default::default() },
+                WorkerHeartbeatRequest { worker_id: "w".into(), profile, ..Default::default() },
             )
             .await
             .unwrap();
@@ -343,10 +343,10 @@ async fn expired_lease_frees_concurrency_and_unique_keys() {
     assert!(!fixture.submit([keyed("a")]).await[0].duplicate);
 }
 
-/// A job with deduplication key `key` and concurrency key `concurrency` (0 for none).
+/// A job with idempotency key `key` and concurrency key `concurrency` (0 for none).
 fn keyed_job(key: usize, concurrency: usize) -> NewJob {
     let concurrency_key = if concurrency == 0 { String::new() } else { concurrency.to_string() };
-    NewJob { dedup_key: key.to_string(), concurrency_key, ..named("") }
+    NewJob { idempotency_key: key.to_string(), concurrency_key, ..named("") }
 }
 
 fn work_keys(fixture: &Fixture) -> Vec<WorkKey> {
@@ -366,7 +366,7 @@ fn pointer_count(fixture: &Fixture) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dedup_key_is_enforced_across_partitions() {
+async fn idempotency_key_is_enforced_across_partitions() {
     let fixture = Fixture::start(QueueSettings { partitions: Some(4), ..Default::default() }).await;
     let all_jobs = |shift: usize| (0..36).map(move |key| keyed_job(key, (key + shift) % 9));
     let purge = async || {
@@ -434,7 +434,7 @@ async fn batch_keeps_order_despite_stale_pointers() {
         while count < 40 {
             let leases = fixture.poll(poll_request(40, 0)).await;
             let keys: Vec<usize> =
-                leases.iter().map(|lease| job(lease).dedup_key.parse().unwrap()).collect();
+                leases.iter().map(|lease| job(lease).idempotency_key.parse().unwrap()).collect();
             assert!(!keys.is_empty() && keys.is_sorted(), "{keys:?} after {count}");
             count += keys.len();
         }
@@ -457,7 +457,7 @@ async fn orphaned_pointer_blocks_key_briefly_then_is_removed() {
     let retry_results = fixture.submit((1..20).map(|key| keyed_job(key, 0))).await;
     let blocked_jobs = retry_results
         .iter()
-        .filter(|job| job.error_message.starts_with("dedup_key: a submission with this key"));
+        .filter(|job| job.error_message.starts_with("idempotency_key: a submission with this key"));
     assert!(blocked_jobs.count() > 9, "{retry_results:?}");
     sleep(16 * SECOND).await;
     assert!(pointer_count(&fixture) <= 1, "at most the stored job should have a pointer");
@@ -571,7 +571,7 @@ async fn poll_waits_on_all_partitions_and_claims_nothing_once_cancelled() {
         let started = Instant::now();
         fixture
             .submit((0..12).map(|key| NewJob {
-                dedup_key: key.to_string(),
+                idempotency_key: key.to_string(),
                 delay_ms: 500,
                 ..named("")
             }))
@@ -810,7 +810,7 @@ async fn deletion_removes_partitions_and_pointers() {
         "new pointers",
         &fixture.delete().await.unwrap_err(),
         Code::Overloaded,
-        "deduplication keys",
+        "idempotency keys",
     );
     sleep(11 * SECOND).await;
     fixture.delete().await.unwrap();

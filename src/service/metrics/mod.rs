@@ -310,8 +310,8 @@ fn set_cluster_gauges(admin: &AdminService) {
         if peer.node_id == own_id || is_drained {
             continue;
         }
-        up.push((label("peer", peer.node_id), i64::from(peer.answers)));
-        if peer.answers {
+        up.push((label("peer", peer.node_id), i64::from(peer.reachable)));
+        if peer.reachable {
             offsets.push((label("peer", peer.node_id), peer.clock_ahead_us as f64 / 1e6));
         }
     }

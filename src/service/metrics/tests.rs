@@ -174,8 +174,9 @@ async fn workers_and_quota_usage_are_reported() {
     let request = proto::QuotaRequest { quota, ..Default::default() };
     fixture.call(&fixture.admin(), request).await.unwrap();
     let profile =
-        Some(proto::WorkerProfile { slots: 3, beat_interval_ms: 5_000, ..Default::default() });
-    let beat = proto::WorkerBeatRequest { worker_id: "w".into(), profile, ..Default::default() };
+        Some(proto::WorkerProfile { slots: 3, heartbeat_interval_ms: 5_000, ..Default::default() });
+    let beat =
+        proto::WorkerHeartbeatRequest { worker_id: "w".into(), profile, ..Default::default() };
     fixture.call(&fixture.with_role(Role::Worker), beat).await.unwrap();
     let page = Page::scrape(&fixture, 100).await;
     page.assert(r#"quota_usage_ratio{resource="tasks"}"#, Some(0.25));

@@ -137,7 +137,7 @@ async fn retried_batch_gets_same_responses() {
 async fn rejection_during_migration_has_retry_delay() {
     let node = TestNode::start().await.with_all_shards().await;
     set_quota(&node, tasks(1)).await;
-    let stored_task = Task { dedup_key: "a".into(), ..unrouted_task() };
+    let stored_task = Task { idempotency_key: "a".into(), ..unrouted_task() };
     node.call(&node.client(), stored_task.clone()).await.unwrap();
     let rejection = node.expect_rejection(&node.client(), local_task()).await;
     assert_eq!(

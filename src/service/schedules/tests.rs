@@ -101,7 +101,7 @@ async fn history_records_each_due_time_once_across_pause() {
         .iter()
         .map(|entry| (entry.occurrence, entry.count, entry.outcome(), entry.reason()))
         .collect();
-    let acknowledged = |number| (number, 1, Outcome::Acknowledged, Reason::NoReason);
+    let acknowledged = |number| (number, 1, Outcome::Succeeded, Reason::NoReason);
     assert_eq!(
         actual,
         [

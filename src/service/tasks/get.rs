@@ -125,13 +125,13 @@ mod tests {
         let fixture = TestNode::start().await;
         let in_flight = fixture.register_and_dispatch(ReceiverBehavior::Hang).await;
         let task = fixture.call(&fixture.client(), get(&in_flight)).await.unwrap().task.unwrap();
-        assert_eq!(task.state(), TaskState::Out);
+        assert_eq!(task.state(), TaskState::Running);
         let dead_letter_id = fixture.create_dead_letter().await;
         let id = dead_letter_id.split_once('@').unwrap().0;
         let found = fixture.call(&fixture.client(), get(id)).await.unwrap();
         let outcomes: Vec<i32> =
             found.history.iter().map(|occurrence| occurrence.outcome).collect();
-        assert_eq!((found.task, outcomes), (None, vec![Outcome::Dead.into()]));
+        assert_eq!((found.task, outcomes), (None, vec![Outcome::Failed.into()]));
         assert_problem(
             "another client",
             &fixture.expect_rejection(&fixture.other_client(), get(id)).await,

@@ -195,8 +195,8 @@ fn to_proto((number, ended_ms): HistoryPosition, row: HistoryRow) -> Occurrence 
     let TimetableHistory { reason, spread_ms, fired_ms, last_due_ms } =
         timing.unwrap_or(default_timing);
     let outcome = match ended {
-        OccurrenceEnd::Acknowledged => occurrence::Outcome::Acknowledged,
-        OccurrenceEnd::Dead => occurrence::Outcome::Dead,
+        OccurrenceEnd::Acknowledged => occurrence::Outcome::Succeeded,
+        OccurrenceEnd::Dead => occurrence::Outcome::Failed,
         OccurrenceEnd::Cancelled => occurrence::Outcome::Cancelled,
         OccurrenceEnd::Skipped => occurrence::Outcome::Skipped,
         OccurrenceEnd::Merged => occurrence::Outcome::Merged,

@@ -403,7 +403,7 @@ impl Filter {
         matches!(self.order, Order::DueIndex | Order::Client(_))
             && self.callback_prefix.is_empty()
             && self.is_schedule.is_none()
-            && self.state != TaskState::Out
+            && self.state != TaskState::Running
     }
 
     /// The index ranges to scan in a shard.

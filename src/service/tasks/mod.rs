@@ -169,7 +169,7 @@ pub(crate) fn state(node: &Node, group: GroupId, id: TaskId, cursor: &CursorRow)
     if cursor.is_paused() {
         TaskState::Paused
     } else if node.dispatches.is_in_flight(group, id) {
-        TaskState::Out
+        TaskState::Running
     } else if cursor.attempt > 1 {
         TaskState::Retrying
     } else {

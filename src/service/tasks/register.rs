@@ -37,7 +37,7 @@ const SENDER_BYTES_MAX: usize = 64;
 const NUMBER_MAX: u64 = 1 << 62;
 const DEDUP_TTL_MS_DEFAULT: u64 = 24 * 3600 * 1000;
 const DEDUP_TTL_MS_MAX: u64 = 366 * 24 * 3600 * 1000;
-/// TTL of the deduplication keys that this node generates for registrations that it may have to
+/// TTL of the idempotency keys that this node generates for registrations that it may have to
 /// resend.
 const GENERATED_KEY_TTL_MS: u64 = 10 * 60_000;
 const GENERATED_KEY_BYTES: usize = 16;
@@ -122,14 +122,14 @@ async fn register_one(
     admission.send();
 }
 
-/// Forwards the task to a shard leader. A generated deduplication key selects the shard and makes
+/// Forwards the task to a shard leader. A generated idempotency key selects the shard and makes
 /// resending safe.
 async fn forward_registration(
     node: &Arc<Node>,
     session: &Arc<Session>,
     mut task: Task,
 ) -> Result<RegistrationResponse, Problem> {
-    generate_dedup_key(&mut task);
+    generate_idempotency_key(&mut task);
     let group = group_of_task(&task, Some(session.caller.owner), &node.slots())
         .ok()
         .flatten()
@@ -139,14 +139,14 @@ async fn forward_registration(
     Ok(RegistrationResponse { duplicate: false, ..response })
 }
 
-/// Gives the task a random deduplication key, so it is stored once even if it is resent after a
+/// Gives the task a random idempotency key, so it is stored once even if it is resent after a
 /// lost response.
-pub(crate) fn generate_dedup_key(task: &mut Task) {
-    task.dedup_key = format!("node-{}", random_hex(GENERATED_KEY_BYTES));
-    task.dedup_ttl_ms = GENERATED_KEY_TTL_MS;
+pub(crate) fn generate_idempotency_key(task: &mut Task) {
+    task.idempotency_key = format!("node-{}", random_hex(GENERATED_KEY_BYTES));
+    task.idempotency_ttl_ms = GENERATED_KEY_TTL_MS;
 }
 
-/// The shard and optional sender sequence number of a task without a deduplication key.
+/// The shard and optional sender sequence number of a task without an idempotency key.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TaskRoute {
     pub group: GroupId,
@@ -201,7 +201,7 @@ impl TaskRoute {
 
 /// Validates one task and adds its proposal to `admission`. Calls `respond` exactly once.
 ///
-/// `route` selects the shard, unless the task is a schedule or has a deduplication key.
+/// `route` selects the shard, unless the task is a schedule or has an idempotency key.
 /// `reservation` is the quota reserved for the client. `task` is borrowed because moving such a
 /// large struct for each item of a batch is slow. Its payload and labels are moved out.
 pub(crate) async fn register(
@@ -314,7 +314,7 @@ pub(crate) async fn register(
             }
             Ok(Reply::DedupKeyConflict { id }) => {
                 let text = format!(
-                    "dedup_key: already used for task {id} with a different request; use a new key"
+                    "idempotency_key: already used for task {id} with a different request; use a new key"
                 );
                 Err(Problem::new(Code::Conflict, text))
             }
@@ -390,8 +390,8 @@ fn build_proposal(
         if task.name.is_empty() {
             return Err(Invalid::new("name: a schedule requires a name").into());
         }
-        if !task.dedup_key.is_empty() || task.origin.is_some() {
-            let text = "schedule: cannot be combined with dedup_key or origin; its name already \
+        if !task.idempotency_key.is_empty() || task.origin.is_some() {
+            let text = "schedule: cannot be combined with idempotency_key or origin; its name already \
                         makes it unique";
             return Err(Invalid::new(text).into());
         }
@@ -408,16 +408,22 @@ fn build_proposal(
         schedule = Some(NewSchedule { identity: Schedule { name, definition }, keeps_phase });
     }
     let mut dedup = None;
-    if !task.dedup_key.is_empty() {
+    if !task.idempotency_key.is_empty() {
         if task.origin.is_some() {
-            return Err(Invalid::new("origin: cannot be given together with dedup_key").into());
+            return Err(
+                Invalid::new("origin: cannot be given together with idempotency_key").into()
+            );
         }
         sequence = None;
-        let hash = DedupHash::new(session.caller.owner, &task.dedup_key)?;
-        let ttl_ms = if task.dedup_ttl_ms == 0 { DEDUP_TTL_MS_DEFAULT } else { task.dedup_ttl_ms };
+        let hash = DedupHash::new(session.caller.owner, &task.idempotency_key)?;
+        let ttl_ms = if task.idempotency_ttl_ms == 0 {
+            DEDUP_TTL_MS_DEFAULT
+        } else {
+            task.idempotency_ttl_ms
+        };
         if ttl_ms > DEDUP_TTL_MS_MAX {
             return Err(Invalid::new(format!(
-                "dedup_ttl_ms: {ttl_ms}, the limit is {DEDUP_TTL_MS_MAX} (366 days)"
+                "idempotency_ttl_ms: {ttl_ms}, the limit is {DEDUP_TTL_MS_MAX} (366 days)"
             ))
             .into());
         }
@@ -524,10 +530,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn dedup_key_registers_task_once() {
+    async fn idempotency_key_registers_task_once() {
         let fixture = TestNode::start().await;
-        let keyed =
-            Task { dedup_key: key_for_shard(&fixture.client(), LOCAL_SHARD), ..unrouted_task() };
+        let keyed = Task {
+            idempotency_key: key_for_shard(&fixture.client(), LOCAL_SHARD),
+            ..unrouted_task()
+        };
         let first = fixture.call(&fixture.client(), keyed.clone()).await.unwrap();
         let again = fixture.call(&fixture.client(), keyed.clone()).await.unwrap();
         assert_eq!(
@@ -536,7 +544,7 @@ mod tests {
         );
         let other_client = fixture.other_client();
         let keyed =
-            Task { dedup_key: key_for_shard(&other_client, LOCAL_SHARD), ..unrouted_task() };
+            Task { idempotency_key: key_for_shard(&other_client, LOCAL_SHARD), ..unrouted_task() };
         let other_response = fixture.call(&other_client, keyed).await.unwrap();
         assert_ne!(other_response.task_id, first.task_id, "clients should not share keys");
         let now_ms = fixture.node.clock.now_ms();
@@ -546,7 +554,7 @@ mod tests {
         );
     }
 
-    /// Finds a deduplication key that routes this session's task to `shard`.
+    /// Finds an idempotency key that routes this session's task to `shard`.
     fn key_for_shard(session: &Session, shard: ShardId) -> String {
         let slots = Slots::even(2);
         let keys = (0..).map(|number: u32| format!("key {number}"));
@@ -574,12 +582,16 @@ mod tests {
             ),
             (
                 "a key TTL too long",
-                Task { dedup_key: "k".into(), dedup_ttl_ms: six_years_ms, ..unrouted_task() },
-                "dedup_ttl_ms",
+                Task {
+                    idempotency_key: "k".into(),
+                    idempotency_ttl_ms: six_years_ms,
+                    ..unrouted_task()
+                },
+                "idempotency_ttl_ms",
             ),
             (
                 "a key and a sequence number",
-                Task { dedup_key: "k".into(), ..sequenced_task(Slot(0), 1) },
+                Task { idempotency_key: "k".into(), ..sequenced_task(Slot(0), 1) },
                 "origin: cannot be given",
             ),
             ("a slot out of range", sequenced_task(Slot(SLOTS), 1), "origin.slot: 4096"),
@@ -652,12 +664,12 @@ mod tests {
             Code::InvalidRequest,
             "name: a schedule",
         );
-        let keyed = Task { dedup_key: "k".into(), ..nightly };
+        let keyed = Task { idempotency_key: "k".into(), ..nightly };
         assert_problem(
             "with a key",
             &fixture.expect_rejection(&fixture.client(), keyed).await,
             Code::InvalidRequest,
-            "cannot be combined with dedup_key",
+            "cannot be combined with idempotency_key",
         );
     }
 

@@ -1,5 +1,5 @@
 //! Registers a batch of tasks. They all go to one shard, so they share a Raft log entry. The
-//! exception is a task with a deduplication key, which goes to the shard that owns the key.
+//! exception is a task with an idempotency key, which goes to the shard that owns the key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use boomerang_wire::routing::{
 };
 
 use super::batch_results::BatchResults;
-use super::register::{TaskRoute, generate_dedup_key, register};
+use super::register::{TaskRoute, generate_idempotency_key, register};
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::operation;
@@ -121,7 +121,7 @@ async fn register_all(
 ) {
     let mut admission = service.node.proposer.admission();
     let same_shard =
-        batch.tasks.iter().all(|task| task.dedup_key.is_empty() && task.origin.is_none());
+        batch.tasks.iter().all(|task| task.idempotency_key.is_empty() && task.origin.is_none());
     if same_shard && let Some(error) = admission.check_backpressure(first.group) {
         return respond(Err(error.into()));
     }
@@ -245,7 +245,7 @@ async fn forward_to_leaders(
         tasks.iter().filter(|(_, task)| !is_deduplicated(task)).map(|(index, _)| *index).collect();
     let mut responses = send_items::<RegistrationBatch>(node, session, tasks).await;
     for index in without_client_key {
-        // The client set no deduplication key or origin, so a duplicate only means that this node
+        // The client set no idempotency key or origin, so a duplicate only means that this node
         // resent the task.
         responses.entry(index).and_modify(|response| response.duplicate = false);
     }
@@ -264,11 +264,11 @@ impl Batch for RegistrationBatch {
         response.responses
     }
 
-    /// If this node leads no shard, it must forward the task, and a deduplication key makes
+    /// If this node leads no shard, it must forward the task, and an idempotency key makes
     /// resending it safe.
     fn prepare(node: &Node, task: &mut Task) {
         if !is_deduplicated(task) && !node.router.leads_any() {
-            generate_dedup_key(task);
+            generate_idempotency_key(task);
         }
     }
 

@@ -17,7 +17,7 @@ use crate::operation::{Operation, Respond};
 use crate::problem::Problem;
 use crate::tasks::TaskService;
 
-/// How long a trigger's deduplication key is retained.
+/// How long a trigger's idempotency key is retained.
 pub(crate) const TRIGGER_KEY_TTL_MS: u64 = 24 * 3_600_000;
 
 fn to_response(
@@ -54,10 +54,12 @@ impl Operation<TaskService> for TriggerTaskRequest {
         respond: Respond<Self>,
     ) {
         let lookup = async {
-            let has_key = !self.dedup_key.is_empty();
+            let has_key = !self.idempotency_key.is_empty();
             let target = TargetTask::resolve(&service.node, &session, &self.task_id).await?;
             let key = has_key
-                .then(|| DedupHash::for_trigger(session.caller.owner, &self.dedup_key, target.id))
+                .then(|| {
+                    DedupHash::for_trigger(session.caller.owner, &self.idempotency_key, target.id)
+                })
                 .transpose()?;
             Ok((earlier_trigger(service, target.group, key)?, target, key))
         };
@@ -133,13 +135,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn dedup_key_triggers_each_task_once() {
+    async fn idempotency_key_triggers_each_task_once() {
         let fixture = TestNode::start().await;
         for _ in 0..2 {
             let recurring = Task { repeat_interval_ms: 3_600_000, ..local_task() };
             let id = fixture.call(&fixture.client(), recurring).await.unwrap().task_id;
             let trigger_with_key = async |key: &str| {
-                let request = TriggerTaskRequest { dedup_key: key.into(), ..trigger(&id) };
+                let request = TriggerTaskRequest { idempotency_key: key.into(), ..trigger(&id) };
                 fixture.call(&fixture.client(), request).await.unwrap()
             };
             let first = trigger_with_key("one").await;

@@ -85,7 +85,8 @@ pub(crate) async fn cancel(
     }
     let response =
         blocking::in_place(|| cancelled_steps(&run, target_step)).map_err(after_commit_error)?;
-    if target_step.is_some() && response.not_begun_count + response.may_be_out_count == 0 {
+    if target_step.is_some() && response.not_started_count + response.possibly_in_flight_count == 0
+    {
         return Err(RunRejection::TooLate("the step has ended").into());
     }
     Ok(response)
@@ -102,8 +103,8 @@ fn cancelled_steps(
         });
         if is_targeted && row.state == StepState::Cancelled {
             let (names, count) = match row.attempts {
-                0 => (&mut response.not_begun, &mut response.not_begun_count),
-                _ => (&mut response.may_be_out, &mut response.may_be_out_count),
+                0 => (&mut response.not_started, &mut response.not_started_count),
+                _ => (&mut response.possibly_in_flight, &mut response.possibly_in_flight_count),
             };
             let name = step_ref.name(&definition.step.id);
             *count += 1;

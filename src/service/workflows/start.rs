@@ -117,10 +117,10 @@ async fn validate(
 }
 
 fn idempotency_key(session: &Session, request: &PlaceRunRequest) -> Option<DedupHash> {
-    let PlaceRunRequest { name, started_by, dedup_key, .. } = request;
+    let PlaceRunRequest { name, started_by, idempotency_key, .. } = request;
     let owner = session.caller.owner.to_bytes();
-    (!dedup_key.is_empty()).then(|| {
-        hash_fields(&[&owner, name.as_bytes(), started_by.as_bytes(), dedup_key.as_bytes()])
+    (!idempotency_key.is_empty()).then(|| {
+        hash_fields(&[&owner, name.as_bytes(), started_by.as_bytes(), idempotency_key.as_bytes()])
     })
 }
 
@@ -229,7 +229,7 @@ pub(crate) async fn start(
     session: &Arc<Session>,
     mut request: PlaceRunRequest,
 ) -> Result<StartWorkflowResponse, Problem> {
-    check_field_size("dedup_key", request.dedup_key.len(), KEY_BYTES_MAX)?;
+    check_field_size("idempotency_key", request.idempotency_key.len(), KEY_BYTES_MAX)?;
     Headers::new("", "", &request.traceparent)?;
     sync_catalog(service, session).await?;
     let ValidatedStart { version, concurrency_limit, .. } =
@@ -260,7 +260,7 @@ pub(crate) async fn start(
     let key_conflict = || {
         Problem::new(
             Code::Conflict,
-            "dedup_key: was already used to start a run with a different concurrency key; use a \
+            "idempotency_key: was already used to start a run with a different concurrency key; use a \
              new key",
         )
     };
@@ -272,7 +272,7 @@ pub(crate) async fn by_request(
     session: &Arc<Session>,
     request: StartWorkflowRequest,
 ) -> Result<StartWorkflowResponse, Problem> {
-    let StartWorkflowRequest { name, version, input, dedup_key, traceparent } = request;
+    let StartWorkflowRequest { name, version, input, idempotency_key, traceparent } = request;
     let (input, started_by) = (input.into(), "request".to_owned());
     start(
         service,
@@ -281,7 +281,7 @@ pub(crate) async fn by_request(
             name,
             version,
             input,
-            dedup_key,
+            idempotency_key,
             started_by,
             traceparent,
             ..Default::default()
@@ -295,11 +295,11 @@ pub(crate) async fn by_event(
     session: &Arc<Session>,
     request: proto::PublishEventRequest,
 ) -> Result<proto::PublishEventResponse, Problem> {
-    let proto::PublishEventRequest { event, input, dedup_key, traceparent } = request;
+    let proto::PublishEventRequest { event, input, idempotency_key, traceparent } = request;
     event
         .parse::<WorkflowName>()
         .map_err(|invalid| Problem::invalid(invalid.0.replacen("workflow", "event", 1)))?;
-    check_field_size("dedup_key", dedup_key.len(), KEY_BYTES_MAX)?;
+    check_field_size("idempotency_key", idempotency_key.len(), KEY_BYTES_MAX)?;
     Json::value("input", input.as_bytes())?;
     Headers::new("", "", &traceparent)?;
     sync_catalog(service, session).await?;
@@ -309,7 +309,7 @@ pub(crate) async fn by_event(
     workflows.retain(|(_, row)| row.is_triggered_by(&event, session.caller.owner));
     let common = PlaceRunRequest {
         input: input.into(),
-        dedup_key,
+        idempotency_key,
         started_by: format!("{BY_EVENT}{event}"),
         traceparent,
         ..Default::default()
@@ -383,7 +383,7 @@ pub(crate) async fn place_run(
         }
         Ask::Find => {
             let key = idempotency_key(session, &request)
-                .ok_or_else(|| Problem::invalid("dedup_key: is empty"))?;
+                .ok_or_else(|| Problem::invalid("idempotency_key: is empty"))?;
             let find = RunRequest::Find {
                 slot: target_slot,
                 key,

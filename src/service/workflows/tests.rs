@@ -185,7 +185,8 @@ async fn idempotency_key_survives_concurrency_key_changes() {
     let fixture = start_node().await;
     let start = async |key: &str, customer: u32| {
         let input = json!({"customer": customer}).to_string();
-        let request = StartWorkflowRequest { input, dedup_key: key.into(), ..start_request("w") };
+        let request =
+            StartWorkflowRequest { input, idempotency_key: key.into(), ..start_request("w") };
         fixture.call(&fixture.client(), request).await.unwrap().run_id
     };
     put(&fixture, "w", single_callback()).await;
@@ -298,7 +299,10 @@ async fn cancel_reports_steps_and_propagates_to_jobs_and_child_runs() {
     );
     let cancel = proto::CancelWorkflowRunRequest { run_id: run_id.clone(), ..Default::default() };
     let response = fixture.call(&fixture.client(), cancel).await.unwrap();
-    assert_eq!([response.may_be_out.join(" "), response.not_begun.join(" ")], ["job sub", "z"]);
+    assert_eq!(
+        [response.possibly_in_flight.join(" "), response.not_started.join(" ")],
+        ["job sub", "z"]
+    );
     assert_eq!(
         wait_for_end(&fixture, &run_id).await.steps.unwrap().succeeded,
         1,
@@ -711,7 +715,7 @@ async fn starter_cannot_access_or_replace_step_jobs_and_child_runs() {
         Code::NotFound,
         "job not found",
     );
-    let job = proto::NewJob { dedup_key: format!("{task_id}/0/2"), ..Default::default() };
+    let job = proto::NewJob { idempotency_key: format!("{task_id}/0/2"), ..Default::default() };
     let submit = proto::SubmitJobsRequest { queue: "q".into(), jobs: vec![job] };
     assert_problem(
         "the next attempt's key",
@@ -893,7 +897,8 @@ async fn cancel_succeeds_behind_a_backlog() {
     tokio::time::sleep(Duration::from_secs(600)).await;
     let response = cancel().await;
     assert!(
-        !response.in_progress && response.not_begun_count + response.may_be_out_count >= 1_000,
+        !response.in_progress
+            && response.not_started_count + response.possibly_in_flight_count >= 1_000,
         "{response:?}"
     );
 }

@@ -117,7 +117,8 @@ impl Shard<'_, '_> {
         until_ms: InstantMs,
     ) -> Result<Result<Submitted, WorkRejection>, StoreError> {
         let NewJob { spec, work, due_ms, delay_ms, over_quota, is_precancelled } = new_job;
-        let dedup = KeyKind::Dedup.hash_key(&spec.dedup_key).filter(|_| !Fault::SkipDedup.is_on());
+        let dedup =
+            KeyKind::Dedup.hash_key(&spec.idempotency_key).filter(|_| !Fault::SkipDedup.is_on());
         let duplicate_id = self.key_holder(partition, dedup)?;
         if duplicate_id.is_none()
             && let Some(rejection) = self.check_key_placement(partition, dedup, until_ms)?
@@ -130,7 +131,7 @@ impl Shard<'_, '_> {
             // Another job holds the unique key. Each attempt of a task needs its own job, so do not
             // return the other job as a duplicate. The task retries the submission until the other
             // job has finished.
-            if spec.task.is_some() && job.spec.dedup_key != spec.dedup_key {
+            if spec.task.is_some() && job.spec.idempotency_key != spec.idempotency_key {
                 return Ok(Err(WorkRejection::Limit(1, "job with this unique key")));
             }
             return Ok((job.owner == submit.owner)
@@ -363,7 +364,7 @@ impl Shard<'_, '_> {
         self.unindex_job(id, job)?;
         job.run_numbers().for_each(|number| self.erase(&WorkKey::Output(id, number)));
         job.run_numbers().skip(1).for_each(|number| self.erase(&WorkKey::Run(id, number)));
-        if let Some(key) = KeyKind::Dedup.hash_key(&job.spec.dedup_key) {
+        if let Some(key) = KeyKind::Dedup.hash_key(&job.spec.idempotency_key) {
             self.erase(&WorkKey::KeyHolder(job.partition, key));
         }
         self.erase(&WorkKey::Work(id));

@@ -77,14 +77,14 @@ pub enum WorkRequest {
     Worker(Owner, WorkerId, WorkerAction),
     /// Adjusts the job's timestamps after a clock repair moved the shard's time back.
     RewindClock(TaskId),
-    /// Finds the partition that stores, or may store, the job with each deduplication key. Writes
+    /// Finds the partition that stores, or may store, the job with each idempotency key. Writes
     /// dedup [`pointers`] as needed.
     ///
     /// The `u64` is the queue version, as in [`Submit`]. The `u8` is the keys' owning partition,
     /// which handles this request. The list pairs each key with the partition in which the caller
     /// wants to store its job.
     LocateKeys(NamespaceId, QueueName, u64, u8, Vec<(Hash, u8)>),
-    /// Checks which of the deduplication keys have a job in this partition.
+    /// Checks which of the idempotency keys have a job in this partition.
     FindKeys(Partition, Vec<Hash>),
     /// Reports a `FindKeys` result to the keys' owning partition. The `u8` is the partition that
     /// was checked.
@@ -97,7 +97,7 @@ pub enum WorkRequest {
     DeleteQueue(NamespaceId, QueueName, u64, Box<AuditRow>),
 }
 
-/// The partition that stores, or will store, the job with a deduplication key.
+/// The partition that stores, or will store, the job with an idempotency key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyLocation {
     pub partition: u8,
@@ -106,7 +106,7 @@ pub struct KeyLocation {
     pub until_ms: InstantMs,
 }
 
-/// Whether a job in a partition held a deduplication key at `at_ms`, by that partition's clock.
+/// Whether a job in a partition held an idempotency key at `at_ms`, by that partition's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyStatus {
     pub key: Hash,
@@ -311,7 +311,7 @@ pub enum WorkReply {
 pub struct Submitted {
     pub id: TaskId,
     pub job: JobRow,
-    /// True if an existing job with the same deduplication key or unique key was returned.
+    /// True if an existing job with the same idempotency key or unique key was returned.
     pub duplicate: bool,
 }
 
@@ -329,7 +329,7 @@ pub enum WorkRejection {
     /// final.
     OwnedByTask,
     OverQuota,
-    /// The job's deduplication key is not in this partition, and the key's owning partition does
+    /// The job's idempotency key is not in this partition, and the key's owning partition does
     /// not currently allow storing the job here; see [`pointers`]. The later jobs in the same
     /// request may also get this rejection, so that they do not overtake the rejected job.
     Misplaced,

@@ -1,6 +1,6 @@
 //! Dedup pointers, which deduplicate jobs across partitions. Rows used: pointer, pointer check.
 //!
-//! Each deduplication key has an *owning partition*, which normally stores the key's job. But a job
+//! Each idempotency key has an *owning partition*, which normally stores the key's job. But a job
 //! with a concurrency key or a unique key must be stored in the partition of that other key. If
 //! this *target partition* is not the owning one, the owning partition first stores a *pointer* to
 //! it. While the pointer exists, only the target partition can store a job with that deduplication
@@ -29,7 +29,7 @@ use super::{KeyLocation, KeyStatus, WorkRejection, WorkReply};
 use crate::Shard;
 
 /// Time allowed for storing a job after its pointer is written. If the job never arrives, its
-/// deduplication key cannot be used in another partition until this time has passed.
+/// idempotency key cannot be used in another partition until this time has passed.
 pub const OPEN_MS: u64 = 10_000;
 /// Each pointer is checked periodically, and removed once its job is gone. While the job exists,
 /// the delay until the next check is this multiple of the pointer's age, clamped between
@@ -47,7 +47,7 @@ impl Shard<'_, '_> {
         self.read(&WorkKey::Pointer(owning_partition, key))
     }
 
-    /// Returns a rejection if a new job with this deduplication key may not be stored in this
+    /// Returns a rejection if a new job with this idempotency key may not be stored in this
     /// partition. The caller has already checked that no job here holds the key.
     pub(super) fn check_key_placement(
         &self,
@@ -202,7 +202,7 @@ pub(crate) mod tests {
 
     fn submit(key: &str, partition: u8) -> Submit {
         let job = NewJob {
-            spec: JobSpec { dedup_key: key.into(), ..JobSpec::default() },
+            spec: JobSpec { idempotency_key: key.into(), ..JobSpec::default() },
             ..NewJob::default()
         };
         let (client, queue) = ("c".parse().unwrap(), "q".parse().unwrap());
@@ -285,7 +285,7 @@ pub(crate) mod tests {
                 pointers.iter().find(|(key, _)| Some(*key) == KeyKind::Dedup.hash_key(name));
             let expected =
                 partition(pointer.map_or(OWNING_PARTITION, |(_, pointer)| pointer.partition));
-            let jobs = shard.jobs().into_values().filter(|job| job.spec.dedup_key == name);
+            let jobs = shard.jobs().into_values().filter(|job| job.spec.idempotency_key == name);
             let partitions: Vec<_> = jobs.map(|job| job.partition).collect();
             if !partitions.is_empty() && partitions != [expected] {
                 return Err(format!(

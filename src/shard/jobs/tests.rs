@@ -250,7 +250,9 @@ impl TestShard {
             .filter(|job| !job.state.has_ended())
             .filter_map(|job| KeyKind::Unique.hash_key(&job.spec.unique_key));
         let mut keys: Vec<_> = unique
-            .chain(jobs.values().filter_map(|job| KeyKind::Dedup.hash_key(&job.spec.dedup_key)))
+            .chain(
+                jobs.values().filter_map(|job| KeyKind::Dedup.hash_key(&job.spec.idempotency_key)),
+            )
             .collect();
         keys.sort_unstable();
         let held: BTreeSet<_> = self
@@ -264,7 +266,7 @@ impl TestShard {
 }
 
 fn random_job(rng: &mut StdRng) -> NewJob {
-    let [dedup_key, unique_key, concurrency_key] = [0.1, 0.2, 0.6]
+    let [idempotency_key, unique_key, concurrency_key] = [0.1, 0.2, 0.6]
         .map(|probability| if rng.random_bool(probability) { "a" } else { "" }.to_owned());
     let spec = JobSpec {
         tags: Tags::new("n", []).unwrap(),
@@ -274,7 +276,7 @@ fn random_job(rng: &mut StdRng) -> NewJob {
         retry: Retry { attempts_max: 3, ..Retry::default() },
         lease_ms: 20_000,
         timeout_ms: rng.random_range(0..2) * 25_000,
-        dedup_key,
+        idempotency_key,
         unique_key,
         concurrency_key,
         task: rng.random_bool(0.1).then(|| TaskId::new(1, Slot(1), 1)),

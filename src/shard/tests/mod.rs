@@ -359,7 +359,7 @@ impl TestShard {
         assert_eq!(by_label, total, "every label index entry should belong to a task");
         assert!(
             dedups.is_subset(&dedup_expiries),
-            "every deduplication key must be in the expiry index, or it is never pruned"
+            "every idempotency key must be in the expiry index, or it is never pruned"
         );
     }
 }
@@ -461,7 +461,7 @@ scripts! {
     edit_applies_unless_attempt_is_in_flight
     invalid_edit_changes_nothing
     edit_preserves_other_fields
-    dedup_key_returns_same_task_until_expiry
+    idempotency_key_returns_same_task_until_expiry
     sender_retry_is_deduplicated_until_acknowledged
     dead_letter_is_replayed_or_purged
     schedule_replaces_previous_one_with_same_name
@@ -823,16 +823,16 @@ fn migrated_slots_behave_like_unmigrated_ones() {
                 "replies should match the unmigrated shard"
             );
         }
-        // Ignore expired deduplication keys. The target groups them into different expiry rows,
+        // Ignore expired idempotency keys. The target groups them into different expiry rows,
         // which this log's prune requests do not name.
         let live_rows = |shard: &TestShard| {
             let mut rows = shard.slot_rows();
             rows.retain(|(key, value)| {
-                let is_dedup_key = matches!(
+                let is_idempotency_key = matches!(
                     parse_state(&[&[0, 1], &key[..]].concat()),
                     Some((_, Parsed::Dedup(_)))
                 );
-                !is_dedup_key
+                !is_idempotency_key
                     || codec::decode::<DedupRow>(value).unwrap().expires_ms > shard.meta.now_ms
             });
             rows

@@ -67,7 +67,7 @@ impl Shard<'_, '_> {
         }
         let Some(reserve) = reserve.filter(|reserve| *reserve != slot) else { return Ok(None) };
         // A dedup row stores a task ID. For a reservation, only the slot in that ID matters.
-        self.put_dedup_key(dedup, TaskId::new(0, reserve, 0), 0);
+        self.put_idempotency_key(dedup, TaskId::new(0, reserve, 0), 0);
         Ok(Some(RunReply::Reserved(reserve)))
     }
 

@@ -75,11 +75,11 @@ pub async fn grpc_task_lifecycle(nodes: &Nodes<'_>) {
     let unauthenticated = client.register(Request::new(task_in_an_hour("x"))).await.unwrap_err();
     assert_eq!(unauthenticated.code(), Code::Unauthenticated, "{unauthenticated:?}");
 
-    let filter = ListEventsRequest { what: vec![What::Registered.into()], ..Default::default() };
+    let filter = ListEventsRequest { what: vec![What::Created.into()], ..Default::default() };
     let mut events = call!(nodes, watch_events, filter.clone()).unwrap();
     let task_id = call!(nodes, register, task_in_an_hour("hello")).unwrap().task_id;
     let event = events.next().await.unwrap().unwrap();
-    assert_eq!((event.what(), &event.task_id), (What::Registered, &task_id), "{event:?}");
+    assert_eq!((event.what(), &event.task_id), (What::Created, &task_id), "{event:?}");
 
     let get = GetTaskRequest { task_id: task_id.clone(), history: false, ..Default::default() };
     assert_eq!(call!(nodes, get_task, get.clone()).unwrap().task.unwrap().payload, "hello");
@@ -133,14 +133,14 @@ pub async fn grpc_register_stream_responds_in_order(nodes: &Nodes<'_>) {
     const TASKS: u64 = 1_000;
     const INVALID_INDEX: u64 = 500;
     let first_ms = now_ms() + HOUR_MS;
-    // The deduplication keys spread the tasks over all shards. One task is invalid, which must not
+    // The idempotency keys spread the tasks over all shards. One task is invalid, which must not
     // affect the others.
     let task = move |n: u64| match n {
         INVALID_INDEX => Task { delay_ms: u64::MAX, ..task_in_an_hour("x") },
         _ => Task {
             delay_ms: 0,
             due_ms: first_ms + n,
-            dedup_key: n.to_string(),
+            idempotency_key: n.to_string(),
             ..task_in_an_hour("x")
         },
     };

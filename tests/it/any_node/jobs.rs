@@ -180,7 +180,12 @@ pub async fn worker_registers_drains_and_leaves(nodes: &Nodes<'_>) {
     let gpu = json!({"labels": {"gpu": "a100"}});
     nodes.post("/v1/workers/w/heartbeat", json!({}), 404).await;
     nodes
-        .call(Method::PUT, "/v1/workers/w", json!({"capacity": gpu, "beat_interval": "1m"}), 200)
+        .call(
+            Method::PUT,
+            "/v1/workers/w",
+            json!({"capacity": gpu, "heartbeat_interval": "1m"}),
+            200,
+        )
         .await;
     nodes.post("/v1/workers/w/drain?terminate=true", json!({}), 204).await;
     let response = nodes.post("/v1/workers/w/heartbeat", json!({"cpu_millis": 7}), 200).await;

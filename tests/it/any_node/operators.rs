@@ -56,7 +56,7 @@ pub async fn clients_and_api_keys_are_created_and_deleted(nodes: &Nodes<'_>) {
 pub async fn nodes_and_shards_are_listed(nodes: &Nodes<'_>) {
     let count = nodes.all.len();
     let reachable_count =
-        |page: &Value| list(&page["nodes"]).iter().filter(|node| node["answers"] == true).count();
+        |page: &Value| list(&page["nodes"]).iter().filter(|node| node["reachable"] == true).count();
     let page = nodes.get_until("/v1/nodes", |page| reachable_count(page) == count).await;
     assert_eq!(page["placement"], if count == 1 { "alone" } else { "static" });
     let is_fully_replicated =

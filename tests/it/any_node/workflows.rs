@@ -262,7 +262,7 @@ pub async fn run_is_paused_and_cancelled_then_queued_run_starts(nodes: &Nodes<'_
     run.wait_for_step("out", "ready").await;
     run.post("/resume", json!({}), 200).await;
     claim(nodes).await;
-    let cancelled = json!({"not_begun": ["last"], "may_be_out": ["out"], "not_begun_count": 1, "may_be_out_count": 1});
+    let cancelled = json!({"not_started": ["last"], "possibly_in_flight": ["out"], "not_started_count": 1, "possibly_in_flight_count": 1});
     assert_eq!(run.post("/cancel", json!({"reason": "withdrawn"}), 200).await, cancelled);
     assert_eq!(receiver.next().await.payload, r#""cancelled""#);
     run.expect_final_state("cancelled").await;

@@ -88,7 +88,7 @@ Examples:
   boomerang-bench register --tasks 200000 --json
   boomerang-bench register --tasks 1000000 --batch 100 --inflight 16
   boomerang-bench register --tasks 2000 --connections 1 --inflight 1
-  boomerang-bench register --tasks 3000000 --batch 100 --inflight 16 --dedup-keys
+  boomerang-bench register --tasks 3000000 --batch 100 --inflight 16 --idempotency-keys
   boomerang-bench register --tasks 100000 --nodes 3 --connections 64 --inflight 1
   boomerang-bench register --tasks 100000 --nodes 1 --shards 4 --node-flag=--timer-window=10m"
     )]
@@ -173,7 +173,7 @@ Examples:
     /// 'per_second' is the runs per second of the first phase, and 'latency_us' is the latency of
     /// the start requests. 'sent' counts runs and 'fired' counts steps. A step is 'early' if it
     /// arrives before a step it depends on. The number of runs in progress is limited to
-    /// --connections multiplied by --inflight. Each start request has a deduplication key, and is
+    /// --connections multiplied by --inflight. Each start request has an idempotency key, and is
     /// retried for up to 30s while the node is overloaded or does not respond.
     ///
     /// Exit code 1: a step was lost, early or duplicated, or a run did not succeed.
@@ -567,9 +567,9 @@ pub struct RegisterBench {
     /// Tasks per request; --inflight counts requests
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u32).range(1..=10_000))]
     pub batch: u32,
-    /// Give each task a unique random deduplication key, to measure the cost of keys
+    /// Give each task a unique random idempotency key, to measure the cost of keys
     #[arg(long)]
-    pub dedup_keys: bool,
+    pub idempotency_keys: bool,
     #[command(flatten)]
     pub local_nodes: LocalNodeArgs,
     #[command(flatten)]
@@ -911,7 +911,7 @@ pub enum RequestKind {
     Single,
     /// Like 'single', but with --batch tasks per request
     Batch,
-    /// Like 'single', but with a deduplication key per task
+    /// Like 'single', but with an idempotency key per task
     Keyed,
     /// Registrations of tasks that are due within seconds
     Fire,

@@ -5,7 +5,7 @@
 //! a delivery's fencing token shows which leader sent it.
 //!
 //! A shard with no tasks due would appear to have a longer gap, so every shard must have tasks due
-//! at all times. The tasks therefore have random deduplication keys, which distribute them evenly
+//! at all times. The tasks therefore have random idempotency keys, which distribute them evenly
 //! over the shards.
 
 use std::collections::BTreeMap;
@@ -76,7 +76,7 @@ pub(super) async fn measure(
     plan: KillPlan,
 ) -> Result<Report, ToolError> {
     let KillPlan { kills, rate, pause, wait } = plan;
-    // Without deduplication keys, each slice would go to a single shard, and other shards could be
+    // Without idempotency keys, each slice would go to a single shard, and other shards could be
     // idle for seconds even without a fault.
     let bench = Arc::new(bench.with_batches(1, true));
 

@@ -288,7 +288,7 @@ async fn put_workflow(client: &Client, name: &str, steps: Vec<Value>) -> Result<
 async fn start_workflow(client: &Client, name: &str, key: u64) -> Result<String, ToolError> {
     let start = proto::StartWorkflowRequest {
         name: name.to_owned(),
-        dedup_key: key.to_string(),
+        idempotency_key: key.to_string(),
         ..Default::default()
     };
     Ok(start_with_retries(client, start).await?)

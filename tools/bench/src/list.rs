@@ -49,7 +49,7 @@ pub(super) async fn run(args: ListBench, global: &Global) -> Result<Report, Tool
         Nodes::Local(Box::new(LocalCluster::start(nodes, server, global, load.quiet).await?));
     let params = json!({ "small_tasks": small_tasks, "large_tasks": large_tasks, "pages": pages });
     let configuration = configuration(&load, nodes.configuration(), params);
-    // A batch without deduplication keys goes to a single shard, and the small set may be only one
+    // A batch without idempotency keys goes to a single shard, and the small set may be only one
     // batch. Use keys to distribute the small set over all shards. The large set has enough batches
     // to need no keys.
     let bench =

@@ -72,8 +72,8 @@ pub(super) struct RequestSpec {
     pub inflight: usize,
     /// Tasks per request.
     pub batch: u64,
-    /// Whether each task has a random deduplication key.
-    pub dedup_keys: bool,
+    /// Whether each task has a random idempotency key.
+    pub idempotency_keys: bool,
     /// Whether each task has a name, a "team" label (ten values) and a "part" label (1,000 tasks
     /// per value).
     pub tags: bool,
@@ -87,7 +87,7 @@ impl RequestSpec {
         // Use random keys. Sequential keys would be adjacent in the store, which would make them
         // unrealistically cheap.
         let dedup = self
-            .dedup_keys
+            .idempotency_keys
             .then(|| Dedup { key: format!("bench-{:032x}", rand::random::<u128>()), ttl_ms: None });
         let payload = self.payloads.get(number);
         if self.timetable.is_some() {

@@ -168,7 +168,7 @@ impl Bench {
         let spec = RequestSpec {
             inflight,
             batch: 1,
-            dedup_keys: false,
+            idempotency_keys: false,
             tags: false,
             timetable: None,
             payloads: Arc::new(Payloads::new(args.payload)),
@@ -181,8 +181,8 @@ impl Bench {
         Self { keep: true, ..self }
     }
 
-    fn with_batches(mut self, batch: u32, dedup_keys: bool) -> Self {
-        self.spec = RequestSpec { batch: u64::from(batch), dedup_keys, ..self.spec };
+    fn with_batches(mut self, batch: u32, idempotency_keys: bool) -> Self {
+        self.spec = RequestSpec { batch: u64::from(batch), idempotency_keys, ..self.spec };
         self
     }
 
@@ -453,15 +453,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dedup_keys_flag_gives_each_task_a_unique_key() {
-        for (flag, keys) in [("", 1), ("--dedup-keys", 40)] {
+    async fn idempotency_keys_flag_gives_each_task_a_unique_key() {
+        for (flag, keys) in [("", 1), ("--idempotency-keys", 40)] {
             let fake = FakeNode::start().await;
             let address = fake.address();
             let seen_keys = Arc::new(Mutex::new(BTreeSet::new()));
             let node_keys = seen_keys.clone();
             fake.serve(move |request| match request {
                 Payload::RegistrationRequest(task) => {
-                    node_keys.lock().insert(task.dedup_key);
+                    node_keys.lock().insert(task.idempotency_key);
                     fake::registered(1_896_076_800_000)
                 }
                 Payload::CancellationBatch(batch) => cancellation_response(&batch),
@@ -470,7 +470,7 @@ mod tests {
             let (report, result) = bench(&format!("register --tasks 40 {flag}"), &address).await;
             result.unwrap();
             assert_eq!(
-                (seen_keys.lock().len(), report["configuration"]["dedup_keys"].as_bool()),
+                (seen_keys.lock().len(), report["configuration"]["idempotency_keys"].as_bool()),
                 (keys, Some(keys > 1))
             );
             assert_eq!(report["slices"].as_array().unwrap().len(), 10);

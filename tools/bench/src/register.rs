@@ -13,16 +13,16 @@ use boomerang_task::Protocol;
 use boomtool::{Global, ToolError, millis};
 
 pub(super) async fn run(args: RegisterBench, global: &Global) -> Result<Report, ToolError> {
-    let RegisterBench { tasks, delay, batch, dedup_keys, local_nodes, load } = args;
+    let RegisterBench { tasks, delay, batch, idempotency_keys, local_nodes, load } = args;
     let nodes = Nodes::from_args(local_nodes, global, load.quiet).await?;
     let params = json!({
-        "tasks": tasks, "delay_ms": millis(delay), "batch": batch, "dedup_keys": dedup_keys,
+        "tasks": tasks, "delay_ms": millis(delay), "batch": batch, "idempotency_keys": idempotency_keys,
     });
     let configuration = configuration(&load, nodes.configuration(), params);
     // No space is preallocated for deliveries: tasks fire only if `--delay` is shorter than the
     // benchmark.
     let bench =
-        Bench::start(&load, &nodes, Protocol::Tcp, 0).await?.with_batches(batch, dedup_keys);
+        Bench::start(&load, &nodes, Protocol::Tcp, 0).await?.with_batches(batch, idempotency_keys);
     let before = nodes.read_counters().await?;
     let registrations = bench.register("registering", tasks, DueTimes::In(millis(delay))).await;
     let cost = nodes.cost_since(before, registrations.acknowledged.len() as u64).await?;

@@ -205,12 +205,12 @@ impl PhaseRunner {
             true
         };
         let start = |number: usize| async move {
-            let dedup_key = format!("{name}-{number}");
+            let idempotency_key = format!("{name}-{number}");
             let input = format!("{{\"number\":{number}}}");
             let request = proto::StartWorkflowRequest {
                 name: name.to_owned(),
                 input,
-                dedup_key,
+                idempotency_key,
                 ..Default::default()
             };
             let sent_at = Instant::now();
@@ -267,7 +267,7 @@ impl PhaseRunner {
 }
 
 /// Starts a run and returns its ID. Retries on overload or an unknown outcome; the request's
-/// deduplication key prevents a retry from starting a second run.
+/// idempotency key prevents a retry from starting a second run.
 pub(super) async fn start_with_retries(
     client: &Client,
     request: proto::StartWorkflowRequest,
@@ -320,13 +320,14 @@ mod tests {
         let options = Options { wait_for_capacity: false, ..fake.options() };
         let mut statuses = [Status::Overloaded, Status::Overloaded, Status::NotFound].into_iter();
         fake.serve(move |request| match request {
-            Payload::StartWorkflowRequest(start) if start.dedup_key == "k" => {
+            Payload::StartWorkflowRequest(start) if start.idempotency_key == "k" => {
                 fake::rejection(statuses.next().unwrap(), "no")
             }
             _ => fake::rejection(Status::InvalidRequest, "not in this test"),
         });
         let client = Client::connect(options).await.unwrap();
-        let request = proto::StartWorkflowRequest { dedup_key: "k".into(), ..Default::default() };
+        let request =
+            proto::StartWorkflowRequest { idempotency_key: "k".into(), ..Default::default() };
         assert_eq!(
             start_with_retries(&client, request).await.unwrap_err().status(),
             Some(Status::NotFound)

@@ -60,7 +60,7 @@ export function PauseResumeButton({
   async function run() {
     const response = (await send(paused ? "resume" : "pause")) as Partial<Api["Paused"]> | undefined;
     return {
-      text: paused ? t.resumed : t.paused(response?.attempt_out),
+      text: paused ? t.resumed : t.paused(response?.attempt_in_flight),
       undo: () => send(paused ? "pause" : "resume"),
     };
   }

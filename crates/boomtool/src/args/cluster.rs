@@ -18,7 +18,7 @@ pub enum ClusterCommand {
         after_help = "\
 Examples:
   boomtool cluster status
-  boomtool cluster status --json | jq 'select(.answers == false or .disk_low or .draining)'"
+  boomtool cluster status --json | jq 'select(.reachable == false or .disk_low or .draining)'"
     )]
     Status,
     /// Show each shard's replicas, leader and replication lag
@@ -39,7 +39,7 @@ Examples:
     Shards,
     /// Show which shard owns which slots
     #[command(
-        long_about = "Show which shard owns which slots.\n\nEvery task and deduplication key \
+        long_about = "Show which shard owns which slots.\n\nEvery task and idempotency key \
                       belongs permanently to one of 4,096 slots, and each slot is owned by one \
                       shard. A task's slot is encoded in its ID: the three hexadecimal digits \
                       after the 7 that starts the third group.",
@@ -187,7 +187,7 @@ Examples:
                       during the skew keep their due times (find them with 'task list' and \
                       reschedule them with 'task update'), and early deliveries cannot be \
                       recalled. Tasks that may have been dispatched early, with no recorded \
-                      outcome, are delivered again when due. Deduplication keys, history and dead \
+                      outcome, are delivered again when due. Idempotency keys, history and dead \
                       letters from that period are retained longer than usual.",
         after_help = "\
 Examples:

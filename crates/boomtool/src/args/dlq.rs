@@ -136,7 +136,7 @@ pub enum ClassArg {
     /// The receiver responded with an error status
     BadStatus,
     /// The response could not be parsed
-    BadAnswer,
+    BadResponse,
     /// The connection broke before the response arrived
     Broken,
     /// DNS lookup, routing or the TLS handshake failed
@@ -157,7 +157,7 @@ impl From<ClassArg> for FailureClass {
             ClassArg::Refused => FailureClass::Refused,
             ClassArg::Timeout => FailureClass::Timeout,
             ClassArg::BadStatus => FailureClass::BadStatus,
-            ClassArg::BadAnswer => FailureClass::BadAnswer,
+            ClassArg::BadResponse => FailureClass::BadResponse,
             ClassArg::Broken => FailureClass::Broken,
             ClassArg::Unreachable => FailureClass::Unreachable,
             ClassArg::TooLarge => FailureClass::TooLarge,

@@ -30,7 +30,7 @@ pub struct Watch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum EventKindArg {
     /// A task was registered
-    Registered,
+    Created,
     /// A client updated a task
     Changed,
     /// A task was paused
@@ -42,17 +42,17 @@ pub enum EventKindArg {
     /// An attempt was dispatched
     Dispatched,
     /// An attempt succeeded
-    Acknowledged,
+    Succeeded,
     /// An attempt failed and will be retried
     Retried,
     /// The last attempt failed, so the occurrence became a dead letter
-    Dead,
+    Failed,
     /// Occurrences that could not start on time were skipped or merged
     Missed,
     /// A node became the leader of a shard
-    Leads,
+    LeadershipGained,
     /// A node stopped leading a shard
-    LeadsNoMore,
+    LeadershipLost,
     /// A node became reachable
     NodeUp,
     /// A node has been unreachable for three seconds
@@ -72,17 +72,17 @@ pub enum EventKindArg {
 impl EventKindArg {
     pub fn to_proto(self) -> What {
         match self {
-            Self::Registered => What::Registered,
+            Self::Created => What::Created,
             Self::Changed => What::Changed,
             Self::Paused => What::Paused,
             Self::Resumed => What::Resumed,
             Self::Cancelled => What::Cancelled,
             Self::Dispatched => What::Dispatched,
-            Self::Acknowledged => What::Acknowledged,
+            Self::Succeeded => What::Succeeded,
             Self::Retried => What::Retried,
-            Self::Dead => What::Dead,
-            Self::Leads => What::Leads,
-            Self::LeadsNoMore => What::LeadsNoMore,
+            Self::Failed => What::Failed,
+            Self::LeadershipGained => What::LeadershipGained,
+            Self::LeadershipLost => What::LeadershipLost,
             Self::Missed => What::Missed,
             Self::NodeUp => What::NodeUp,
             Self::NodeDown => What::NodeDown,

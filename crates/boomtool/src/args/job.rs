@@ -30,7 +30,7 @@ Examples:
   boomtool job submit --queue video --cpu 2 --memory 4GiB --time-limit 1h \\
     -- /usr/bin/ffmpeg -i in.mov out.mp4
   boomtool job submit --image debian:12 --env LANG=C -- uname -a
-  boomtool job submit --handler send-mail --file mail.json --in 10m --dedup-key order-17
+  boomtool job submit --handler send-mail --file mail.json --in 10m --idempotency-key order-17
   boomtool job submit --every 1h --name backup --shell /opt/backup.sh"
     )]
     Submit(Box<Submit>),
@@ -197,8 +197,8 @@ pub struct Submit {
     priority: u32,
     /// Idempotency key: if the queue still has a job with this key, return that job
     #[arg(long, value_name = "KEY", help_heading = SCHEDULING_HEADING)]
-    dedup_key: Option<String>,
-    /// Like --dedup-key, but the key can be reused as soon as its job finishes
+    idempotency_key: Option<String>,
+    /// Like --idempotency-key, but the key can be reused as soon as its job finishes
     #[arg(long, value_name = "KEY", help_heading = SCHEDULING_HEADING)]
     #[arg(hide_short_help = true)]
     unique_key: Option<String>,
@@ -278,7 +278,7 @@ impl Submit {
             retry: self.retry.retry()?.as_ref().map(retry_to),
             lease_ms: self.lease.map_or(0, millis),
             timeout_ms: self.time_limit.map_or(0, millis),
-            dedup_key: self.dedup_key.unwrap_or_default(),
+            idempotency_key: self.idempotency_key.unwrap_or_default(),
             unique_key: self.unique_key.unwrap_or_default(),
             concurrency_key: self.concurrency_key.unwrap_or_default(),
             headers: non_default(proto::Headers {
@@ -337,9 +337,9 @@ pub struct JobFilter {
     /// Only jobs last run by this worker
     #[arg(long, value_name = "ID")]
     worker: Option<String>,
-    /// Only jobs with this deduplication key
+    /// Only jobs with this idempotency key
     #[arg(long, value_name = "KEY")]
-    dedup_key: Option<String>,
+    idempotency_key: Option<String>,
     /// Only jobs with this correlation ID
     #[arg(long, value_name = "TEXT")]
     correlation_id: Option<String>,
@@ -360,7 +360,7 @@ impl JobFilter {
             name: self.name.unwrap_or_default(),
             labels: self.labels.into_iter().collect(),
             worker_id: self.worker.unwrap_or_default(),
-            dedup_key: self.dedup_key.unwrap_or_default(),
+            idempotency_key: self.idempotency_key.unwrap_or_default(),
             correlation_id: self.correlation_id.unwrap_or_default(),
             task_id: self.task.map(|id| id.to_string()).unwrap_or_default(),
             with_work: true,

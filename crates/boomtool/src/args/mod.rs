@@ -515,7 +515,7 @@ mod tests {
             "client revoke-key k1",
             "task register --batch - --in 5s",
             "task register x --every 5s --missed all:3 --overlap --count 9 --until 2030-01-31T08:00:00Z",
-            "task register x --in 1s --dedup-key k --dedup-ttl 1h --name n --label a=b --label c=",
+            "task register x --in 1s --idempotency-key k --idempotency-ttl 1h --name n --label a=b --label c=",
             "task register x --in 1s --callback udp://h:1 --ack --callback-timeout 2s --attempts 3 --jitter 20% --dead-letters http://d",
             "task list --state retrying --name-prefix n --label a=b --watch",
             "task list --watch 500ms",

@@ -17,7 +17,8 @@ use boomerang_task::timetable::Overlap;
 use boomerang_task::{InstantMs, Missed, TaskRef};
 
 /// Flags of `task register` that do not apply to `schedule put`.
-const PUT_CONFLICTS: [&str; 5] = ["name", "schedule", "batch", "dedup_key", "dedup_ttl"];
+const PUT_CONFLICTS: [&str; 5] =
+    ["name", "schedule", "batch", "idempotency_key", "idempotency_ttl"];
 
 #[derive(Debug, Subcommand)]
 pub enum ScheduleCommand {

@@ -26,7 +26,7 @@ pub enum TaskCommand {
             callback.\n\n\
             --batch reads one JSON object per line, with these fields: payload (a string, or any \
             JSON value, which is sent as JSON text) or payload_base64; in, at, every, missed, \
-            overlap, count, until; dedup_key, dedup_ttl; name, labels (an object); content_type, \
+            overlap, count, until; idempotency_key, idempotency_ttl; name, labels (an object); content_type, \
             correlation_id; callback, secret, callback_timeout, ack, http2, follow_redirects; \
             attempts, backoff, retry_interval, retry_max_interval, jitter; dead_letters. Each \
             field works like the flag of the same name, and numeric times are in milliseconds. \
@@ -40,7 +40,7 @@ Examples:
   date | boomtool task register - --every 1m --missed skip --callback http://127.0.0.1:8080/tick
   boomtool task register x --in 5s --attempts 10 --retry-interval 1s --retry-max-interval 5m \\
     --callback tcp://127.0.0.1:9980
-  boomtool task register 'order 17' --in 1h --dedup-key order-17 --callback tcp://127.0.0.1:9980
+  boomtool task register 'order 17' --in 1h --idempotency-key order-17 --callback tcp://127.0.0.1:9980
   boomtool task register report --every 1d --name nightly --schedule --callback tcp://127.0.0.1:9980
   echo '{\"payload\":\"a\",\"in\":\"5s\",\"labels\":{\"team\":\"blue\"}}' | boomtool task register --batch - \\
     --callback tcp://127.0.0.1:9980"
@@ -220,18 +220,18 @@ pub struct TaskSpec {
     pub until: Option<InstantMs>,
     /// Idempotency key: reusing it returns the existing task
     #[arg(long, value_name = "TEXT")]
-    pub dedup_key: Option<String>,
-    /// How long --dedup-key is retained [default: 24h]
+    pub idempotency_key: Option<String>,
+    /// How long --idempotency-key is retained [default: 24h]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     #[arg(hide_short_help = true)]
-    pub dedup_ttl: Option<Duration>,
+    pub idempotency_ttl: Option<Duration>,
     /// Name for display and filtering; need not be unique
     #[arg(long, value_name = "TEXT")]
     pub name: Option<String>,
     /// Register the task as a schedule, whose --name is unique per client. An identical definition
     /// changes nothing. A different one replaces the existing schedule, and keeps its next due time
     /// unless the interval changes or --in or --at is given
-    #[arg(long, requires = "name", conflicts_with_all = ["dedup_key", "batch"])]
+    #[arg(long, requires = "name", conflicts_with_all = ["idempotency_key", "batch"])]
     #[arg(hide_short_help = true)]
     pub schedule: bool,
     /// Label for filtering; repeatable
@@ -264,10 +264,14 @@ impl TaskSpec {
             (None, Some(delay)) => Due::In(millis(delay)),
             (None, None) => return Err(Invalid::new("in, at, every: one of them is required")),
         };
-        let dedup = match (&self.dedup_key, self.dedup_ttl) {
-            (Some(key), _) if key.is_empty() => return Err(Invalid::new("dedup_key: is empty")),
+        let dedup = match (&self.idempotency_key, self.idempotency_ttl) {
+            (Some(key), _) if key.is_empty() => {
+                return Err(Invalid::new("idempotency_key: is empty"));
+            }
             (Some(key), ttl) => Some(Dedup { key: key.clone(), ttl_ms: ttl.map(millis) }),
-            (None, Some(_)) => return Err(Invalid::new("dedup_ttl: requires dedup_key")),
+            (None, Some(_)) => {
+                return Err(Invalid::new("idempotency_ttl: requires idempotency_key"));
+            }
             (None, None) => None,
         };
         Ok(Registration {
@@ -454,7 +458,7 @@ impl From<StateArg> for TaskState {
         match state {
             StateArg::Scheduled => TaskState::Scheduled,
             StateArg::Retrying => TaskState::Retrying,
-            StateArg::Out => TaskState::Out,
+            StateArg::Out => TaskState::Running,
             StateArg::Paused => TaskState::Paused,
         }
     }
@@ -531,9 +535,16 @@ mod tests {
         let second = Some(Duration::from_secs(1));
         for (spec, expected) in [
             (TaskSpec::default(), "one of them is required"),
-            (TaskSpec { delay: second, dedup_ttl: second, ..Default::default() }, "dedup_key"),
             (
-                TaskSpec { delay: second, dedup_key: Some(String::new()), ..Default::default() },
+                TaskSpec { delay: second, idempotency_ttl: second, ..Default::default() },
+                "idempotency_key",
+            ),
+            (
+                TaskSpec {
+                    delay: second,
+                    idempotency_key: Some(String::new()),
+                    ..Default::default()
+                },
                 "is empty",
             ),
             (TaskSpec { delay: second, overlap: true, ..Default::default() }, "every"),

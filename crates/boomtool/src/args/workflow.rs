@@ -54,7 +54,7 @@ Examples:
     /// Start a run and print its ID
     #[command(after_help = "\
 Examples:
-  boomtool workflow run ship --input '{\"order\": 17}' --dedup-key order-17
+  boomtool workflow run ship --input '{\"order\": 17}' --idempotency-key order-17
   boomtool workflow run ship@2 --file order.json --watch")]
     Run {
         /// Workflow name and version [default version: latest]
@@ -256,7 +256,7 @@ pub struct Start {
     pub file: Option<PathBuf>,
     /// Idempotency key: using it again returns the existing run
     #[arg(long, alias = "idempotency-key", value_name = "KEY")]
-    pub dedup_key: Option<String>,
+    pub idempotency_key: Option<String>,
     /// W3C traceparent value of the trace that the run belongs to [default: $TRACEPARENT]
     #[arg(long, value_name = "TEXT")]
     #[arg(hide_short_help = true)]

@@ -66,7 +66,7 @@ pub fn job_text(job: &Job) -> String {
         ("attempt", format!("{} of {}", job.attempt, job.max_attempts)),
         ("lease", format_duration(job.lease_ms)),
         ("time limit", non_zero(job.timeout_ms).map(format_duration).unwrap_or_default()),
-        ("dedup key", job.dedup_key.clone()),
+        ("dedup key", job.idempotency_key.clone()),
         ("unique key", job.unique_key.clone()),
         ("concurrency key", job.concurrency_key.clone()),
         ("correlation id", headers.correlation_id),

@@ -26,10 +26,13 @@ pub(super) async fn run(
                 true => "cancellation stored and in progress; repeat the command to list the steps"
                     .to_owned(),
                 false => key_value_table(vec![
-                    ("not started", step_list(&cancelled.not_begun, cancelled.not_begun_count)),
+                    ("not started", step_list(&cancelled.not_started, cancelled.not_started_count)),
                     (
                         "may be in flight",
-                        step_list(&cancelled.may_be_out, cancelled.may_be_out_count),
+                        step_list(
+                            &cancelled.possibly_in_flight,
+                            cancelled.possibly_in_flight_count,
+                        ),
                     ),
                 ]),
             };

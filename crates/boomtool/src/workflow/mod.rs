@@ -66,9 +66,15 @@ pub(super) async fn run(command: WorkflowCommand, context: &Context) -> Result<(
         }
         WorkflowCommand::Run { workflow: WorkflowRef { name, version }, start, watch } => {
             let traceparent = traceparent(start.traceparent.as_deref());
-            let (input, dedup_key) = input_and_key(start, context)?;
+            let (input, idempotency_key) = input_and_key(start, context)?;
             let proto::StartWorkflowResponse { run_id, version, duplicate, .. } = client
-                .call(proto::StartWorkflowRequest { name, version, input, dedup_key, traceparent })
+                .call(proto::StartWorkflowRequest {
+                    name,
+                    version,
+                    input,
+                    idempotency_key,
+                    traceparent,
+                })
                 .await?;
             output.line(
                 || format!("{run_id}  version {version}  {}", started_text(duplicate)),
@@ -139,9 +145,9 @@ async fn publish(
     context: &Context,
 ) -> Result<(), ToolError> {
     let traceparent = traceparent(start.traceparent.as_deref());
-    let (input, dedup_key) = input_and_key(start, context)?;
+    let (input, idempotency_key) = input_and_key(start, context)?;
     let runs = client
-        .call(proto::PublishEventRequest { event, input, dedup_key, traceparent })
+        .call(proto::PublishEventRequest { event, input, idempotency_key, traceparent })
         .await?
         .runs;
     let row = |run: &Started| {
@@ -159,12 +165,12 @@ async fn publish(
     }
 }
 
-/// Returns the run's input and deduplication key. The key defaults to a random one, so that the
+/// Returns the run's input and idempotency key. The key defaults to a random one, so that the
 /// client can safely retry if a response is lost.
 fn input_and_key(start: Start, context: &Context) -> Result<(String, String), ToolError> {
     let input =
         payload(start.input.as_deref(), start.file.as_deref(), context)?.unwrap_or_default();
-    let key = start.dedup_key.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
+    let key = start.idempotency_key.unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
     Ok((utf8("the input", input.to_vec())?, key))
 }
 

@@ -39,10 +39,10 @@ pub struct Node {
     pub id: u64,
     pub version: String,
     /// Whether the node has responded in the last few seconds
-    pub answers: bool,
+    pub reachable: bool,
     /// When the node became unreachable; absent if it is reachable or the time is unknown
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub away_since: Option<Instant>,
+    pub unreachable_since: Option<Instant>,
     /// Whether the node's replicas are being moved to other nodes so that it can be removed
     pub draining: bool,
     /// Whether the node is transferring its leaderships and is about to shut down
@@ -86,8 +86,9 @@ impl From<ClusterNode> for Node {
         Self {
             id: node.node_id,
             version: node.version,
-            answers: node.answers,
-            away_since: (node.away_since_ms > 0).then_some(Instant(node.away_since_ms)),
+            reachable: node.reachable,
+            unreachable_since: (node.unreachable_since_ms > 0)
+                .then_some(Instant(node.unreachable_since_ms)),
             draining: node.draining,
             stopping: node.stopping,
             disk_low: node.disk_low,
@@ -254,7 +255,7 @@ pub fn summarize(Nodes { cluster, placement, format, nodes }: Nodes, groups: &[G
         placement,
         format,
         nodes: nodes.len(),
-        nodes_up: nodes.iter().filter(|node| node.answers).count(),
+        nodes_up: nodes.iter().filter(|node| node.reachable).count(),
         groups: groups.len(),
         groups_ok: groups.iter().filter(|group| group.state == "ok").count(),
         groups_without_leader: groups.iter().filter(|group| group.leader.is_none()).count(),
@@ -365,7 +366,7 @@ mod tests {
     #[test]
     fn summary_counts_healthy_nodes_and_groups() {
         let nodes = [true, true, false]
-            .map(|answers| Node::from(ClusterNode { answers, ..Default::default() }));
+            .map(|reachable| Node::from(ClusterNode { reachable, ..Default::default() }));
         let nodes = Nodes {
             cluster: "shop".into(),
             placement: "static".into(),

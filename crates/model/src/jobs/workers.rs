@@ -57,7 +57,7 @@ pub struct WorkerProfile {
     #[serde(default)]
     pub queues: Vec<String>,
     /// Heartbeat interval, from 100ms to 10 minutes. Default: 10s
-    pub beat_interval: Option<Span>,
+    pub heartbeat_interval: Option<Span>,
 }
 
 /// A worker's current resource usage
@@ -89,7 +89,7 @@ pub struct Worker {
     pub profile: WorkerProfile,
     pub load: WorkerLoad,
     pub registered: Instant,
-    pub last_beat: Instant,
+    pub last_heartbeat: Instant,
     /// Time of the last poll, accurate to about ten seconds
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_poll: Option<Instant>,
@@ -98,10 +98,10 @@ pub struct Worker {
 impl From<proto::Worker> for Worker {
     fn from(worker: proto::Worker) -> Self {
         let state = worker.state().into();
-        let proto::WorkerProfile { capacity, slots, version, host, queues, beat_interval_ms } =
+        let proto::WorkerProfile { capacity, slots, version, host, queues, heartbeat_interval_ms } =
             worker.profile.unwrap_or_default();
-        let (capacity, beat_interval) =
-            (capacity.map(Resources::from), Some(Span(beat_interval_ms)));
+        let (capacity, heartbeat_interval) =
+            (capacity.map(Resources::from), Some(Span(heartbeat_interval_ms)));
         let proto::WorkerLoad { cpu_millis, memory_bytes, job_ids: jobs } =
             worker.load.unwrap_or_default();
         Self {
@@ -109,10 +109,10 @@ impl From<proto::Worker> for Worker {
             client: worker.client_id,
             state,
             terminate: worker.terminate,
-            profile: WorkerProfile { capacity, slots, version, host, queues, beat_interval },
+            profile: WorkerProfile { capacity, slots, version, host, queues, heartbeat_interval },
             load: WorkerLoad { cpu_millis, memory_bytes, jobs },
             registered: Instant(worker.registered_ms),
-            last_beat: Instant(worker.last_beat_ms),
+            last_heartbeat: Instant(worker.last_heartbeat_ms),
             last_poll: Instant::unless_zero(worker.last_poll_ms),
         }
     }

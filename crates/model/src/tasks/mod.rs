@@ -201,8 +201,8 @@ impl NewTask {
             repeat_interval_ms: every_ms,
             recurrence: self.every.map(|_| recurrence),
             timetable: timetable.map(Box::new),
-            dedup_key: self.idempotency_key.unwrap_or_default(),
-            dedup_ttl_ms: self.idempotency_ttl.map_or(0, |ttl| ttl.0),
+            idempotency_key: self.idempotency_key.unwrap_or_default(),
+            idempotency_ttl_ms: self.idempotency_ttl.map_or(0, |ttl| ttl.0),
             name: self.name.unwrap_or_default(),
             labels: self.labels.into_iter().collect(),
             retry: self
@@ -348,7 +348,7 @@ impl From<TaskDetails> for Task {
             state: match task.state() {
                 TaskState::Unspecified | TaskState::Scheduled => State::Scheduled,
                 TaskState::Retrying => State::Retrying,
-                TaskState::Out => State::Out,
+                TaskState::Running => State::Out,
                 TaskState::Paused => State::Paused,
             },
             client: task.client_id,
@@ -432,9 +432,9 @@ pub enum OccurrenceReason {
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     Unknown,
-    Acknowledged,
+    Succeeded,
     /// Every attempt failed
-    Dead,
+    Failed,
     Cancelled,
     /// Not delivered, for example because it was missed or the task was paused
     Skipped,
@@ -447,8 +447,8 @@ impl From<proto::Occurrence> for Occurrence {
         Self {
             outcome: match message.outcome() {
                 occurrence::Outcome::Unknown => Outcome::Unknown,
-                occurrence::Outcome::Acknowledged => Outcome::Acknowledged,
-                occurrence::Outcome::Dead => Outcome::Dead,
+                occurrence::Outcome::Succeeded => Outcome::Succeeded,
+                occurrence::Outcome::Failed => Outcome::Failed,
                 occurrence::Outcome::Cancelled => Outcome::Cancelled,
                 occurrence::Outcome::Skipped => Outcome::Skipped,
                 occurrence::Outcome::Merged => Outcome::Merged,
@@ -670,7 +670,7 @@ pub struct Paused {
     pub due: Option<Instant>,
     /// Number of an attempt that may be in flight despite the pause, starting at 1
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub attempt_out: Option<u32>,
+    pub attempt_in_flight: Option<u32>,
 }
 
 /// Options for pausing a task

@@ -22,11 +22,11 @@ pub struct WorkflowCancellation {
 #[derive(Debug, Serialize, ToSchema)]
 pub struct WorkflowCancelled {
     /// Steps that were not dispatched and never will be
-    pub not_begun: Vec<String>,
+    pub not_started: Vec<String>,
     /// Steps that may be in flight: an attempt may have reached its receiver or worker
-    pub may_be_out: Vec<String>,
-    pub not_begun_count: u32,
-    pub may_be_out_count: u32,
+    pub possibly_in_flight: Vec<String>,
+    pub not_started_count: u32,
+    pub possibly_in_flight_count: u32,
     /// True if the cancellation is durable but had not reached every step within five seconds. The
     /// lists and counts are then empty; repeat the request to get them
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -37,14 +37,20 @@ pub struct WorkflowCancelled {
 impl From<proto::CancelWorkflowRunResponse> for WorkflowCancelled {
     fn from(response: proto::CancelWorkflowRunResponse) -> Self {
         let proto::CancelWorkflowRunResponse {
-            not_begun,
-            may_be_out,
-            not_begun_count,
-            may_be_out_count,
+            not_started,
+            possibly_in_flight,
+            not_started_count,
+            possibly_in_flight_count,
             in_progress,
             ..
         } = response;
-        Self { not_begun, may_be_out, not_begun_count, may_be_out_count, in_progress }
+        Self {
+            not_started,
+            possibly_in_flight,
+            not_started_count,
+            possibly_in_flight_count,
+            in_progress,
+        }
     }
 }
 

@@ -162,7 +162,7 @@ pub enum FailureClass {
     /// The receiver responded with an error status.
     BadStatus = 3,
     /// The receiver's response was malformed.
-    BadAnswer = 4,
+    BadResponse = 4,
     /// The connection was lost before the response arrived.
     Broken = 5,
     /// The DNS lookup failed, there is no route to the host, or the TLS handshake failed.
@@ -188,7 +188,7 @@ impl FailureClass {
             Self::Refused => "REFUSED",
             Self::Timeout => "TIMEOUT",
             Self::BadStatus => "BAD_STATUS",
-            Self::BadAnswer => "BAD_ANSWER",
+            Self::BadResponse => "BAD_RESPONSE",
             Self::Broken => "BROKEN",
             Self::Unreachable => "UNREACHABLE",
             Self::TooLarge => "TOO_LARGE",
@@ -204,7 +204,7 @@ impl FailureClass {
             "REFUSED" => Some(Self::Refused),
             "TIMEOUT" => Some(Self::Timeout),
             "BAD_STATUS" => Some(Self::BadStatus),
-            "BAD_ANSWER" => Some(Self::BadAnswer),
+            "BAD_RESPONSE" => Some(Self::BadResponse),
             "BROKEN" => Some(Self::Broken),
             "UNREACHABLE" => Some(Self::Unreachable),
             "TOO_LARGE" => Some(Self::TooLarge),
@@ -534,7 +534,7 @@ pub struct BoomerangEnvelope {
     pub request_id: u64,
     #[prost(
         oneof = "boomerang_envelope::Payload",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 116, 117, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163, 180, 181"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60, 61, 110, 111, 112, 113, 114, 115, 116, 117, 118, 119, 120, 121, 122, 123, 62, 63, 64, 65, 66, 67, 68, 69, 170, 171, 172, 173, 174, 175, 176, 177, 70, 71, 72, 73, 74, 75, 76, 77, 78, 79, 80, 81, 82, 83, 84, 85, 86, 87, 88, 89, 90, 91, 92, 93, 94, 95, 96, 97, 98, 99, 100, 101, 178, 179, 102, 103, 104, 105, 106, 107, 108, 109, 130, 131, 132, 133, 134, 135, 136, 137, 138, 139, 140, 141, 142, 143, 144, 145, 146, 147, 148, 149, 150, 151, 152, 153, 154, 155, 156, 157, 158, 159, 160, 161, 162, 163, 180, 181, 182, 183, 184, 185, 186, 187, 188, 189, 190, 191, 192, 193, 194, 195"
     )]
     pub payload: ::core::option::Option<boomerang_envelope::Payload>,
 }
@@ -791,9 +791,9 @@ pub mod boomerang_envelope {
         #[prost(message, tag = "179")]
         DeleteQueueResponse(super::DeleteQueueResponse),
         #[prost(message, tag = "102")]
-        WorkerBeatRequest(super::WorkerBeatRequest),
+        WorkerHeartbeatRequest(super::WorkerHeartbeatRequest),
         #[prost(message, tag = "103")]
-        WorkerBeatResponse(super::WorkerBeatResponse),
+        WorkerHeartbeatResponse(super::WorkerHeartbeatResponse),
         #[prost(message, tag = "104")]
         DrainWorkerRequest(super::DrainWorkerRequest),
         #[prost(message, tag = "105")]
@@ -878,6 +878,34 @@ pub mod boomerang_envelope {
         BackupRequest(super::BackupRequest),
         #[prost(message, tag = "181")]
         BackupResponse(super::BackupResponse),
+        #[prost(message, tag = "182")]
+        RetryTaskRequest(super::RetryTaskRequest),
+        #[prost(message, tag = "183")]
+        RetryTaskResponse(super::RetryTaskResponse),
+        #[prost(message, tag = "184")]
+        UpdateJobRequest(super::UpdateJobRequest),
+        #[prost(message, tag = "185")]
+        UpdateJobResponse(super::UpdateJobResponse),
+        #[prost(message, tag = "186")]
+        UpdateWorkflowRunRequest(super::UpdateWorkflowRunRequest),
+        #[prost(message, tag = "187")]
+        UpdateWorkflowRunResponse(super::UpdateWorkflowRunResponse),
+        #[prost(message, tag = "188")]
+        PutDestinationRequest(super::PutDestinationRequest),
+        #[prost(message, tag = "189")]
+        PutDestinationResponse(super::PutDestinationResponse),
+        #[prost(message, tag = "190")]
+        ListDestinationsRequest(super::ListDestinationsRequest),
+        #[prost(message, tag = "191")]
+        ListDestinationsResponse(super::ListDestinationsResponse),
+        #[prost(message, tag = "192")]
+        PauseDestinationRequest(super::PauseDestinationRequest),
+        #[prost(message, tag = "193")]
+        PauseDestinationResponse(super::PauseDestinationResponse),
+        #[prost(message, tag = "194")]
+        DeleteDestinationRequest(super::DeleteDestinationRequest),
+        #[prost(message, tag = "195")]
+        DeleteDestinationResponse(super::DeleteDestinationResponse),
     }
 }
 /// Machine-readable error details. Which fields are set depends on the response's status.
@@ -983,7 +1011,7 @@ pub struct ErrorResponse {
 }
 /// Authenticates the client and opens a session. This must be the first request.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AuthHandshake {
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
@@ -1043,7 +1071,7 @@ pub struct AuthResponse {
     /// Number of nodes in the cluster.
     #[prost(uint32, tag = "22")]
     pub nodes: u32,
-    /// The client's numeric ID. To find the slot that stores a deduplication key, hash the key
+    /// The client's numeric ID. To find the slot that stores an idempotency key, hash the key
     /// together with this number and `namespace_number`.
     #[prost(uint64, tag = "23")]
     pub client_number: u64,
@@ -1075,13 +1103,13 @@ pub struct Task {
     /// Absolute due time, as an alternative to `delay_ms`. 0 uses `delay_ms`.
     #[prost(uint64, tag = "20")]
     pub due_ms: u64,
-    /// Deduplication key. Until it expires, repeating the registration with the same client and key
+    /// Idempotency key. Until it expires, repeating the registration with the same client and key
     /// returns the first response and creates no second task.
     #[prost(string, tag = "21")]
-    pub dedup_key: ::prost::alloc::string::String,
-    /// How long the deduplication key is retained. 0 means 24 hours.
+    pub idempotency_key: ::prost::alloc::string::String,
+    /// How long the idempotency key is retained. 0 means 24 hours.
     #[prost(uint64, tag = "22")]
-    pub dedup_ttl_ms: u64,
+    pub idempotency_ttl_ms: u64,
     /// Human-readable name, which can be searched. It need not be unique.
     #[prost(string, tag = "23")]
     pub name: ::prost::alloc::string::String,
@@ -1103,8 +1131,8 @@ pub struct Task {
     /// Options for a task that has a `repeat_interval_ms`.
     #[prost(message, optional, tag = "28")]
     pub recurrence: ::core::option::Option<Recurrence>,
-    /// Makes the registration safe to retry. Unlike with a deduplication key, the server can discard
-    /// its record as soon as the client confirms the response. Cannot be combined with `dedup_key`.
+    /// Makes the registration safe to retry. Unlike with an idempotency key, the server can discard
+    /// its record as soon as the client confirms the response. Cannot be combined with `idempotency_key`.
     #[prost(message, optional, tag = "29")]
     pub origin: ::core::option::Option<Origin>,
     #[prost(message, optional, tag = "30")]
@@ -1115,13 +1143,27 @@ pub struct Task {
     /// changes the timing.
     ///
     /// Any `task_id` field of a request accepts `@name` to refer to a schedule. This flag cannot be
-    /// combined with `dedup_key` or `origin`.
+    /// combined with `idempotency_key` or `origin`.
     #[prost(bool, tag = "31")]
     pub schedule: bool,
     /// Rules for the due times, used instead of `delay_ms`, `due_ms`, `repeat_interval_ms` and
     /// `recurrence`.
     #[prost(message, optional, boxed, tag = "32")]
     pub timetable: ::core::option::Option<::prost::alloc::boxed::Box<Timetable>>,
+    /// The application's own name for the task, at most 256 bytes. At most one unfinished task of the
+    /// client holds the key. Cannot be combined with `schedule` or `origin`.
+    #[prost(string, tag = "33")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(enumeration = "OnConflict", tag = "34")]
+    pub on_conflict: i32,
+    /// With a `QUEUE` callback: the job to submit for each occurrence, instead of `payload`. It cannot
+    /// have a due time, retry policy, key or idempotency key of its own.
+    #[prost(message, optional, tag = "35")]
+    pub job: ::core::option::Option<NewJob>,
+    /// With `schedule`: stores nothing, and reports through `duplicate` and `replaced` what would
+    /// happen.
+    #[prost(bool, tag = "36")]
+    pub dry_run: bool,
 }
 /// Identifies one registration of a sender, which is a client instance that numbers its
 /// registrations to make retries idempotent. A repeated registration returns the first response and
@@ -1215,12 +1257,12 @@ pub mod recurrence {
 /// Rules for a task's due times. The task is due at every time that matches `every`, `cron` or
 /// `at_ms` and is not excluded.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Timetable {
-    /// Intervals. `every` and `cron` may have at most 16 entries in total.
-    #[prost(message, repeated, tag = "1")]
-    pub every: ::prost::alloc::vec::Vec<timetable::Every>,
-    /// Cron expressions with five fields, or six with seconds first. See docs/reference/schedules.md.
+    #[prost(message, optional, tag = "1")]
+    pub every: ::core::option::Option<timetable::Every>,
+    /// Up to 15 cron expressions, with five fields or with six and seconds first. See
+    /// docs/reference/schedules.md.
     #[prost(string, repeated, tag = "2")]
     pub cron: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Explicit due times, at most 1,000.
@@ -1255,7 +1297,7 @@ pub struct Timetable {
     pub start_ms: u64,
     /// No occurrence is due after this time. 0 means no bound.
     #[prost(uint64, tag = "12")]
-    pub end_ms: u64,
+    pub until_ms: u64,
     /// The task ends after this many occurrences, including skipped ones. 0 means no limit.
     #[prost(uint64, tag = "13")]
     pub count: u64,
@@ -1424,7 +1466,7 @@ pub mod timetable {
 }
 /// Computes the next due times of a timetable or an existing task. Stores nothing.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PreviewScheduleRequest {
     /// Set either this or `task_id`.
     #[prost(message, optional, tag = "1")]
@@ -1765,7 +1807,7 @@ pub struct RegistrationBatch {
     #[prost(message, repeated, tag = "1")]
     pub tasks: ::prost::alloc::vec::Vec<Task>,
     /// The `Origin` of the first task. Each following task takes the next sequence number. A task with
-    /// its own `dedup_key` or `origin` is deduplicated by that field instead, but still takes up a
+    /// its own `idempotency_key` or `origin` is deduplicated by that field instead, but still takes up a
     /// number.
     #[prost(message, optional, tag = "2")]
     pub origin: ::core::option::Option<Origin>,
@@ -1800,17 +1842,20 @@ pub struct RegistrationResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
-    /// Nothing new was stored. Either the deduplication key was already used and this repeats the
-    /// first response, or an identical schedule already exists.
+    /// Nothing was stored, and `task_id` refers to an existing task: the one with the idempotency key,
+    /// the one that holds the key, or an identical schedule.
     #[prost(bool, tag = "21")]
     pub duplicate: bool,
-    /// The schedule replaced an existing one with the same name.
+    /// The task or schedule replaced an existing one with the same key or name.
     #[prost(bool, tag = "22")]
     pub replaced: bool,
+    /// The task's current state. `UNSPECIFIED` if a duplicate's task is no longer retained.
+    #[prost(enumeration = "TaskState", tag = "23")]
+    pub state: i32,
 }
 /// Changes a task that has no attempt in flight. Absent fields are left unchanged.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateTaskRequest {
     #[prost(string, tag = "1")]
     pub task_id: ::prost::alloc::string::String,
@@ -1893,10 +1938,10 @@ pub struct PauseTaskResponse {
 pub struct TriggerTaskRequest {
     #[prost(string, tag = "1")]
     pub task_id: ::prost::alloc::string::String,
-    /// Deduplication key, at most 256 bytes. For one day, triggering the same recurring task with the
+    /// Idempotency key, at most 256 bytes. For one day, triggering the same recurring task with the
     /// same key returns the first response and creates no second copy. A one-time task needs no key.
     #[prost(string, tag = "2")]
-    pub dedup_key: ::prost::alloc::string::String,
+    pub idempotency_key: ::prost::alloc::string::String,
 }
 /// The result of a `TriggerTaskRequest`.
 #[allow(clippy::all)]
@@ -1912,14 +1957,36 @@ pub struct TriggerTaskResponse {
     pub task_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
     pub scheduled_time_ms: u64,
-    /// The deduplication key was already used, and this repeats the first response.
+    /// The idempotency key was already used, and this repeats the first response.
     #[prost(bool, tag = "5")]
     pub duplicate: bool,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
-/// An action applied to every task that matches a filter. The cluster executes it in the background,
-/// so it continues even if the client or a node fails.
+/// Retries a failed task from its dead letter. The task keeps its ID, is due immediately and has its
+/// full number of attempts. Fails with `CONFLICT` unless the task has failed and its dead letter is
+/// still stored, or if another task now holds its key.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryTaskRequest {
+    #[prost(string, tag = "1")]
+    pub task_id: ::prost::alloc::string::String,
+}
+/// The result of a `RetryTaskRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryTaskResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(uint64, tag = "3")]
+    pub due_ms: u64,
+}
+/// An action applied to every task, job or workflow run that matches a filter. The cluster executes
+/// it in the background, so it continues even if the client or a node fails.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BulkChange {
@@ -1935,7 +2002,7 @@ pub struct BulkChange {
     #[prost(enumeration = "bulk_change::State", tag = "5")]
     pub state: i32,
     /// Number of tasks found so far that match the filter and are not already in the requested state.
-    /// Except in a dry run, this is the sum of `done`, `not_found`, `too_late` and `refused`.
+    /// Except in a dry run, this is the sum of `done`, `not_found`, `too_late` and `rejected`.
     #[prost(uint64, tag = "6")]
     pub found: u64,
     /// Number of tasks changed.
@@ -1947,10 +2014,9 @@ pub struct BulkChange {
     /// Number of tasks that may have had an attempt in flight.
     #[prost(uint64, tag = "9")]
     pub too_late: u64,
-    /// Number of recurring tasks not triggered because the one-time copy that a trigger creates would
-    /// have exceeded the owner's quota.
+    /// Number of items not changed because of a quota or a conflict.
     #[prost(uint64, tag = "13")]
-    pub refused: u64,
+    pub rejected: u64,
     /// When the change was started.
     #[prost(uint64, tag = "10")]
     pub started_ms: u64,
@@ -1959,11 +2025,13 @@ pub struct BulkChange {
     pub updated_ms: u64,
     /// Why the change failed or is blocked. Empty otherwise.
     #[prost(string, tag = "12")]
-    pub problem: ::prost::alloc::string::String,
+    pub error: ::prost::alloc::string::String,
+    #[prost(enumeration = "bulk_change::Resource", tag = "14")]
+    pub resource: i32,
 }
 /// Nested message and enum types in `BulkChange`.
 pub mod bulk_change {
-    /// The action to apply to each task.
+    /// The action to apply to each item. Jobs and runs support only `CANCEL` and `RETRY`.
     #[allow(clippy::all)]
     #[derive(
         Clone,
@@ -1983,6 +2051,7 @@ pub mod bulk_change {
         Pause = 2,
         Resume = 3,
         Trigger = 4,
+        Retry = 5,
     }
     impl Action {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -1996,6 +2065,7 @@ pub mod bulk_change {
                 Self::Pause => "PAUSE",
                 Self::Resume => "RESUME",
                 Self::Trigger => "TRIGGER",
+                Self::Retry => "RETRY",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2006,6 +2076,48 @@ pub mod bulk_change {
                 "PAUSE" => Some(Self::Pause),
                 "RESUME" => Some(Self::Resume),
                 "TRIGGER" => Some(Self::Trigger),
+                "RETRY" => Some(Self::Retry),
+                _ => None,
+            }
+        }
+    }
+    /// The kind of item that is changed.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Resource {
+        Tasks = 0,
+        Jobs = 1,
+        Runs = 2,
+    }
+    impl Resource {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Tasks => "TASKS",
+                Self::Jobs => "JOBS",
+                Self::Runs => "RUNS",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "TASKS" => Some(Self::Tasks),
+                "JOBS" => Some(Self::Jobs),
+                "RUNS" => Some(Self::Runs),
                 _ => None,
             }
         }
@@ -2066,19 +2178,35 @@ pub mod bulk_change {
 pub struct StartBulkRequest {
     #[prost(enumeration = "bulk_change::Action", tag = "1")]
     pub action: i32,
-    /// Selects the tasks. Its `limit` and `next_token` are ignored.
-    #[prost(message, optional, tag = "2")]
-    pub filter: ::core::option::Option<ListTasksRequest>,
     /// Allows an empty filter, which matches every task that the caller may change.
     #[prost(bool, tag = "3")]
     pub all: bool,
     /// Counts the tasks without changing them.
     #[prost(bool, tag = "4")]
     pub dry_run: bool,
-    /// Deduplication key, at most 256 bytes. The same key returns the same bulk change for as long as
+    /// Idempotency key, at most 256 bytes. The same key returns the same bulk change for as long as
     /// that change is retained.
     #[prost(string, tag = "5")]
-    pub dedup_key: ::prost::alloc::string::String,
+    pub idempotency_key: ::prost::alloc::string::String,
+    /// Selects the items. Its `limit` and `next_token` are ignored. If absent, it is an empty filter
+    /// of tasks.
+    #[prost(oneof = "start_bulk_request::Filter", tags = "2, 6, 7")]
+    pub filter: ::core::option::Option<start_bulk_request::Filter>,
+}
+/// Nested message and enum types in `StartBulkRequest`.
+pub mod start_bulk_request {
+    /// Selects the items. Its `limit` and `next_token` are ignored. If absent, it is an empty filter
+    /// of tasks.
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Filter {
+        #[prost(message, tag = "2")]
+        Tasks(super::ListTasksRequest),
+        #[prost(message, tag = "6")]
+        Jobs(super::ListJobsRequest),
+        #[prost(message, tag = "7")]
+        Runs(super::ListWorkflowRunsRequest),
+    }
 }
 /// The result of a `StartBulkRequest`.
 #[allow(clippy::all)]
@@ -2230,7 +2358,7 @@ pub struct SessionRefreshResponse {
 }
 /// Creates or replaces a client. Administrators only.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClientRegistrationRequest {
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
@@ -2450,7 +2578,7 @@ pub struct ListClientsResponse {
 }
 /// A registered client and its default settings.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClientDetails {
     #[prost(string, tag = "1")]
     pub client_id: ::prost::alloc::string::String,
@@ -2528,7 +2656,7 @@ pub struct ApiKeyDetails {
 }
 /// Creates or updates a namespace. Requires `admin@*`.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NamespaceRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -2538,12 +2666,25 @@ pub struct NamespaceRequest {
     /// Replaces the namespace's notice settings. If absent, they are left unchanged.
     #[prost(message, optional, tag = "3")]
     pub notices: ::core::option::Option<Notices>,
+    /// Replaces the namespace's default retry policies. If absent, they are left unchanged.
+    #[prost(message, optional, tag = "4")]
+    pub retry: ::core::option::Option<RetryDefaults>,
+}
+/// A namespace's retry policies for work that has none of its own. They override the server's
+/// defaults. An absent policy uses the server's default.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryDefaults {
+    #[prost(message, optional, tag = "1")]
+    pub callbacks: ::core::option::Option<RetryPolicy>,
+    #[prost(message, optional, tag = "2")]
+    pub jobs: ::core::option::Option<RetryPolicy>,
 }
 /// Settings for notices: JSON callbacks that alert a namespace's operators to dead letters and
 /// missed occurrences. Each node sends at most one per second, with the number of events since its
 /// last notice and details of the first few.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Notices {
     /// Where to send notices. If absent, none are sent.
     #[prost(message, optional, tag = "1")]
@@ -2582,7 +2723,7 @@ pub struct ListNamespacesResponse {
 }
 /// A namespace, as seen by the caller.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NamespaceDetails {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -2599,6 +2740,8 @@ pub struct NamespaceDetails {
     /// The notice settings. Returned only to administrators of the namespace.
     #[prost(message, optional, tag = "6")]
     pub notices: ::core::option::Option<Notices>,
+    #[prost(message, optional, tag = "7")]
+    pub retry: ::core::option::Option<RetryDefaults>,
 }
 /// Limits for a client or namespace. 0 means unlimited. Once a limit is reached, new registrations
 /// are rejected, but existing data is kept.
@@ -2915,7 +3058,7 @@ pub struct AuditEntry {
 }
 /// Where and how a task is delivered.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallbackConfig {
     #[prost(enumeration = "callback_config::Protocol", tag = "1")]
     pub protocol: i32,
@@ -2940,6 +3083,18 @@ pub struct CallbackConfig {
     /// HTTP only: follows redirects. If false, a redirect fails the attempt.
     #[prost(bool, tag = "24")]
     pub follow_redirects: bool,
+    /// HTTP only: `POST`, `PUT`, `PATCH`, `DELETE` or `GET`. Empty means `POST`.
+    #[prost(string, tag = "25")]
+    pub method: ::prost::alloc::string::String,
+    /// HTTP only: additional request headers. The values are secrets, and are never returned.
+    #[prost(map = "string, string", tag = "26")]
+    pub headers: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// In responses: the names of `headers`, in lowercase and sorted.
+    #[prost(string, repeated, tag = "27")]
+    pub header_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Nested message and enum types in `CallbackConfig`.
 pub mod callback_config {
@@ -2968,6 +3123,9 @@ pub mod callback_config {
         /// `endpoint` is a workflow name. Each attempt starts a workflow run with the payload as input,
         /// and takes its outcome from that run.
         Workflow = 21,
+        /// `endpoint` is the name of a `Destination`, optionally followed by a path such as
+        /// `/orders/17`. The destination is looked up for each attempt.
+        Destination = 22,
     }
     impl Protocol {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -2982,6 +3140,7 @@ pub mod callback_config {
                 Self::Udp => "UDP",
                 Self::Queue => "QUEUE",
                 Self::Workflow => "WORKFLOW",
+                Self::Destination => "DESTINATION",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2993,10 +3152,179 @@ pub mod callback_config {
                 "UDP" => Some(Self::Udp),
                 "QUEUE" => Some(Self::Queue),
                 "WORKFLOW" => Some(Self::Workflow),
+                "DESTINATION" => Some(Self::Destination),
                 _ => None,
             }
         }
     }
+}
+/// A named endpoint of a namespace. Callbacks refer to it by name, so a change also applies to the
+/// tasks that already exist.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Destination {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<DestinationSettings>,
+    /// The names of the stored headers, in lowercase and sorted.
+    #[prost(string, repeated, tag = "3")]
+    pub header_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Number of stored signing secrets.
+    #[prost(uint32, tag = "4")]
+    pub secret_count: u32,
+    /// Attempts wait until the destination is resumed.
+    #[prost(bool, tag = "5")]
+    pub paused: bool,
+    #[prost(uint64, tag = "6")]
+    pub updated_ms: u64,
+}
+/// The settings of a destination, without its credentials. Limits apply to the whole cluster, and
+/// waiting for a limit does not use an attempt.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DestinationSettings {
+    /// An `http`, `https`, `grpc`, `tcp` or `udp` URL without credentials.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// HTTP only: the method for callbacks that set none. Empty means `POST`.
+    #[prost(string, tag = "2")]
+    pub method: ::prost::alloc::string::String,
+    /// The timeout for callbacks that set none. 0 uses the node's default.
+    #[prost(uint64, tag = "3")]
+    pub timeout_ms: u64,
+    /// Maximum number of attempts per `rate_period_ms`, evenly spaced. 0 means no limit.
+    #[prost(uint32, tag = "4")]
+    pub rate_limit: u32,
+    /// 0 means 1,000.
+    #[prost(uint64, tag = "5")]
+    pub rate_period_ms: u64,
+    /// Maximum number of attempts in flight. 0 means no limit.
+    #[prost(uint32, tag = "6")]
+    pub concurrency: u32,
+    /// The clients that may use the destination, or `*` for all clients of the namespace. A client
+    /// that may change destinations can always use them.
+    #[prost(string, repeated, tag = "7")]
+    pub allowed_clients: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Creates or replaces a destination. It stays paused if it was paused.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PutDestinationRequest {
+    /// 1 to 64 letters, digits, `-`, `_` or `.`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<DestinationSettings>,
+    /// If absent, the stored secrets are kept. That is rejected if the URL's origin changes.
+    #[prost(message, optional, tag = "3")]
+    pub secrets: ::core::option::Option<put_destination_request::Secrets>,
+    /// If absent, the stored headers are kept. That is rejected if the URL's origin changes.
+    #[prost(message, optional, tag = "4")]
+    pub headers: ::core::option::Option<put_destination_request::HttpHeaders>,
+    /// Reports what would change without storing anything.
+    #[prost(bool, tag = "5")]
+    pub dry_run: bool,
+}
+/// Nested message and enum types in `PutDestinationRequest`.
+pub mod put_destination_request {
+    /// Signing secrets. Each delivery carries one signature per secret, which allows rotation.
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Secrets {
+        #[prost(string, repeated, tag = "1")]
+        pub values: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    }
+    /// Additional HTTP request headers.
+    #[allow(clippy::all)]
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct HttpHeaders {
+        #[prost(map = "string, string", tag = "1")]
+        pub values: ::std::collections::HashMap<
+            ::prost::alloc::string::String,
+            ::prost::alloc::string::String,
+        >,
+    }
+}
+/// The result of a `PutDestinationRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutDestinationResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub destination: ::core::option::Option<Destination>,
+    #[prost(bool, tag = "4")]
+    pub created: bool,
+    /// For an existing destination: the fields that changed, such as `url` or `secrets`.
+    #[prost(string, repeated, tag = "5")]
+    pub changed_fields: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Lists the namespace's destinations, sorted by name. A namespace has at most 1,000 destinations.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListDestinationsRequest {
+    /// If set, returns only this destination, or `NOT_FOUND`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+/// The result of a `ListDestinationsRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListDestinationsResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, repeated, tag = "3")]
+    pub destinations: ::prost::alloc::vec::Vec<Destination>,
+}
+/// Pauses or resumes a destination.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PauseDestinationRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// True pauses the destination, and false resumes it.
+    #[prost(bool, tag = "2")]
+    pub paused: bool,
+}
+/// The result of a `PauseDestinationRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PauseDestinationResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(message, optional, tag = "3")]
+    pub destination: ::core::option::Option<Destination>,
+}
+/// Deletes a destination. The attempts of tasks that still refer to it fail and are retried.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteDestinationRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+/// The result of a `DeleteDestinationRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteDestinationResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
 }
 /// How failed attempts are retried.
 ///
@@ -3085,6 +3413,12 @@ pub struct Failure {
     pub text: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
     pub at_ms: u64,
+    /// The status code, if an HTTP receiver responded. Otherwise 0.
+    #[prost(uint32, tag = "4")]
+    pub http_status: u32,
+    /// The first 1,024 bytes of that response's body. Invalid UTF-8 is replaced.
+    #[prost(string, tag = "5")]
+    pub response_body: ::prost::alloc::string::String,
 }
 /// Lists the tasks that match all of the given filters.
 ///
@@ -3133,6 +3467,15 @@ pub struct ListTasksRequest {
     /// Matches tasks whose callback URL, with any credentials removed, starts with this text.
     #[prost(string, tag = "26")]
     pub callback_prefix: ::prost::alloc::string::String,
+    /// Matches tasks with exactly this name.
+    #[prost(string, tag = "27")]
+    pub name: ::prost::alloc::string::String,
+    /// Matches tasks with this key.
+    #[prost(string, tag = "28")]
+    pub key: ::prost::alloc::string::String,
+    /// Finished tasks follow the unfinished ones, newest first.
+    #[prost(enumeration = "Finished", tag = "29")]
+    pub finished: i32,
 }
 /// A page of tasks.
 #[allow(clippy::all)]
@@ -3486,7 +3829,7 @@ pub struct Event {
     /// Why the attempt failed.
     #[prost(string, tag = "13")]
     pub failure: ::prost::alloc::string::String,
-    /// For `LEADS` and `LEADS_NO_MORE`: the Raft group. See `ClusterGroup.group`.
+    /// For `LEADERSHIP_GAINED` and `LEADERSHIP_LOST`: the Raft group. See `ClusterGroup.group`.
     #[prost(uint32, optional, tag = "14")]
     pub group: ::core::option::Option<u32>,
     /// For `NODE_UP` and `NODE_DOWN`: the affected node.
@@ -3517,7 +3860,7 @@ pub mod event {
     #[repr(i32)]
     pub enum What {
         Unknown = 0,
-        Registered = 1,
+        Created = 1,
         Changed = 2,
         Paused = 3,
         Resumed = 4,
@@ -3525,15 +3868,15 @@ pub mod event {
         /// An attempt was dispatched.
         Dispatched = 6,
         /// An attempt succeeded.
-        Acknowledged = 7,
+        Succeeded = 7,
         /// An attempt failed and will be retried.
         Retried = 8,
         /// The last attempt failed.
-        Dead = 9,
+        Failed = 9,
         /// The node became the leader of a shard.
-        Leads = 10,
+        LeadershipGained = 10,
         /// The node stopped leading a shard.
-        LeadsNoMore = 11,
+        LeadershipLost = 11,
         /// Occurrences that could not start on time were skipped or merged.
         Missed = 12,
         /// A node became reachable, for the first time or after being down.
@@ -3560,17 +3903,17 @@ pub mod event {
         pub fn as_str_name(&self) -> &'static str {
             match self {
                 Self::Unknown => "UNKNOWN",
-                Self::Registered => "REGISTERED",
+                Self::Created => "CREATED",
                 Self::Changed => "CHANGED",
                 Self::Paused => "PAUSED",
                 Self::Resumed => "RESUMED",
                 Self::Cancelled => "CANCELLED",
                 Self::Dispatched => "DISPATCHED",
-                Self::Acknowledged => "ACKNOWLEDGED",
+                Self::Succeeded => "SUCCEEDED",
                 Self::Retried => "RETRIED",
-                Self::Dead => "DEAD",
-                Self::Leads => "LEADS",
-                Self::LeadsNoMore => "LEADS_NO_MORE",
+                Self::Failed => "FAILED",
+                Self::LeadershipGained => "LEADERSHIP_GAINED",
+                Self::LeadershipLost => "LEADERSHIP_LOST",
                 Self::Missed => "MISSED",
                 Self::NodeUp => "NODE_UP",
                 Self::NodeDown => "NODE_DOWN",
@@ -3585,17 +3928,17 @@ pub mod event {
         pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
             match value {
                 "UNKNOWN" => Some(Self::Unknown),
-                "REGISTERED" => Some(Self::Registered),
+                "CREATED" => Some(Self::Created),
                 "CHANGED" => Some(Self::Changed),
                 "PAUSED" => Some(Self::Paused),
                 "RESUMED" => Some(Self::Resumed),
                 "CANCELLED" => Some(Self::Cancelled),
                 "DISPATCHED" => Some(Self::Dispatched),
-                "ACKNOWLEDGED" => Some(Self::Acknowledged),
+                "SUCCEEDED" => Some(Self::Succeeded),
                 "RETRIED" => Some(Self::Retried),
-                "DEAD" => Some(Self::Dead),
-                "LEADS" => Some(Self::Leads),
-                "LEADS_NO_MORE" => Some(Self::LeadsNoMore),
+                "FAILED" => Some(Self::Failed),
+                "LEADERSHIP_GAINED" => Some(Self::LeadershipGained),
+                "LEADERSHIP_LOST" => Some(Self::LeadershipLost),
                 "MISSED" => Some(Self::Missed),
                 "NODE_UP" => Some(Self::NodeUp),
                 "NODE_DOWN" => Some(Self::NodeDown),
@@ -3625,6 +3968,13 @@ pub struct GetTaskRequest {
     /// `next_history_token` from the previous response. Empty for the first page.
     #[prost(string, tag = "22")]
     pub history_token: ::prost::alloc::string::String,
+    /// Also returns a task that has finished and is still retained, without its payload. Otherwise
+    /// such a task is `NOT_FOUND`, as the original protocol requires.
+    #[prost(bool, tag = "23")]
+    pub include_finished: bool,
+    /// Also returns `attempts`.
+    #[prost(bool, tag = "24")]
+    pub attempts: bool,
 }
 /// The result of a `GetTaskRequest`.
 #[allow(clippy::all)]
@@ -3644,6 +3994,30 @@ pub struct GetTaskResponse {
     /// Token for the next page of older history. Empty on the last page.
     #[prost(string, tag = "22")]
     pub next_history_token: ::prost::alloc::string::String,
+    /// The last ten attempts of the task's latest occurrence that has any, newest first.
+    #[prost(message, repeated, tag = "23")]
+    pub attempts: ::prost::alloc::vec::Vec<TaskAttempt>,
+}
+/// One try to deliver an occurrence.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TaskAttempt {
+    #[prost(uint64, tag = "1")]
+    pub occurrence: u64,
+    /// Starts at 1.
+    #[prost(uint32, tag = "2")]
+    pub attempt: u32,
+    /// `RUNNING`, `SUCCEEDED`, `FAILED`, or `CANCELLED` if the task was cancelled during the attempt.
+    #[prost(enumeration = "TaskState", tag = "3")]
+    pub state: i32,
+    /// 0 if unknown.
+    #[prost(uint64, tag = "4")]
+    pub started_ms: u64,
+    /// 0 while the attempt is running.
+    #[prost(uint64, tag = "5")]
+    pub ended_ms: u64,
+    #[prost(message, optional, tag = "6")]
+    pub failure: ::core::option::Option<Failure>,
 }
 /// A task history entry: the outcome of one occurrence, or of several consecutive ones.
 #[allow(clippy::all)]
@@ -3702,9 +4076,9 @@ pub mod occurrence {
         /// A gap in the history: these occurrences exceeded the history limit or are no longer retained.
         Unknown = 0,
         /// An attempt succeeded.
-        Acknowledged = 1,
+        Succeeded = 1,
         /// All attempts failed.
-        Dead = 2,
+        Failed = 2,
         Cancelled = 3,
         /// Not delivered, for example because it was missed or the task was paused. See `reason`.
         Skipped = 4,
@@ -3719,8 +4093,8 @@ pub mod occurrence {
         pub fn as_str_name(&self) -> &'static str {
             match self {
                 Self::Unknown => "UNKNOWN",
-                Self::Acknowledged => "ACKNOWLEDGED",
-                Self::Dead => "DEAD",
+                Self::Succeeded => "SUCCEEDED",
+                Self::Failed => "FAILED",
                 Self::Cancelled => "CANCELLED",
                 Self::Skipped => "SKIPPED",
                 Self::Merged => "MERGED",
@@ -3730,8 +4104,8 @@ pub mod occurrence {
         pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
             match value {
                 "UNKNOWN" => Some(Self::Unknown),
-                "ACKNOWLEDGED" => Some(Self::Acknowledged),
-                "DEAD" => Some(Self::Dead),
+                "SUCCEEDED" => Some(Self::Succeeded),
+                "FAILED" => Some(Self::Failed),
                 "CANCELLED" => Some(Self::Cancelled),
                 "SKIPPED" => Some(Self::Skipped),
                 "MERGED" => Some(Self::Merged),
@@ -3861,6 +4235,16 @@ pub struct TaskDetails {
     /// set.
     #[prost(uint64, tag = "110")]
     pub anchor_ms: u64,
+    #[prost(string, tag = "37")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "38")]
+    pub created_ms: u64,
+    /// 0 until the task has finished.
+    #[prost(uint64, tag = "39")]
+    pub ended_ms: u64,
+    /// See `Task.job`. If it is set, `payload` is empty.
+    #[prost(message, optional, tag = "40")]
+    pub job: ::core::option::Option<NewJob>,
 }
 /// An occurrence whose attempts all failed.
 #[allow(clippy::all)]
@@ -3894,7 +4278,7 @@ pub struct DeadLetter {
     /// The task's `DLQPolicy.destination`.
     #[prost(string, tag = "12")]
     pub destination: ::prost::alloc::string::String,
-    /// Status of the copy sent to `destination`: empty if there is no copy, `under way` while delivery
+    /// Status of the copy sent to `destination`: empty if there is no copy, `in progress` while delivery
     /// is in progress, `delivered`, or the error if delivery failed.
     #[prost(string, tag = "13")]
     pub copy: ::prost::alloc::string::String,
@@ -3910,6 +4294,9 @@ pub struct DeadLetter {
     pub client_number: u64,
     #[prost(message, optional, tag = "17")]
     pub headers: ::core::option::Option<Headers>,
+    /// See `Task.job`. If it is set, `payload` is empty.
+    #[prost(message, optional, tag = "18")]
+    pub job: ::core::option::Option<NewJob>,
 }
 /// Selects dead letters. Empty fields match everything that the caller may access.
 #[allow(clippy::all)]
@@ -3935,6 +4322,9 @@ pub struct DeadLetterFilter {
     /// The full callback URL, as returned in `DeadLetterGroup.callback`.
     #[prost(string, tag = "7")]
     pub callback: ::prost::alloc::string::String,
+    /// Matches dead letters whose task has exactly this name.
+    #[prost(string, tag = "8")]
+    pub name: ::prost::alloc::string::String,
 }
 /// Lists dead letters, oldest first.
 #[allow(clippy::all)]
@@ -4009,6 +4399,9 @@ pub struct ReplayDeadLettersRequest {
     /// Replaces the stored payload. Requires exactly one ID in `dead_letter_ids`.
     #[prost(bytes = "bytes", optional, tag = "6")]
     pub payload: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Allows a request without IDs and with an empty filter, which selects every dead letter.
+    #[prost(bool, tag = "7")]
+    pub all: bool,
 }
 /// The result of a `ReplayDeadLettersRequest`.
 #[allow(clippy::all)]
@@ -4053,6 +4446,9 @@ pub struct PurgeDeadLettersRequest {
     /// `next_token` from the previous response. Empty for the first page.
     #[prost(string, tag = "4")]
     pub next_token: ::prost::alloc::string::String,
+    /// Allows a request without IDs and with an empty filter, which selects every dead letter.
+    #[prost(bool, tag = "5")]
+    pub all: bool,
 }
 /// The result of a `PurgeDeadLettersRequest`.
 #[allow(clippy::all)]
@@ -4278,7 +4674,7 @@ pub struct ClockRepair {
     pub repaired: bool,
     /// Number of tasks that may have been dispatched early and will be due again.
     #[prost(uint64, tag = "4")]
-    pub may_be_out: u64,
+    pub possibly_in_flight: u64,
 }
 /// Resumes a shard's delivery, which is paused after a restore from a backup. Changes nothing if the
 /// shard is not paused. Send it to every shard with the same `overdue`: a shard that receives slots
@@ -4641,10 +5037,10 @@ pub struct ClusterNode {
     pub version: ::prost::alloc::string::String,
     /// The node is reachable: it has responded within the last three seconds.
     #[prost(bool, tag = "7")]
-    pub answers: bool,
+    pub reachable: bool,
     /// When the node became unreachable, if known. 0 while it is reachable.
     #[prost(uint64, tag = "8")]
-    pub away_since_ms: u64,
+    pub unreachable_since_ms: u64,
     #[prost(bool, tag = "9")]
     pub draining: bool,
     /// The node is transferring its leaderships and is about to shut down.
@@ -4938,14 +5334,15 @@ pub struct NewJob {
     /// Time limit for one job run, at most one year. 0 means no limit.
     #[prost(uint64, tag = "10")]
     pub timeout_ms: u64,
-    /// Deduplication key, at most 256 bytes. While the queue retains a job with this key, even a
+    /// Idempotency key, at most 256 bytes. While the queue retains a job with this key, even a
     /// finished one, submitting the key again returns that job. This holds even if the two submissions
-    /// differ in `unique_key` or `concurrency_key`.
+    /// differ in `key` or `concurrency_key`.
     #[prost(string, tag = "11")]
-    pub dedup_key: ::prost::alloc::string::String,
-    /// Like `dedup_key`, but the key is released when the job finishes. At most 256 bytes.
+    pub idempotency_key: ::prost::alloc::string::String,
+    /// The application's own name for the job, at most 256 bytes. At most one unfinished job of the
+    /// client in the queue holds the key.
     #[prost(string, tag = "12")]
-    pub unique_key: ::prost::alloc::string::String,
+    pub key: ::prost::alloc::string::String,
     /// Groups jobs for fair queueing: different keys are served round-robin. The queue's
     /// `concurrency_per_key` limits how many jobs with the same key run at once. The key may be at
     /// most 256 bytes long.
@@ -4954,6 +5351,8 @@ pub struct NewJob {
     /// If `correlation_id` is empty, the job ID is used.
     #[prost(message, optional, tag = "14")]
     pub headers: ::core::option::Option<Headers>,
+    #[prost(enumeration = "OnConflict", tag = "15")]
+    pub on_conflict: i32,
 }
 /// Adds jobs to a queue.
 #[allow(clippy::all)]
@@ -4985,7 +5384,7 @@ pub struct SubmitJobsResponse {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SubmittedJob {
     /// `OVERLOADED` if the queue is full. `CONFLICT` if another client's job holds the deduplication
-    /// key or unique key.
+    /// key or key.
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -4996,9 +5395,15 @@ pub struct SubmittedJob {
     pub job_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
     pub due_ms: u64,
-    /// An existing job holds the deduplication key or unique key, and `job_id` refers to that job.
+    /// An existing job holds the idempotency key or key, and `job_id` refers to that job.
     #[prost(bool, tag = "5")]
     pub duplicate: bool,
+    /// The job replaced an existing one with the same key.
+    #[prost(bool, tag = "6")]
+    pub replaced: bool,
+    /// The job's current state.
+    #[prost(enumeration = "job::State", tag = "7")]
+    pub state: i32,
 }
 /// A stored job and its current state.
 #[allow(clippy::all)]
@@ -5027,7 +5432,7 @@ pub struct Job {
     #[prost(message, optional, tag = "9")]
     pub needs: ::core::option::Option<Resources>,
     #[prost(uint64, tag = "10")]
-    pub submitted_ms: u64,
+    pub created_ms: u64,
     #[prost(uint64, tag = "11")]
     pub due_ms: u64,
     /// 0 until the job has finished.
@@ -5044,9 +5449,9 @@ pub struct Job {
     #[prost(uint64, tag = "16")]
     pub timeout_ms: u64,
     #[prost(string, tag = "17")]
-    pub dedup_key: ::prost::alloc::string::String,
+    pub idempotency_key: ::prost::alloc::string::String,
     #[prost(string, tag = "18")]
-    pub unique_key: ::prost::alloc::string::String,
+    pub key: ::prost::alloc::string::String,
     #[prost(string, tag = "19")]
     pub concurrency_key: ::prost::alloc::string::String,
     /// `correlation_id` is always set.
@@ -5061,10 +5466,10 @@ pub struct Job {
     /// The job was cancelled while running, and its worker has not stopped yet.
     #[prost(bool, tag = "23")]
     pub cancelling: bool,
-    /// Job runs, newest first. Contains only the latest unless `all_runs` was requested. Lists omit
-    /// `result` and `log_tail`.
+    /// Newest first. Contains only the latest unless `all_attempts` was requested. Lists omit
+    /// `result`, `stack` and `log_tail`.
     #[prost(message, repeated, tag = "24")]
-    pub runs: ::prost::alloc::vec::Vec<Run>,
+    pub attempts: ::prost::alloc::vec::Vec<JobAttempt>,
     /// The task that submitted the job, if any.
     #[prost(string, tag = "25")]
     pub task_id: ::prost::alloc::string::String,
@@ -5072,6 +5477,9 @@ pub struct Job {
     /// false in a `Lease`.
     #[prost(bool, tag = "26")]
     pub may_control: bool,
+    /// The workflow run whose step submitted the job, if any. Retry the run instead of the job.
+    #[prost(string, tag = "27")]
+    pub run_id: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Job`.
 pub mod job {
@@ -5092,12 +5500,16 @@ pub mod job {
     pub enum State {
         /// In a filter, matches any state.
         Any = 0,
-        /// Waiting for its due time or for a worker.
-        Waiting = 1,
+        /// Due, and waiting for a worker or for the previous holder of its key.
+        Queued = 1,
         Running = 2,
         Succeeded = 3,
         Failed = 4,
         Cancelled = 5,
+        /// Not due yet, and on its first attempt.
+        Scheduled = 6,
+        /// Waiting for the next attempt after a failure.
+        Retrying = 7,
     }
     impl State {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -5107,37 +5519,42 @@ pub mod job {
         pub fn as_str_name(&self) -> &'static str {
             match self {
                 Self::Any => "ANY",
-                Self::Waiting => "WAITING",
+                Self::Queued => "QUEUED",
                 Self::Running => "RUNNING",
                 Self::Succeeded => "SUCCEEDED",
                 Self::Failed => "FAILED",
                 Self::Cancelled => "CANCELLED",
+                Self::Scheduled => "SCHEDULED",
+                Self::Retrying => "RETRYING",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
         pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
             match value {
                 "ANY" => Some(Self::Any),
-                "WAITING" => Some(Self::Waiting),
+                "QUEUED" => Some(Self::Queued),
                 "RUNNING" => Some(Self::Running),
                 "SUCCEEDED" => Some(Self::Succeeded),
                 "FAILED" => Some(Self::Failed),
                 "CANCELLED" => Some(Self::Cancelled),
+                "SCHEDULED" => Some(Self::Scheduled),
+                "RETRYING" => Some(Self::Retrying),
                 _ => None,
             }
         }
     }
 }
-/// A job run: one worker's lease of a job, from the claim until the lease ends.
+/// One worker's try to execute a job, from the claim until the lease ends.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Run {
-    /// Run number within the job, starting at 1.
+pub struct JobAttempt {
+    /// Counts the job's claims, starting at 1, and identifies the log. It differs from `attempt`
+    /// once a worker has released the job or a client has retried it.
     #[prost(uint32, tag = "1")]
-    pub number: u32,
+    pub claim: u32,
     #[prost(uint32, tag = "2")]
     pub attempt: u32,
-    #[prost(enumeration = "run::State", tag = "3")]
+    #[prost(enumeration = "job_attempt::State", tag = "3")]
     pub state: i32,
     #[prost(string, tag = "4")]
     pub worker_id: ::prost::alloc::string::String,
@@ -5162,9 +5579,12 @@ pub struct Run {
     /// The end of the run's output, as reported in `FinishJobRequest`.
     #[prost(bytes = "bytes", tag = "12")]
     pub log_tail: ::prost::bytes::Bytes,
+    /// The stack trace of the failure, as reported in `FinishJobRequest`.
+    #[prost(string, tag = "13")]
+    pub stack: ::prost::alloc::string::String,
 }
-/// Nested message and enum types in `Run`.
-pub mod run {
+/// Nested message and enum types in `JobAttempt`.
+pub mod job_attempt {
     /// The state or outcome of a job run.
     #[allow(clippy::all)]
     #[derive(
@@ -5234,7 +5654,7 @@ pub struct GetJobRequest {
     /// Returns all retained job runs. A job retains its last 100. Older runs omit `result` and
     /// `log_tail` if the response would be too large.
     #[prost(bool, tag = "2")]
-    pub all_runs: bool,
+    pub all_attempts: bool,
     /// How long to wait for the job to finish before responding. At most 50,000.
     #[prost(uint64, tag = "3")]
     pub wait_ms: u64,
@@ -5256,7 +5676,7 @@ pub struct GetJobResponse {
 /// still have a `next_token`. A client with only the `worker` role may list `RUNNING` jobs, and gets
 /// those that it has claimed.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListJobsRequest {
     #[prost(string, tag = "1")]
     pub queue: ::prost::alloc::string::String,
@@ -5264,19 +5684,18 @@ pub struct ListJobsRequest {
     pub state: i32,
     #[prost(string, tag = "3")]
     pub client_id: ::prost::alloc::string::String,
+    /// Matches jobs with exactly this name.
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
-    #[prost(map = "string, string", tag = "5")]
-    pub labels: ::std::collections::HashMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
+    /// As in `ListTasksRequest`.
+    #[prost(string, repeated, tag = "5")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Matches the worker of the job's latest run.
     #[prost(string, tag = "6")]
     pub worker_id: ::prost::alloc::string::String,
     /// Looked up directly, so the cost does not depend on the number of jobs.
     #[prost(string, tag = "7")]
-    pub dedup_key: ::prost::alloc::string::String,
+    pub idempotency_key: ::prost::alloc::string::String,
     #[prost(string, tag = "8")]
     pub correlation_id: ::prost::alloc::string::String,
     /// Matches jobs submitted by this task.
@@ -5291,6 +5710,14 @@ pub struct ListJobsRequest {
     /// `next_token` from the previous response. Empty for the first page.
     #[prost(string, tag = "12")]
     pub next_token: ::prost::alloc::string::String,
+    /// Matches jobs whose name starts with this text.
+    #[prost(string, tag = "13")]
+    pub name_prefix: ::prost::alloc::string::String,
+    /// Matches jobs with this key.
+    #[prost(string, tag = "14")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(enumeration = "Finished", tag = "15")]
+    pub finished: i32,
 }
 /// A page of jobs.
 #[allow(clippy::all)]
@@ -5342,7 +5769,33 @@ pub struct RetryJobRequest {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetryJobResponse {
-    /// `CONFLICT` if the job is not failed or cancelled, or if another job now holds its unique key.
+    /// `CONFLICT` if the job is not failed or cancelled, or if another job now holds its key.
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(uint64, tag = "3")]
+    pub due_ms: u64,
+}
+/// Reschedules a job that has not started. Set exactly one of `due_ms` and `delay_ms`. Fails with
+/// `TOO_LATE` once the job has started.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateJobRequest {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "2")]
+    pub due_ms: ::core::option::Option<u64>,
+    /// New due time relative to now.
+    #[prost(uint64, optional, tag = "3")]
+    pub delay_ms: ::core::option::Option<u64>,
+}
+/// The result of an `UpdateJobRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateJobResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]
@@ -5470,6 +5923,9 @@ pub struct FinishJobRequest {
     /// With `FAIL` or `RELEASE`: the delay before the next run. Overrides the retry policy's backoff.
     #[prost(uint64, optional, tag = "9")]
     pub delay_ms: ::core::option::Option<u64>,
+    /// With `FAIL`: the stack trace. At most 8 KiB are stored.
+    #[prost(string, tag = "10")]
+    pub stack: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `FinishJobRequest`.
 pub mod finish_job_request {
@@ -5535,7 +5991,7 @@ pub struct FinishJobResponse {
     pub detail: ::core::option::Option<Detail>,
     #[prost(enumeration = "job::State", tag = "3")]
     pub state: i32,
-    /// If `state` is `WAITING`: when the next run is due.
+    /// If the job has not finished: when its next attempt is due.
     #[prost(uint64, tag = "4")]
     pub due_ms: u64,
     /// An earlier request already finished this run.
@@ -5586,9 +6042,9 @@ pub struct AppendLogResponse {
 pub struct ReadLogRequest {
     #[prost(string, tag = "1")]
     pub job_id: ::prost::alloc::string::String,
-    /// Job run number. 0 selects the latest run.
+    /// See `JobAttempt.claim`. 0 selects the latest attempt.
     #[prost(uint32, tag = "2")]
-    pub run: u32,
+    pub claim: u32,
     /// Byte offset at which to start reading.
     #[prost(uint64, tag = "3")]
     pub offset: u64,
@@ -5610,9 +6066,9 @@ pub struct ReadLogResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
-    /// Job run number, or 0 if the run has not started.
+    /// See `JobAttempt.claim`. 0 if the attempt has not started.
     #[prost(uint32, tag = "3")]
-    pub run: u32,
+    pub claim: u32,
     /// Byte offset of the first chunk. It is larger than the requested offset if the bytes in between
     /// are no longer retained.
     #[prost(uint64, tag = "4")]
@@ -5680,8 +6136,9 @@ pub struct QueueSettings {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueueCounts {
+    /// Jobs that are scheduled, queued or retrying.
     #[prost(uint64, tag = "1")]
-    pub waiting: u64,
+    pub pending: u64,
     #[prost(uint64, tag = "2")]
     pub running: u64,
     #[prost(uint64, tag = "3")]
@@ -5714,6 +6171,12 @@ pub struct PutQueueRequest {
     pub name: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub settings: ::core::option::Option<QueueSettings>,
+    /// Resets absent settings to their defaults, except `partitions` and `paused`.
+    #[prost(bool, tag = "3")]
+    pub replace: bool,
+    /// Returns the queue as it would be, without storing anything.
+    #[prost(bool, tag = "4")]
+    pub dry_run: bool,
 }
 /// The result of a `PutQueueRequest`.
 #[allow(clippy::all)]
@@ -5814,7 +6277,7 @@ pub struct Worker {
     pub registered_ms: u64,
     /// Time of the worker's last heartbeat.
     #[prost(uint64, tag = "7")]
-    pub last_beat_ms: u64,
+    pub last_heartbeat_ms: u64,
     /// Time of the worker's last poll, accurate to about ten seconds. 0 if it has never polled.
     #[prost(uint64, tag = "8")]
     pub last_poll_ms: u64,
@@ -5889,7 +6352,7 @@ pub struct WorkerProfile {
     pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Interval between worker heartbeats, from 100 ms to ten minutes. 0 means 10,000.
     #[prost(uint64, tag = "6")]
-    pub beat_interval_ms: u64,
+    pub heartbeat_interval_ms: u64,
 }
 /// A worker's current resource usage.
 #[allow(clippy::all)]
@@ -5908,7 +6371,7 @@ pub struct WorkerLoad {
 /// `HeartbeatRequest` for each job.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct WorkerBeatRequest {
+pub struct WorkerHeartbeatRequest {
     #[prost(string, tag = "1")]
     pub worker_id: ::prost::alloc::string::String,
     /// If set, registers the worker. Registering again ends a drain.
@@ -5923,10 +6386,10 @@ pub struct WorkerBeatRequest {
     #[prost(bool, tag = "5")]
     pub polled: bool,
 }
-/// The result of a `WorkerBeatRequest`.
+/// The result of a `WorkerHeartbeatRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WorkerBeatResponse {
+pub struct WorkerHeartbeatResponse {
     /// `NOT_FOUND` if the worker must register first. `CONFLICT` if a live worker of another client
     /// has this ID.
     #[prost(enumeration = "Status", tag = "1")]
@@ -6032,12 +6495,12 @@ pub mod partition_request {
         /// For the job of a workflow step: the client number of the workflow's author.
         #[prost(uint64, optional, tag = "4")]
         pub author: ::core::option::Option<u64>,
-        /// The submitting task was cancelled. If a job's deduplication key is still unused, the job is
+        /// The submitting task was cancelled. If a job's idempotency key is still unused, the job is
         /// stored as already cancelled, so that a delayed submission with that key cannot start it.
         #[prost(bool, tag = "5")]
         pub recalled: bool,
     }
-    /// An operation on deduplication keys. Each key has an owning partition, chosen by the key's hash.
+    /// An operation on idempotency keys. Each key has an owning partition, chosen by the key's hash.
     /// If the key's job is stored in a different partition, the owning partition keeps a dedup
     /// pointer, which records where the job is.
     #[allow(clippy::all)]
@@ -6149,7 +6612,7 @@ pub mod partition_request {
         Renew(u64),
     }
 }
-/// Internal: a deduplication key, as exchanged between partitions.
+/// Internal: an idempotency key, as exchanged between partitions.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JobKey {
@@ -6201,7 +6664,7 @@ pub struct PartitionResponse {
     #[prost(message, repeated, tag = "11")]
     pub keys: ::prost::alloc::vec::Vec<JobKey>,
     /// Indexes of the jobs that were rejected because the sender must first consult the owning
-    /// partition of their deduplication key.
+    /// partition of their idempotency key.
     #[prost(uint32, repeated, tag = "12")]
     pub misplaced: ::prost::alloc::vec::Vec<u32>,
 }
@@ -6252,6 +6715,9 @@ pub struct WorkflowNode {
     /// This is the workflow's `finally` step.
     #[prost(bool, tag = "6")]
     pub is_finally: bool,
+    /// If this step is a compensation: the ID of the step that it undoes.
+    #[prost(string, tag = "7")]
+    pub compensates: ::prost::alloc::string::String,
 }
 /// Stores a new version of a workflow, unless the definition and secret both equal those of the
 /// latest version.
@@ -6282,7 +6748,7 @@ pub struct PutWorkflowResponse {
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, optional, tag = "3")]
     pub workflow: ::core::option::Option<Workflow>,
-    /// A new version was stored.
+    /// A new version was stored or, with `validate_only`, would be stored.
     #[prost(bool, tag = "4")]
     pub created: bool,
     /// Set only with `validate_only`.
@@ -6364,7 +6830,7 @@ pub struct DeleteWorkflowResponse {
 }
 /// Starts a workflow run.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StartWorkflowRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -6374,13 +6840,35 @@ pub struct StartWorkflowRequest {
     /// The run's input as JSON. Empty means `{}`.
     #[prost(string, tag = "3")]
     pub input: ::prost::alloc::string::String,
-    /// Deduplication key, at most 256 bytes. The same key returns the same run of this workflow for as
+    /// Idempotency key, at most 256 bytes. The same key returns the same run of this workflow for as
     /// long as that run is retained.
     #[prost(string, tag = "4")]
-    pub dedup_key: ::prost::alloc::string::String,
+    pub idempotency_key: ::prost::alloc::string::String,
     /// W3C Trace Context `traceparent` of the span that starts the run. Optional.
     #[prost(string, tag = "90")]
     pub traceparent: ::prost::alloc::string::String,
+    /// Human-readable name of the run, which can be searched.
+    #[prost(string, tag = "5")]
+    pub run_name: ::prost::alloc::string::String,
+    /// Key-value pairs for filtering runs.
+    #[prost(map = "string, string", tag = "6")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Time from now until the run is due. Set at most one of `delay_ms` and `due_ms`. With neither,
+    /// the run is due immediately.
+    #[prost(uint64, tag = "7")]
+    pub delay_ms: u64,
+    /// Absolute due time.
+    #[prost(uint64, tag = "8")]
+    pub due_ms: u64,
+    /// The application's own name for the run, at most 256 bytes. At most one unfinished run of the
+    /// client and the workflow holds the key.
+    #[prost(string, tag = "9")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(enumeration = "OnConflict", tag = "10")]
+    pub on_conflict: i32,
 }
 /// The result of a `StartWorkflowRequest`.
 #[allow(clippy::all)]
@@ -6397,9 +6885,17 @@ pub struct StartWorkflowResponse {
     /// The workflow version that the run uses.
     #[prost(uint64, tag = "4")]
     pub version: u64,
-    /// The deduplication key was already used, and `run_id` refers to the existing run.
+    /// Nothing was stored, and `run_id` refers to the run with the idempotency key or the key.
     #[prost(bool, tag = "5")]
     pub duplicate: bool,
+    /// The run replaced an existing one with the same key.
+    #[prost(bool, tag = "6")]
+    pub replaced: bool,
+    #[prost(uint64, tag = "7")]
+    pub due_ms: u64,
+    /// The run's current state.
+    #[prost(enumeration = "workflow_run::State", tag = "8")]
+    pub state: i32,
 }
 /// Internal, sent only between nodes: the part of starting a workflow run that one shard's leader
 /// executes.
@@ -6410,14 +6906,14 @@ pub struct PlaceRunRequest {
     pub ask: i32,
     #[prost(uint32, tag = "2")]
     pub slot: u32,
-    /// With `FIND`, if the run is to be stored in a different slot than its deduplication key: the
+    /// With `FIND`, if the run is to be stored in a different slot than its idempotency key: the
     /// run's slot. The receiver records it under the key, unless a slot is already recorded.
     #[prost(uint32, optional, tag = "3")]
     pub reserve: ::core::option::Option<u32>,
     /// Sequence number of the latest change to the namespace's workflows that the sender has seen.
     #[prost(uint64, tag = "4")]
     pub serial: u64,
-    /// `name`, `version`, `input` and `dedup_key` are as in `StartWorkflowRequest`.
+    /// `name`, `version`, `input` and `idempotency_key` are as in `StartWorkflowRequest`.
     #[prost(string, tag = "5")]
     pub name: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
@@ -6425,7 +6921,7 @@ pub struct PlaceRunRequest {
     #[prost(bytes = "bytes", tag = "7")]
     pub input: ::prost::bytes::Bytes,
     #[prost(string, tag = "8")]
-    pub dedup_key: ::prost::alloc::string::String,
+    pub idempotency_key: ::prost::alloc::string::String,
     /// As in `WorkflowRun`.
     #[prost(string, tag = "9")]
     pub started_by: ::prost::alloc::string::String,
@@ -6479,7 +6975,7 @@ pub mod place_run_request {
     pub enum Ask {
         /// Sent to the system shard's leader: returns the current `serial` of the namespace's workflows.
         Catalog = 0,
-        /// Looks up the deduplication key in `slot`.
+        /// Looks up the idempotency key in `slot`.
         Find = 1,
         /// Creates the run in `slot`.
         Start = 2,
@@ -6525,7 +7021,7 @@ pub struct PlaceRunResponse {
     pub version: u64,
     #[prost(bool, tag = "5")]
     pub duplicate: bool,
-    /// The slot recorded for the run with this deduplication key.
+    /// The slot recorded for the run with this idempotency key.
     #[prost(uint32, optional, tag = "6")]
     pub reserved: ::core::option::Option<u32>,
     /// With `CATALOG`: the sequence number of the latest change to the namespace's workflows.
@@ -6544,7 +7040,7 @@ pub struct PublishEventRequest {
     pub input: ::prost::alloc::string::String,
     /// As in `StartWorkflowRequest`. It applies to each workflow separately.
     #[prost(string, tag = "3")]
-    pub dedup_key: ::prost::alloc::string::String,
+    pub idempotency_key: ::prost::alloc::string::String,
     /// W3C Trace Context `traceparent` of the span that publishes the event. Optional.
     #[prost(string, tag = "90")]
     pub traceparent: ::prost::alloc::string::String,
@@ -6573,7 +7069,7 @@ pub mod publish_event_response {
         /// Empty if the start was rejected, for example because the input is invalid for this workflow.
         #[prost(string, tag = "2")]
         pub run_id: ::prost::alloc::string::String,
-        /// The deduplication key was already used, and `run_id` refers to the existing run.
+        /// The idempotency key was already used, and `run_id` refers to the existing run.
         #[prost(bool, tag = "3")]
         pub duplicate: bool,
         /// Why the start was rejected.
@@ -6583,7 +7079,7 @@ pub mod publish_event_response {
 }
 /// One execution of a workflow.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WorkflowRun {
     #[prost(string, tag = "1")]
     pub run_id: ::prost::alloc::string::String,
@@ -6629,6 +7125,20 @@ pub struct WorkflowRun {
     /// step, regardless of the run's state.
     #[prost(bool, tag = "17")]
     pub may_control: bool,
+    #[prost(string, tag = "18")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "19")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(string, tag = "20")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "21")]
+    pub due_ms: u64,
+    /// The first 16 steps that are waiting for a signal, a step token or an approval.
+    #[prost(message, repeated, tag = "22")]
+    pub waiting_for: ::prost::alloc::vec::Vec<WaitingStep>,
 }
 /// Nested message and enum types in `WorkflowRun`.
 pub mod workflow_run {
@@ -6656,6 +7166,10 @@ pub mod workflow_run {
         Succeeded = 4,
         Failed = 5,
         Cancelled = 6,
+        /// Not due yet.
+        Scheduled = 7,
+        /// Every active step is waiting for a signal, a step token or an approval.
+        Waiting = 8,
     }
     impl State {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -6671,6 +7185,8 @@ pub mod workflow_run {
                 Self::Succeeded => "SUCCEEDED",
                 Self::Failed => "FAILED",
                 Self::Cancelled => "CANCELLED",
+                Self::Scheduled => "SCHEDULED",
+                Self::Waiting => "WAITING",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -6683,10 +7199,28 @@ pub mod workflow_run {
                 "SUCCEEDED" => Some(Self::Succeeded),
                 "FAILED" => Some(Self::Failed),
                 "CANCELLED" => Some(Self::Cancelled),
+                "SCHEDULED" => Some(Self::Scheduled),
+                "WAITING" => Some(Self::Waiting),
                 _ => None,
             }
         }
     }
+}
+/// A step that is waiting for a client's request.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WaitingStep {
+    /// The step's ID.
+    #[prost(string, tag = "1")]
+    pub step: ::prost::alloc::string::String,
+    /// `signal`, `token` or `approval`.
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub since_ms: u64,
+    /// For an approval: whether the caller may approve or reject it.
+    #[prost(bool, tag = "4")]
+    pub may_decide: bool,
 }
 /// The number of a run's steps in each state, including child steps.
 #[allow(clippy::all)]
@@ -6694,7 +7228,7 @@ pub mod workflow_run {
 pub struct StepCounts {
     /// Steps that are `WAITING` or `READY`.
     #[prost(uint32, tag = "1")]
-    pub waiting: u32,
+    pub pending: u32,
     #[prost(uint32, tag = "2")]
     pub running: u32,
     #[prost(uint32, tag = "3")]
@@ -6756,6 +7290,9 @@ pub struct WorkflowStep {
     /// Whether the step is a pending approval that the caller may approve or reject.
     #[prost(bool, tag = "16")]
     pub may_decide: bool,
+    /// If this step is a compensation: the ID of the step that it undoes.
+    #[prost(string, tag = "17")]
+    pub compensates: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `WorkflowStep`.
 pub mod workflow_step {
@@ -6777,7 +7314,7 @@ pub mod workflow_step {
         /// In a filter, matches any state.
         Any = 0,
         /// Waiting for the steps that it depends on.
-        Waiting = 1,
+        Pending = 1,
         /// Ready to start, but blocked by a pause or a limit.
         Ready = 2,
         /// Executing, sleeping, or waiting for a signal, step token or approval.
@@ -6789,6 +7326,8 @@ pub mod workflow_step {
         /// Not executed because its `when` condition was not met.
         Omitted = 7,
         Cancelled = 8,
+        /// Waiting for a signal, a step token or an approval. `StepCounts` counts it as running.
+        Waiting = 9,
     }
     impl State {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -6798,7 +7337,7 @@ pub mod workflow_step {
         pub fn as_str_name(&self) -> &'static str {
             match self {
                 Self::Any => "ANY",
-                Self::Waiting => "WAITING",
+                Self::Pending => "PENDING",
                 Self::Ready => "READY",
                 Self::Running => "RUNNING",
                 Self::Succeeded => "SUCCEEDED",
@@ -6806,13 +7345,14 @@ pub mod workflow_step {
                 Self::Skipped => "SKIPPED",
                 Self::Omitted => "OMITTED",
                 Self::Cancelled => "CANCELLED",
+                Self::Waiting => "WAITING",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
         pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
             match value {
                 "ANY" => Some(Self::Any),
-                "WAITING" => Some(Self::Waiting),
+                "PENDING" => Some(Self::Pending),
                 "READY" => Some(Self::Ready),
                 "RUNNING" => Some(Self::Running),
                 "SUCCEEDED" => Some(Self::Succeeded),
@@ -6820,6 +7360,7 @@ pub mod workflow_step {
                 "SKIPPED" => Some(Self::Skipped),
                 "OMITTED" => Some(Self::Omitted),
                 "CANCELLED" => Some(Self::Cancelled),
+                "WAITING" => Some(Self::Waiting),
                 _ => None,
             }
         }
@@ -6837,7 +7378,7 @@ pub struct GetWorkflowRunRequest {
 }
 /// The result of a `GetWorkflowRunRequest`.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetWorkflowRunResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
@@ -6863,6 +7404,26 @@ pub struct ListWorkflowRunsRequest {
     /// `next_token` from the previous response. Empty for the first page.
     #[prost(string, tag = "4")]
     pub next_token: ::prost::alloc::string::String,
+    /// Matches runs with exactly this name.
+    #[prost(string, tag = "5")]
+    pub name: ::prost::alloc::string::String,
+    /// Matches runs whose name starts with this text.
+    #[prost(string, tag = "6")]
+    pub name_prefix: ::prost::alloc::string::String,
+    /// As in `ListTasksRequest`.
+    #[prost(string, repeated, tag = "7")]
+    pub labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Matches runs with this key.
+    #[prost(string, tag = "8")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(enumeration = "Finished", tag = "9")]
+    pub finished: i32,
+    /// Empty matches all runs that the caller may see.
+    #[prost(string, tag = "10")]
+    pub client_id: ::prost::alloc::string::String,
+    /// Matches only runs with an approval step that is waiting for a decision.
+    #[prost(bool, tag = "11")]
+    pub awaiting_approval: bool,
 }
 /// A page of workflow runs.
 #[allow(clippy::all)]
@@ -6994,21 +7555,24 @@ pub struct CancelWorkflowRunResponse {
     pub detail: ::core::option::Option<Detail>,
     /// Steps that were not dispatched and never will be. The list may be truncated.
     #[prost(string, repeated, tag = "3")]
-    pub not_begun: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub not_started: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Steps that may be in flight: an attempt may have reached the receiver or worker. The list may
     /// be truncated.
     #[prost(string, repeated, tag = "4")]
-    pub may_be_out: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Length of `not_begun` before truncation.
+    pub possibly_in_flight: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Length of `not_started` before truncation.
     #[prost(uint32, tag = "5")]
-    pub not_begun_count: u32,
-    /// Length of `may_be_out` before truncation.
+    pub not_started_count: u32,
+    /// Length of `possibly_in_flight` before truncation.
     #[prost(uint32, tag = "6")]
-    pub may_be_out_count: u32,
+    pub possibly_in_flight_count: u32,
     /// The cancellation is durable, but has not reached every step after five seconds. The lists and
     /// counts are empty. Repeat the request to get them.
     #[prost(bool, tag = "7")]
     pub in_progress: bool,
+    /// The run's state. It is `RUNNING` until the compensations and `finally` have finished.
+    #[prost(enumeration = "workflow_run::State", tag = "8")]
+    pub state: i32,
 }
 /// Pauses or resumes a workflow run. While the run is paused, no new step starts, but running steps
 /// continue. Fails with `TOO_LATE` if the run has finished.
@@ -7023,7 +7587,7 @@ pub struct PauseWorkflowRunRequest {
 }
 /// The result of a `PauseWorkflowRunRequest`.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PauseWorkflowRunResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
@@ -7033,6 +7597,32 @@ pub struct PauseWorkflowRunResponse {
     pub detail: ::core::option::Option<Detail>,
     #[prost(message, optional, tag = "3")]
     pub run: ::core::option::Option<WorkflowRun>,
+}
+/// Reschedules a run that has not started. Set exactly one of `due_ms` and `delay_ms`. Fails with
+/// `TOO_LATE` once the run has started.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateWorkflowRunRequest {
+    #[prost(string, tag = "1")]
+    pub run_id: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "2")]
+    pub due_ms: ::core::option::Option<u64>,
+    /// New due time relative to now.
+    #[prost(uint64, optional, tag = "3")]
+    pub delay_ms: ::core::option::Option<u64>,
+}
+/// The result of an `UpdateWorkflowRunRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateWorkflowRunResponse {
+    #[prost(enumeration = "Status", tag = "1")]
+    pub status: i32,
+    #[prost(string, tag = "2")]
+    pub error_message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "20")]
+    pub detail: ::core::option::Option<Detail>,
+    #[prost(uint64, tag = "3")]
+    pub due_ms: u64,
 }
 /// Retries a finished workflow run. Its failed and cancelled steps run again, as do the `finally`
 /// step and all steps that depend on the rerun steps. Fails with `CONFLICT` if the run has not
@@ -7048,7 +7638,7 @@ pub struct RetryWorkflowRunRequest {
 }
 /// The result of a `RetryWorkflowRunRequest`.
 #[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RetryWorkflowRunResponse {
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
@@ -7139,20 +7729,98 @@ pub struct CompleteStepResponse {
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
 }
-/// The state of a task's current occurrence.
+/// What a create request does if an unfinished item already has its key.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum OnConflict {
+    /// Returns the existing item and stores nothing.
+    Keep = 0,
+    /// Replaces the item's content and due time, and keeps its ID. If the item has already started, it
+    /// finishes, and a new item with a new ID follows it.
+    Replace = 1,
+    /// Fails with `CONFLICT`.
+    Reject = 2,
+}
+impl OnConflict {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Keep => "ON_CONFLICT_KEEP",
+            Self::Replace => "ON_CONFLICT_REPLACE",
+            Self::Reject => "ON_CONFLICT_REJECT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ON_CONFLICT_KEEP" => Some(Self::Keep),
+            "ON_CONFLICT_REPLACE" => Some(Self::Replace),
+            "ON_CONFLICT_REJECT" => Some(Self::Reject),
+            _ => None,
+        }
+    }
+}
+/// Whether a list contains finished items. Ignored if the filter selects a state.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Finished {
+    /// `FINISHED_EXCLUDE` for tasks, as the original protocol requires, and otherwise
+    /// `FINISHED_INCLUDE`.
+    Default = 0,
+    Exclude = 1,
+    Include = 2,
+    Only = 3,
+}
+impl Finished {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Default => "FINISHED_DEFAULT",
+            Self::Exclude => "FINISHED_EXCLUDE",
+            Self::Include => "FINISHED_INCLUDE",
+            Self::Only => "FINISHED_ONLY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FINISHED_DEFAULT" => Some(Self::Default),
+            "FINISHED_EXCLUDE" => Some(Self::Exclude),
+            "FINISHED_INCLUDE" => Some(Self::Include),
+            "FINISHED_ONLY" => Some(Self::Only),
+            _ => None,
+        }
+    }
+}
+/// The state of a task. For a recurring task that has not ended, the state of its current
+/// occurrence.
 #[allow(clippy::all)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum TaskState {
     /// In a filter, matches any state.
     Unspecified = 0,
-    /// Waiting for the first attempt.
+    /// Not due yet.
     Scheduled = 1,
     /// Waiting for the next attempt after a failure.
     Retrying = 2,
     /// An attempt is in flight.
-    Out = 3,
+    Running = 3,
     Paused = 4,
+    /// Due, but the first attempt has not started: it waits for a limit, a paused destination or the
+    /// previous holder of its key.
+    Queued = 5,
+    Succeeded = 6,
+    Failed = 7,
+    Cancelled = 8,
 }
 impl TaskState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -7164,8 +7832,12 @@ impl TaskState {
             Self::Unspecified => "UNSPECIFIED",
             Self::Scheduled => "SCHEDULED",
             Self::Retrying => "RETRYING",
-            Self::Out => "OUT",
+            Self::Running => "RUNNING",
             Self::Paused => "PAUSED",
+            Self::Queued => "QUEUED",
+            Self::Succeeded => "SUCCEEDED",
+            Self::Failed => "FAILED",
+            Self::Cancelled => "CANCELLED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -7174,8 +7846,12 @@ impl TaskState {
             "UNSPECIFIED" => Some(Self::Unspecified),
             "SCHEDULED" => Some(Self::Scheduled),
             "RETRYING" => Some(Self::Retrying),
-            "OUT" => Some(Self::Out),
+            "RUNNING" => Some(Self::Running),
             "PAUSED" => Some(Self::Paused),
+            "QUEUED" => Some(Self::Queued),
+            "SUCCEEDED" => Some(Self::Succeeded),
+            "FAILED" => Some(Self::Failed),
+            "CANCELLED" => Some(Self::Cancelled),
             _ => None,
         }
     }

@@ -4143,11 +4143,11 @@ pub mod workers_client {
             self.inner.unary(req, path, codec).await
         }
         /// Registers a worker, reports that it is alive, or deregisters it.
-        pub async fn worker_beat(
+        pub async fn worker_heartbeat(
             &mut self,
-            request: impl tonic::IntoRequest<super::super::WorkerBeatRequest>,
+            request: impl tonic::IntoRequest<super::super::WorkerHeartbeatRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::WorkerBeatResponse>,
+            tonic::Response<super::super::WorkerHeartbeatResponse>,
             tonic::Status,
         > {
             self.inner
@@ -4160,11 +4160,11 @@ pub mod workers_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.v1.Workers/WorkerBeat",
+                "/boomerang.v1.Workers/WorkerHeartbeat",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.v1.Workers", "WorkerBeat"));
+                .insert(GrpcMethod::new("boomerang.v1.Workers", "WorkerHeartbeat"));
             self.inner.unary(req, path, codec).await
         }
         /// Starts or stops draining a worker.
@@ -4400,11 +4400,11 @@ pub mod workers_server {
             tonic::Status,
         >;
         /// Registers a worker, reports that it is alive, or deregisters it.
-        async fn worker_beat(
+        async fn worker_heartbeat(
             &self,
-            request: tonic::Request<super::super::WorkerBeatRequest>,
+            request: tonic::Request<super::super::WorkerHeartbeatRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::super::WorkerBeatResponse>,
+            tonic::Response<super::super::WorkerHeartbeatResponse>,
             tonic::Status,
         >;
         /// Starts or stops draining a worker.
@@ -5155,25 +5155,25 @@ pub mod workers_server {
                     };
                     Box::pin(fut)
                 }
-                "/boomerang.v1.Workers/WorkerBeat" => {
+                "/boomerang.v1.Workers/WorkerHeartbeat" => {
                     #[allow(non_camel_case_types)]
-                    struct WorkerBeatSvc<T: Workers>(pub Arc<T>);
+                    struct WorkerHeartbeatSvc<T: Workers>(pub Arc<T>);
                     impl<
                         T: Workers,
-                    > tonic::server::UnaryService<super::super::WorkerBeatRequest>
-                    for WorkerBeatSvc<T> {
-                        type Response = super::super::WorkerBeatResponse;
+                    > tonic::server::UnaryService<super::super::WorkerHeartbeatRequest>
+                    for WorkerHeartbeatSvc<T> {
+                        type Response = super::super::WorkerHeartbeatResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::super::WorkerBeatRequest>,
+                            request: tonic::Request<super::super::WorkerHeartbeatRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Workers>::worker_beat(&inner, request).await
+                                <T as Workers>::worker_heartbeat(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -5184,7 +5184,7 @@ pub mod workers_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = WorkerBeatSvc(inner);
+                        let method = WorkerHeartbeatSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

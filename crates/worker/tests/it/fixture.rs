@@ -44,13 +44,13 @@ impl NodeState {
     fn respond(&mut self, request: Payload) -> Option<Payload> {
         Some(match request {
             Payload::AuthHandshake(_) => fake::handshake_response("session", 0),
-            Payload::WorkerBeatRequest(_) if self.failing_registrations > 0 => {
+            Payload::WorkerHeartbeatRequest(_) if self.failing_registrations > 0 => {
                 self.failing_registrations -= 1;
                 fake::rejection(Status::Error, "not yet")
             }
-            Payload::WorkerBeatRequest(heartbeat) => {
+            Payload::WorkerHeartbeatRequest(heartbeat) => {
                 self.loads.extend(heartbeat.load);
-                Payload::WorkerBeatResponse(Default::default())
+                Payload::WorkerHeartbeatResponse(Default::default())
             }
             Payload::PollRequest(poll) => {
                 self.poll = poll;

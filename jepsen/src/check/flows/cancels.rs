@@ -13,15 +13,16 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         "A cancelled run starts no more steps, and steps reported as not started are never \
          delivered",
     );
-    let (mut cancelled, mut not_started) = (0, 0);
+    let (mut cancelled, mut not_started_total) = (0, 0);
     for (token, run) in runs(history) {
         for &(index, result) in &run.cancels {
-            let WorkflowCallResult::Cancelled { not_begun, may_be_out: maybe_in_flight } = result
+            let WorkflowCallResult::Cancelled { not_started, possibly_in_flight: maybe_in_flight } =
+                result
             else {
                 continue;
             };
             cancelled += 1;
-            not_started += not_begun.len() as u64;
+            not_started_total += not_started.len() as u64;
             if run.has_ended() && run.state != Some(State::Cancelled) {
                 findings.add(
                     [index, run.index],
@@ -36,7 +37,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
                     // it as in flight.
                     let has_failed = run.state_of(&call) == State::Failed
                         || run.state_of(&step.id) == State::Failed;
-                    let reason = if not_begun.contains(&call) || not_begun.contains(&step.id) {
+                    let reason = if not_started.contains(&call) || not_started.contains(&step.id) {
                         "was reported as not started, but was delivered"
                     } else if first.index > index
                         && !has_failed
@@ -54,7 +55,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
             }
         }
     }
-    findings.verdict(vec![("cancelled", cancelled), ("not_begun", not_started)])
+    findings.verdict(vec![("cancelled", cancelled), ("not_started", not_started_total)])
 }
 
 #[cfg(test)]
@@ -66,11 +67,11 @@ mod tests {
     use crate::history::flows::WorkflowCall;
 
     /// A run that is cancelled between the deliveries of `a` and `b`.
-    fn cancelled(state: State, not_begun: &[&str], maybe_in_flight: &[&str]) -> HistoryBuilder {
+    fn cancelled(state: State, not_started: &[&str], maybe_in_flight: &[&str]) -> HistoryBuilder {
         let set = |ids: &[&str]| ids.iter().map(ToString::to_string).collect::<BTreeSet<_>>();
         let result = WorkflowCallResult::Cancelled {
-            not_begun: set(not_begun),
-            may_be_out: Some(set(maybe_in_flight)),
+            not_started: set(not_started),
+            possibly_in_flight: Some(set(maybe_in_flight)),
         };
         run(|fixture| fixture.state = Some(state)).flow(
             150,

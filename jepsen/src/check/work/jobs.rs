@@ -1,7 +1,7 @@
 //! Checks that an acknowledged job is never lost, is not leased early, and ends as its workers
 //! reported.
 //!
-//! A submission creates at most one job, however often it is retried with its deduplication key. A
+//! A submission creates at most one job, however often it is retried with its idempotency key. A
 //! rejected submission creates none. To match jobs to submissions, the checker uses the `token`, a
 //! number that identifies a submission's payload. It is not a lease token.
 //!

@@ -31,7 +31,7 @@ pub(super) fn task(token: Token, table: &TimetableSpec, url: &str) -> proto::Tas
     };
     proto::Task {
         payload: json!({"token": token, "refusals": table.refusals}).to_string().into(),
-        dedup_key: token.to_string(),
+        idempotency_key: token.to_string(),
         callback: Some(callback),
         retry: Some(retry),
         timetable: Some(timetable(table).into()),
@@ -75,8 +75,8 @@ fn timetable(table: &TimetableSpec) -> proto::Timetable {
 pub(super) fn history_entry(occurrence: &proto::Occurrence) -> LedgerEntry {
     let state = match occurrence.outcome() {
         Outcome::Unknown => State::Open,
-        Outcome::Acknowledged => State::Succeeded,
-        Outcome::Dead => State::Failed,
+        Outcome::Succeeded => State::Succeeded,
+        Outcome::Failed => State::Failed,
         Outcome::Cancelled => State::Cancelled,
         Outcome::Skipped | Outcome::Merged => State::Skipped,
     };

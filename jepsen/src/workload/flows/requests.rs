@@ -165,14 +165,14 @@ impl<D: Transport> Caller<D> {
                 }
             }
             WorkflowCall::StartRun { token, name, version } => {
-                let (input, dedup_key) = (messages::input(token), token.to_string());
+                let (input, idempotency_key) = (messages::input(token), token.to_string());
                 WorkflowCallResult::Made {
                     id: transport
                         .send(proto::StartWorkflowRequest {
                             name,
                             version,
                             input,
-                            dedup_key,
+                            idempotency_key,
                             traceparent: String::new(),
                         })
                         .await?
@@ -193,12 +193,12 @@ impl<D: Transport> Caller<D> {
                     return Err(ClientError::Timeout { after: std::time::Duration::ZERO });
                 }
                 let lists_all_in_flight =
-                    response.may_be_out.len() == response.may_be_out_count as usize;
-                let may_be_out =
-                    lists_all_in_flight.then(|| response.may_be_out.into_iter().collect());
+                    response.possibly_in_flight.len() == response.possibly_in_flight_count as usize;
+                let possibly_in_flight =
+                    lists_all_in_flight.then(|| response.possibly_in_flight.into_iter().collect());
                 WorkflowCallResult::Cancelled {
-                    not_begun: response.not_begun.into_iter().collect(),
-                    may_be_out,
+                    not_started: response.not_started.into_iter().collect(),
+                    possibly_in_flight,
                 }
             }
             WorkflowCall::GetRun { run, .. } => self.read_run(run).await?,

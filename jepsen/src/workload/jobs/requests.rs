@@ -111,14 +111,18 @@ async fn send(client: &Client, job_call: JobCall) -> Result<JobCallResult, Clien
             let task = new_task(token, Callback::new(Protocol::Queue, &queue)?, occurrences);
             JobCallResult::Registered { task: client.register(task).await?.task_id.to_string() }
         }
-        JobCall::WorkerBeat { worker } => {
+        JobCall::WorkerHeartbeat { worker } => {
             let profile = Some(proto::WorkerProfile {
                 slots: POLL_SLOTS,
-                beat_interval_ms: HEARTBEAT_INTERVAL_MS,
+                heartbeat_interval_ms: HEARTBEAT_INTERVAL_MS,
                 ..Default::default()
             });
             client
-                .call(proto::WorkerBeatRequest { worker_id: worker, profile, ..Default::default() })
+                .call(proto::WorkerHeartbeatRequest {
+                    worker_id: worker,
+                    profile,
+                    ..Default::default()
+                })
                 .await?;
             JobCallResult::Done
         }
@@ -196,9 +200,9 @@ fn new_job(token: Token, due: Due, priority: u32, key: Option<Key>) -> proto::Ne
         Due::At(due_ms) => job.due_ms = due_ms,
     }
     match key {
-        Some(Key::Dedup(key)) => job.dedup_key = key,
+        Some(Key::Dedup(key)) => job.idempotency_key = key,
         Some(Key::DedupAndUnique(dedup, unique)) => {
-            (job.dedup_key, job.unique_key) = (dedup, unique)
+            (job.idempotency_key, job.unique_key) = (dedup, unique)
         }
         Some(Key::Unique(key)) => job.unique_key = key,
         Some(Key::Concurrency(key)) => job.concurrency_key = key,
@@ -271,11 +275,11 @@ fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
     })
 }
 
-/// Finds the task and occurrence that submitted a job, from the job's deduplication key: `<task
+/// Finds the task and occurrence that submitted a job, from the job's idempotency key: `<task
 /// id>/<occurrence>/<attempt>`. If a task submits a job without such a key, the checkers report the
 /// job as never submitted.
 fn origin(job: &proto::Job) -> Option<Origin> {
-    let mut parts = job.dedup_key.split('/');
+    let mut parts = job.idempotency_key.split('/');
     let task = parts.next().filter(|task| *task == job.task_id)?.to_owned();
     Some(Origin { task, occurrence: parts.next()?.parse().ok()? })
 }

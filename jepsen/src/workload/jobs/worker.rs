@@ -95,8 +95,8 @@ pub(super) async fn run(context: Arc<WorkerContext>, number: u32, mut rng: StdRn
             // Worker 0 registers, but sends heartbeats so rarely that it is often declared dead.
             // Its leases must remain valid regardless.
             if number == 0 {
-                let _ =
-                    call_recorded(&poller, JobCall::WorkerBeat { worker: worker.clone() }).await;
+                let _ = call_recorded(&poller, JobCall::WorkerHeartbeat { worker: worker.clone() })
+                    .await;
             }
             let poll = JobCall::Poll { worker: worker.clone() };
             if rng.random_ratio(1, DISCONNECT_ONE_IN) && !context.drain.is_cancelled() {

@@ -267,7 +267,7 @@ Past = TypedDict(
 class Paused(TypedDict):
     paused: bool
     due: NotRequired[Instant | None]
-    attempt_out: NotRequired[int | None]
+    attempt_in_flight: NotRequired[int | None]
 
 class Payload(TypedDict):
     payload: NotRequired[Any]
@@ -497,10 +497,10 @@ class Workflow(TypedDict):
     graph: NotRequired[list[WorkflowNode] | None]
 
 class WorkflowCancelled(TypedDict):
-    not_begun: list[str]
-    may_be_out: list[str]
-    not_begun_count: int
-    may_be_out_count: int
+    not_started: list[str]
+    possibly_in_flight: list[str]
+    not_started_count: int
+    possibly_in_flight_count: int
     in_progress: NotRequired[bool]
 
 WorkflowDefinition = dict[str, Any]

@@ -74,7 +74,7 @@ class Worker:
             "version": version,
             "host": socket.gethostname()[:128],
             "queues": self._queues,
-            "beat_interval": duration_to_wire(self._heartbeat_interval),
+            "heartbeat_interval": duration_to_wire(self._heartbeat_interval),
         }
         self._state = Monitor()
         # Copy-on-write, so it can be read without the lock.

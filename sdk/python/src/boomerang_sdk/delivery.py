@@ -71,7 +71,7 @@ class Delivery:
 
     @property
     def key(self) -> str:
-        """Deduplication key, shared by all attempts of one occurrence or dead letter."""
+        """Idempotency key, shared by all attempts of one occurrence or dead letter."""
         return self.dead_letter.id if self.dead_letter else f"{self.task}.{self.occurrence}"
 
     @property

@@ -193,12 +193,12 @@ class RunEntry:
 class CancelledRun:
     """The steps that were cancelled. The lists may be truncated, but the counts are exact."""
 
-    not_begun: list[str]
+    not_started: list[str]
     """Steps that had not started and never will."""
-    may_be_out: list[str]
+    possibly_in_flight: list[str]
     """Steps that may be in flight: an attempt may have reached the receiver or worker."""
-    not_begun_count: int
-    may_be_out_count: int
+    not_started_count: int
+    possibly_in_flight_count: int
     in_progress: bool
     """True if the cancellation is durable but has not reached every step yet.
 
@@ -208,9 +208,9 @@ class CancelledRun:
     @classmethod
     def of(cls, wire: _wire.WorkflowCancelled) -> CancelledRun:
         return cls(
-            not_begun=wire["not_begun"],
-            may_be_out=wire["may_be_out"],
-            not_begun_count=wire["not_begun_count"],
-            may_be_out_count=wire["may_be_out_count"],
+            not_started=wire["not_started"],
+            possibly_in_flight=wire["possibly_in_flight"],
+            not_started_count=wire["not_started_count"],
+            possibly_in_flight_count=wire["possibly_in_flight_count"],
             in_progress=wire.get("in_progress", False),
         )

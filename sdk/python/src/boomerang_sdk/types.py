@@ -402,12 +402,12 @@ class Paused:
     paused: bool
     due: Optional[datetime]
     """The next due time, or `None` while the task is paused."""
-    attempt_out: Optional[int]
+    attempt_in_flight: Optional[int]
     """The attempt that may still be in flight despite the pause, counted from 1."""
 
     @classmethod
     def of(cls, wire: _wire.Paused) -> Paused:
-        return cls(wire["paused"], _optional_timestamp(wire.get("due")), wire.get("attempt_out"))
+        return cls(wire["paused"], _optional_timestamp(wire.get("due")), wire.get("attempt_in_flight"))
 
 
 @dataclass(frozen=True)

@@ -197,7 +197,7 @@ impl Client {
                             rejected.extend(
                                 Problem::check_response(submitted)
                                     .err()
-                                    .map(|error| (job.dedup_key.clone(), error)),
+                                    .map(|error| (job.idempotency_key.clone(), error)),
                             );
                         }
                     }
@@ -207,8 +207,9 @@ impl Client {
                         batches.extend([second, first]);
                         tokio::task::yield_now().await;
                     }
-                    Err(problem) => rejected
-                        .extend(batch.iter().map(|job| (job.dedup_key.clone(), problem.clone()))),
+                    Err(problem) => rejected.extend(
+                        batch.iter().map(|job| (job.idempotency_key.clone(), problem.clone())),
+                    ),
                 }
             }
         }
@@ -342,7 +343,7 @@ impl Client {
     async fn find_claim(&self, jid: &str) -> Result<Option<Claim>, Problem> {
         let state = proto::job::State::Running.into();
         let mut request =
-            proto::ListJobsRequest { state, dedup_key: jid.to_owned(), ..Default::default() };
+            proto::ListJobsRequest { state, idempotency_key: jid.to_owned(), ..Default::default() };
         loop {
             let page = self.call(request.clone()).await?;
             if let Some(claim) = page.jobs.iter().find_map(|job| self.own_claim(job, jid)) {
@@ -382,7 +383,7 @@ impl Client {
             memory_bytes: (kib * 1024.0) as u64,
             ..Default::default()
         });
-        let request = proto::WorkerBeatRequest {
+        let request = proto::WorkerHeartbeatRequest {
             worker_id: worker_id(&beat.wid),
             load,
             leave,
@@ -397,10 +398,11 @@ impl Client {
                 let profile = proto::WorkerProfile {
                     version: "faktory".to_owned(),
                     host: self.host.clone(),
-                    beat_interval_ms: BEAT_INTERVAL_MS,
+                    heartbeat_interval_ms: BEAT_INTERVAL_MS,
                     ..Default::default()
                 };
-                self.call_once(proto::WorkerBeatRequest { profile: Some(profile), ..request }).await
+                self.call_once(proto::WorkerHeartbeatRequest { profile: Some(profile), ..request })
+                    .await
             }
             response => response,
         };

@@ -122,7 +122,7 @@ impl PushedJob {
                 jitter_percent: 50,
             }),
             lease_ms: reserve_for.min(DAY_SECONDS) * 1_000,
-            dedup_key: self.jid,
+            idempotency_key: self.jid,
             headers: Some(headers),
             ..Default::default()
         })
@@ -152,11 +152,15 @@ fn was_pushed(job: &proto::Job) -> bool {
     job.headers.as_ref().is_some_and(|headers| headers.content_type == CONTENT_TYPE)
 }
 
-/// The `jid` that Faktory workers see. A pushed job stores its `jid` as its deduplication key. For
-/// any other job, the `jid` is the job ID. Its deduplication key would not work: that key is unique
+/// The `jid` that Faktory workers see. A pushed job stores its `jid` as its idempotency key. For
+/// any other job, the `jid` is the job ID. Its idempotency key would not work: that key is unique
 /// only within one queue, and a `jid` must be unique across queues.
 pub(super) fn jid(job: &proto::Job) -> &str {
-    if was_pushed(job) && !job.dedup_key.is_empty() { &job.dedup_key } else { &job.job_id }
+    if was_pushed(job) && !job.idempotency_key.is_empty() {
+        &job.idempotency_key
+    } else {
+        &job.job_id
+    }
 }
 
 /// Encodes a claimed job as the JSON reply to `FETCH`. Returns `None` if the job has no handler,
@@ -267,13 +271,14 @@ mod tests {
     #[test]
     fn numbers_round_trip_exactly() {
         let fields = r#""args":[123456789012345678901234567890,1.0],"custom":{"correlation_id":"c","traceparent":"no"}"#;
-        let proto::NewJob { work, headers, dedup_key, .. } = translated(fields).unwrap();
+        let proto::NewJob { work, headers, idempotency_key, .. } = translated(fields).unwrap();
         assert_eq!(
             headers.as_ref().map(|stored| (&*stored.correlation_id, &*stored.traceparent)),
             Some(("c", ""))
         );
         let json =
-            encode_fetched(&proto::Job { work, headers, dedup_key, ..Default::default() }).unwrap();
+            encode_fetched(&proto::Job { work, headers, idempotency_key, ..Default::default() })
+                .unwrap();
         assert!(
             json.starts_with(r#"{"jid":"j","jobtype":"Mail""#) && json.contains(fields),
             "{json}"

@@ -99,7 +99,7 @@ pub(super) async fn create(
         ..Default::default()
     };
     for _ in 0..ID_ATTEMPTS_MAX {
-        job.dedup_key = generate_id(rest.service.now_ms()).to_string();
+        job.idempotency_key = generate_id(rest.service.now_ms()).to_string();
         let cron = job.labels.get(SCHEDULE_LABEL);
         let submitted = match cron {
             Some(cron) => Box::pin(recurring::register(&caller, &job, cron)).await,
@@ -118,7 +118,7 @@ pub(super) async fn create(
         let stored = stored.map_err(|failure| {
             let text = format!(
                 "job {} was submitted but could not be read back: {}",
-                job.dedup_key,
+                job.idempotency_key,
                 failure.text()
             );
             Failure::from(Problem::maybe_done(text))

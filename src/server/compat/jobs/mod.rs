@@ -4,7 +4,7 @@
 //! error messages match upstream's; do not reword them.
 //!
 //! This layer is stateless. Its jobs are ordinary jobs in a dedicated queue, and each job's integer
-//! ID is stored as its deduplication key. Workers never see lease tokens, so the node looks up the
+//! ID is stored as its idempotency key. Workers never see lease tokens, so the node looks up the
 //! token among the running jobs whenever a worker's request needs one.
 //!
 //! - [`clients`]: client endpoints

@@ -14,17 +14,21 @@ pub(super) const RECURRING_ID_LABEL: &str = "compat-job";
 
 /// Returns the job's integer ID, or `None` if the job was not submitted through this API.
 pub(super) fn integer_id(job: &proto::Job) -> Option<i64> {
-    let text =
-        if job.task_id.is_empty() { &job.dedup_key } else { job.labels.get(RECURRING_ID_LABEL)? };
+    let text = if job.task_id.is_empty() {
+        &job.idempotency_key
+    } else {
+        job.labels.get(RECURRING_ID_LABEL)?
+    };
     text.parse::<i64>().ok().filter(|id| id.to_string() == *text)
 }
 
 /// Returns the job's latest run. For an occurrence of a recurring job, the run number is the
-/// occurrence number plus 1. The occurrence number comes from the job's deduplication key, which
+/// occurrence number plus 1. The occurrence number comes from the job's idempotency key, which
 /// has the form `TASK/OCCURRENCE/ATTEMPT`.
 pub(super) fn last_run(job: &proto::Job) -> Option<proto::Run> {
     let run = job.runs.first()?.clone();
-    let occurrence = job.dedup_key.split('/').nth(1).and_then(|number| number.parse::<u32>().ok());
+    let occurrence =
+        job.idempotency_key.split('/').nth(1).and_then(|number| number.parse::<u32>().ok());
     Some(proto::Run {
         number: occurrence.map_or(run.number, |number| number.saturating_add(1)),
         ..run

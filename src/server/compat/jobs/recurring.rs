@@ -15,7 +15,7 @@ use crate::rest::error::Failure;
 /// Maximum number of pages read per lookup.
 const PAGES_MAX: usize = 20;
 
-/// Registers the task for a recurring job. `job.dedup_key` holds the job's integer ID. Fails with a
+/// Registers the task for a recurring job. `job.idempotency_key` holds the job's integer ID. Fails with a
 /// conflict if a different job has that ID.
 pub(super) async fn register(
     caller: &Caller,
@@ -26,12 +26,12 @@ pub(super) async fn register(
         timetable: Some(
             proto::Timetable { cron: vec![cron.to_owned()], ..Default::default() }.into(),
         ),
-        dedup_key: format!("{RECURRING_ID_LABEL}-{}", job.dedup_key),
+        idempotency_key: format!("{RECURRING_ID_LABEL}-{}", job.idempotency_key),
         // Clients of this API do not expect a failed command to run again before its next due time.
         retry: Some(proto::RetryPolicy { max_attempts: 1, ..Default::default() }),
         ..task_for_job(QUEUE, job)
     };
-    task.labels.insert(RECURRING_ID_LABEL.to_owned(), job.dedup_key.clone());
+    task.labels.insert(RECURRING_ID_LABEL.to_owned(), job.idempotency_key.clone());
     Ok(caller.retry_request(task).await?.task_id)
 }
 
@@ -82,7 +82,7 @@ pub(super) async fn list(caller: &Caller, id: &str) -> Result<Vec<Job>, Failure>
 /// Finds the one-off or recurring job with this ID. The result has only the fields that listings
 /// include. Only a recurring job has a `task_id`.
 pub(super) async fn find_job(caller: &Caller, id: i64) -> Result<Job, Failure> {
-    let filter = ListJobsRequest { dedup_key: id.to_string(), ..Default::default() };
+    let filter = ListJobsRequest { idempotency_key: id.to_string(), ..Default::default() };
     if let Some(job) = caller.list_jobs(filter, 0, 1).await?.pop() {
         return Ok(job);
     }

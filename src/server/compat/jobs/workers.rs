@@ -18,7 +18,7 @@ use boomerang_wire::proto;
 use boomerang_wire::proto::finish_job_request::Outcome;
 use boomerang_wire::proto::{
     AppendLogRequest, FinishJobRequest, HeartbeatRequest, ListJobsRequest, PollRequest,
-    WorkerBeatRequest, job, run,
+    WorkerHeartbeatRequest, job, run,
 };
 use bytes::Bytes;
 use futures::StreamExt;
@@ -113,11 +113,11 @@ pub(super) struct WorkerInfo {
 }
 
 impl WorkerInfo {
-    fn registration(self) -> Result<WorkerBeatRequest, Failure> {
+    fn registration(self) -> Result<WorkerHeartbeatRequest, Failure> {
         let (host, queues) = (self.hostname.unwrap_or_default(), vec![QUEUE.to_owned()]);
         let profile = Some(proto::WorkerProfile { host, queues, slots: 1, ..Default::default() });
         let worker_id = worker_id(self.worker_id.or(self.id), "Worker ID is required")?;
-        Ok(WorkerBeatRequest { worker_id, profile, ..Default::default() })
+        Ok(WorkerHeartbeatRequest { worker_id, profile, ..Default::default() })
     }
 }
 
@@ -165,8 +165,11 @@ pub(super) async fn heartbeat(
     }
     join_all(heartbeats).await.into_iter().try_for_each(ignore_stale_lease)?;
     join_all(releases).await.into_iter().try_for_each(ignore_stale_lease)?;
-    let registration = WorkerBeatRequest { load: Some(load), ..registration };
-    match caller.retry_request(WorkerBeatRequest { profile: None, ..registration.clone() }).await {
+    let registration = WorkerHeartbeatRequest { load: Some(load), ..registration };
+    match caller
+        .retry_request(WorkerHeartbeatRequest { profile: None, ..registration.clone() })
+        .await
+    {
         // The worker's registration has expired. Restore it, because the worker would not register
         // again by itself.
         Err(failure) if failure.code() == Code::NotFound => {
@@ -249,8 +252,9 @@ impl Default for LargeReports {
 /// calling client holds the lease.
 async fn verify_open_run(caller: &Caller, id: i64) -> Result<(String, String), Failure> {
     let running = || ListJobsRequest { state: job::State::Running.into(), ..Default::default() };
-    let mut found =
-        caller.list_jobs(ListJobsRequest { dedup_key: id.to_string(), ..running() }, 0, 1).await?;
+    let mut found = caller
+        .list_jobs(ListJobsRequest { idempotency_key: id.to_string(), ..running() }, 0, 1)
+        .await?;
     if found.is_empty() {
         let labels = [(RECURRING_ID_LABEL.to_owned(), id.to_string())].into();
         found = caller.list_jobs(ListJobsRequest { labels, ..running() }, 0, 1).await?;

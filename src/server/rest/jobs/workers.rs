@@ -8,7 +8,7 @@ use boomerang_model::jobs::workers::{
 };
 use boomerang_model::{Page, page_cursor, page_limit};
 use boomerang_wire::proto;
-use boomerang_wire::proto::{DrainWorkerRequest, ListWorkersRequest, WorkerBeatRequest};
+use boomerang_wire::proto::{DrainWorkerRequest, ListWorkersRequest, WorkerHeartbeatRequest};
 
 use crate::rest::auth::caller::{HttpCaller, NamespaceParam};
 use crate::rest::error::{ErrorResponses, Failure};
@@ -49,7 +49,7 @@ pub(crate) async fn show(
 
 async fn send_heartbeat(
     caller: &HttpCaller,
-    request: WorkerBeatRequest,
+    request: WorkerHeartbeatRequest,
 ) -> Result<Response, Failure> {
     let response = caller
         .call(request)
@@ -72,14 +72,20 @@ pub(crate) async fn register(
     Path(worker): Path<WorkerPath>,
     Json(profile): Json<WorkerProfile>,
 ) -> Result<Response, Failure> {
-    let WorkerProfile { capacity, slots, version, host, queues, beat_interval } = profile;
-    let (capacity, beat_interval_ms) =
-        (capacity.map(Into::into), beat_interval.map_or(0, |span| span.0.max(1)));
-    let profile =
-        Some(proto::WorkerProfile { capacity, slots, version, host, queues, beat_interval_ms });
+    let WorkerProfile { capacity, slots, version, host, queues, heartbeat_interval } = profile;
+    let (capacity, heartbeat_interval_ms) =
+        (capacity.map(Into::into), heartbeat_interval.map_or(0, |span| span.0.max(1)));
+    let profile = Some(proto::WorkerProfile {
+        capacity,
+        slots,
+        version,
+        host,
+        queues,
+        heartbeat_interval_ms,
+    });
     send_heartbeat(
         &caller,
-        WorkerBeatRequest { worker_id: worker.id, profile, ..Default::default() },
+        WorkerHeartbeatRequest { worker_id: worker.id, profile, ..Default::default() },
     )
     .await
 }
@@ -100,8 +106,11 @@ pub(crate) async fn heartbeat(
 ) -> Result<Response, Failure> {
     let WorkerLoad { cpu_millis, memory_bytes, jobs: job_ids } = load;
     let load = Some(proto::WorkerLoad { cpu_millis, memory_bytes, job_ids });
-    send_heartbeat(&caller, WorkerBeatRequest { worker_id: worker.id, load, ..Default::default() })
-        .await
+    send_heartbeat(
+        &caller,
+        WorkerHeartbeatRequest { worker_id: worker.id, load, ..Default::default() },
+    )
+    .await
 }
 
 /// Deregister a worker
@@ -116,7 +125,7 @@ pub(crate) async fn leave(
     Path(worker): Path<WorkerPath>,
 ) -> Result<StatusCode, Failure> {
     caller
-        .call(WorkerBeatRequest { worker_id: worker.id, leave: true, ..Default::default() })
+        .call(WorkerHeartbeatRequest { worker_id: worker.id, leave: true, ..Default::default() })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -41,8 +41,8 @@ async fn start(
     action: Action,
 ) -> Result<Response, Failure> {
     let (all, filter) = (filter.all, Some(filter.into_message()?));
-    let dedup_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
-    let request = StartBulkRequest { action: action.into(), filter, all, dry_run, dedup_key };
+    let idempotency_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
+    let request = StartBulkRequest { action: action.into(), filter, all, dry_run, idempotency_key };
     let mut change = caller.call(request).await?.change.unwrap_or_default();
     let is_running = |change: &proto::BulkChange| change.state() == bulk_change::State::Running;
     let mut delays = POLL_DELAYS_MS.into_iter();

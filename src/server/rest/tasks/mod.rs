@@ -277,8 +277,9 @@ pub(super) async fn set_paused(
         .call(PauseTaskRequest { task_id: id, paused, note: note.unwrap_or_default() })
         .await?;
     let due = (response.scheduled_time_ms > 0).then_some(Instant(response.scheduled_time_ms));
-    let attempt_out = response.detail.map(|detail| detail.attempt).filter(|attempt| *attempt > 0);
-    Ok(ok(&Paused { paused, due, attempt_out }))
+    let attempt_in_flight =
+        response.detail.map(|detail| detail.attempt).filter(|attempt| *attempt > 0);
+    Ok(ok(&Paused { paused, due, attempt_in_flight }))
 }
 
 /// Pause a task

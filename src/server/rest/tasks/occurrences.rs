@@ -113,8 +113,8 @@ pub(crate) async fn trigger_now(
     headers: &HeaderMap,
     id: String,
 ) -> Result<Response, Failure> {
-    let dedup_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
-    let response = caller.call(TriggerTaskRequest { task_id: id, dedup_key }).await?;
+    let idempotency_key = header(headers, IDEMPOTENCY_KEY)?.to_owned();
+    let response = caller.call(TriggerTaskRequest { task_id: id, idempotency_key }).await?;
     Ok(ok(&Triggered { id: response.task_id, due: Instant(response.scheduled_time_ms) }))
 }
 

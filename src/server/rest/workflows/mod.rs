@@ -153,7 +153,7 @@ pub(super) async fn start(
         name: path.name,
         version: run.version.map_or(0, u64::from),
         input: to_json_field(run.input),
-        dedup_key: run.idempotency_key.unwrap_or_default(),
+        idempotency_key: run.idempotency_key.unwrap_or_default(),
         traceparent: String::new(),
     };
     let proto::StartWorkflowResponse { run_id: id, version, duplicate, .. } =
@@ -182,10 +182,16 @@ pub(super) async fn publish(
     Json(mut body): Json<WorkflowEvent>,
 ) -> Result<Response, Failure> {
     take_idempotency_key(&headers, &mut body.idempotency_key)?;
-    let (input, dedup_key) = (to_json_field(body.input), body.idempotency_key.unwrap_or_default());
+    let (input, idempotency_key) =
+        (to_json_field(body.input), body.idempotency_key.unwrap_or_default());
     let started = caller
         .without_redirect()
-        .call(proto::PublishEventRequest { event, input, dedup_key, traceparent: String::new() })
+        .call(proto::PublishEventRequest {
+            event,
+            input,
+            idempotency_key,
+            traceparent: String::new(),
+        })
         .await?;
     Ok(ok(&WorkflowEventRuns { runs: started.runs.into_iter().map(Into::into).collect() }))
 }

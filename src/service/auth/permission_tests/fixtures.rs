@@ -283,7 +283,7 @@ impl Fixture {
             }
             Object::Worker => {
                 let profile = Some(proto::WorkerProfile::default());
-                let heartbeat = proto::WorkerBeatRequest {
+                let heartbeat = proto::WorkerHeartbeatRequest {
                     worker_id: self.name(),
                     profile,
                     ..Default::default()

@@ -140,8 +140,8 @@ fn table() -> Vec<Row> {
         "-O--AG -O--AG ------" Changes EmptyQueue: DeleteQueueRequest { name: x.name() };
         "VOP-AG VOP-AG ------" Shows Worker: ListWorkersRequest {};
         "VOP-AG VOP-AG ------" Shows Worker: ListWorkersRequest { worker_id: x.name() };
-        "---WAG ------ ------" Changes Worker: WorkerBeatRequest { worker_id: x.name(), profile: two_slots() };
-        "---WAG ------ ------" Changes Worker: WorkerBeatRequest { worker_id: x.name(), leave: true };
+        "---WAG ------ ------" Changes Worker: WorkerHeartbeatRequest { worker_id: x.name(), profile: two_slots() };
+        "---WAG ------ ------" Changes Worker: WorkerHeartbeatRequest { worker_id: x.name(), leave: true };
         "-O--AG -O--AG ------" Changes Worker: DrainWorkerRequest { worker_id: x.name() };
 
         // Jobs

@@ -52,7 +52,7 @@ async fn delete(
     check_empty(&name, &close_responses)?;
     if close_responses.iter().any(|response| response.more) {
         let text = format!(
-            "queue '{name}' is still releasing the deduplication keys of removed jobs; retry the \
+            "queue '{name}' is still releasing the idempotency keys of removed jobs; retry the \
              request"
         );
         return Err(Problem::overloaded(text, POINTERS_RETRY_AFTER));

@@ -1,4 +1,4 @@
-//! Lists jobs, newest first. Filtering by queue, state or deduplication key uses an index. Other
+//! Lists jobs, newest first. Filtering by queue, state or idempotency key uses an index. Other
 //! filters are applied by scanning a bounded number of rows per page.
 
 use std::collections::BTreeMap;
@@ -163,7 +163,7 @@ fn candidates<'a>(
         token => position_after(INDEX, token)
             .ok_or_else(|| Problem::invalid("next_token: not a valid page token for this list"))?,
     };
-    if let Some(key) = KeyKind::Dedup.hash_key(&request.dedup_key) {
+    if let Some(key) = KeyKind::Dedup.hash_key(&request.idempotency_key) {
         let mut found = BTreeMap::new();
         for (partition, (group, _)) in partitions {
             let holder = read(&node.store, *group, &WorkKey::KeyHolder(*partition, key))?;

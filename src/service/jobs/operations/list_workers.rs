@@ -74,7 +74,7 @@ fn to_proto(id: &WorkerId, worker: WorkerRow) -> proto::Worker {
             version: profile.version,
             host: profile.host,
             queues: profile.queues.iter().map(ToString::to_string).collect(),
-            beat_interval_ms: profile.heartbeat_interval_ms,
+            heartbeat_interval_ms: profile.heartbeat_interval_ms,
         }),
         load: Some(proto::WorkerLoad {
             cpu_millis: load.cpu_millis,
@@ -82,7 +82,7 @@ fn to_proto(id: &WorkerId, worker: WorkerRow) -> proto::Worker {
             job_ids: load.jobs.iter().map(ToString::to_string).collect(),
         }),
         registered_ms: worker.registered_ms,
-        last_beat_ms: worker.heartbeat_ms,
+        last_heartbeat_ms: worker.heartbeat_ms,
         last_poll_ms: worker.polled_ms,
         terminate: worker.drain == Some(Drain::Exit),
     }

@@ -7,7 +7,7 @@ use boomerang_schema::rows::jobs::{Drain, WorkerLoad, WorkerProfile};
 use boomerang_shard::jobs::{WorkReply, WorkRequest, WorkerAction};
 use boomerang_task::{GroupId, WorkerId};
 use boomerang_wire::proto;
-use boomerang_wire::proto::{WorkerBeatRequest, WorkerBeatResponse, worker};
+use boomerang_wire::proto::{WorkerHeartbeatRequest, WorkerHeartbeatResponse, worker};
 
 use crate::auth::sessions::Session;
 use crate::jobs::check_field_size;
@@ -21,7 +21,7 @@ use crate::problem::Problem;
 const TEXT_BYTES_MAX: usize = 128;
 const STORED_JOB_IDS_MAX: usize = 256;
 
-impl Operation<Node> for WorkerBeatRequest {
+impl Operation<Node> for WorkerHeartbeatRequest {
     async fn execute_local(self, node: &Arc<Node>, session: Arc<Session>, respond: Respond<Self>) {
         let (id, action) = match validate(&session, self) {
             Ok(validated) => validated,
@@ -31,7 +31,7 @@ impl Operation<Node> for WorkerBeatRequest {
         let request = WorkRequest::Worker(owner, id.clone(), action);
         let to_response = move |reply| {
             let WorkReply::Alive { drain, became_alive } = reply else {
-                return WorkerBeatResponse::default();
+                return WorkerHeartbeatResponse::default();
             };
             if became_alive {
                 callback_node.metrics.events.emit_worker_event(
@@ -43,7 +43,7 @@ impl Operation<Node> for WorkerBeatRequest {
             }
             let state =
                 if drain.is_some() { worker::State::Draining } else { worker::State::Active };
-            WorkerBeatResponse {
+            WorkerHeartbeatResponse {
                 state: state.into(),
                 terminate: drain == Some(Drain::Exit),
                 ..Default::default()
@@ -55,7 +55,7 @@ impl Operation<Node> for WorkerBeatRequest {
 
 fn validate(
     session: &Session,
-    request: WorkerBeatRequest,
+    request: WorkerHeartbeatRequest,
 ) -> Result<(WorkerId, WorkerAction), Problem> {
     let proto::WorkerLoad { cpu_millis, memory_bytes, job_ids } = request.load.unwrap_or_default();
     let jobs =
@@ -75,7 +75,8 @@ fn validate(
 }
 
 fn profile_from_proto(profile: proto::WorkerProfile) -> Result<WorkerProfile, Problem> {
-    let proto::WorkerProfile { capacity, slots, version, host, queues, beat_interval_ms } = profile;
+    let proto::WorkerProfile { capacity, slots, version, host, queues, heartbeat_interval_ms } =
+        profile;
     for (field, text) in [("version", &version), ("host", &host)] {
         check_field_size(field, text.len(), TEXT_BYTES_MAX)?;
         if text.contains(char::is_control) {
@@ -88,10 +89,10 @@ fn profile_from_proto(profile: proto::WorkerProfile) -> Result<WorkerProfile, Pr
             queues.len()
         )));
     }
-    let beat_interval_ms = match beat_interval_ms {
+    let heartbeat_interval_ms = match heartbeat_interval_ms {
         0 => 10_000,
-        100..=600_000 => beat_interval_ms,
-        _ => return Err(Problem::invalid("beat_interval_ms: must be from 100 to 600000")),
+        100..=600_000 => heartbeat_interval_ms,
+        _ => return Err(Problem::invalid("heartbeat_interval_ms: must be from 100 to 600000")),
     };
     let queues = queues.iter().map(|name| name.parse()).collect::<Result<_, _>>()?;
     Ok(WorkerProfile {
@@ -100,6 +101,6 @@ fn profile_from_proto(profile: proto::WorkerProfile) -> Result<WorkerProfile, Pr
         version,
         host,
         queues,
-        heartbeat_interval_ms: beat_interval_ms,
+        heartbeat_interval_ms,
     })
 }

@@ -61,7 +61,7 @@ const SLOW_SYNCS_EVERY: Duration = Duration::from_secs(29);
 const OVERDUE_MS: u64 = 20_000;
 /// Minimum delay until a task is due.
 const DUE_MS_MIN: u64 = 500;
-/// One in this many requests registers a single task with a deduplication key. The others are
+/// One in this many requests registers a single task with an idempotency key. The others are
 /// batches.
 const SINGLE_ONE_IN: u64 = 10;
 /// One in this many tasks is picked for cancellation.

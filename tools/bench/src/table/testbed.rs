@@ -146,7 +146,7 @@ impl<'a> Testbed<'a> {
     /// `first_callback_us` is measured from the restart, and is null if a callback arrived before
     /// the restart.
     pub async fn restart(&mut self) -> Result<Report, ToolError> {
-        // Deduplication keys distribute the probes over the shards.
+        // Idempotency keys distribute the probes over the shards.
         let mut bench = self
             .connect(LoadProfile::SEQUENTIAL, Protocol::Tcp, PROBES)
             .await?

@@ -13,7 +13,7 @@ import { Table } from "../../ui/Table";
 import { ActionButton, ConfirmButton } from "../../ui/buttons";
 
 function stateOf(node: Api["Node"]) {
-  if (!node.answers) return "down";
+  if (!node.reachable) return "down";
   if (node.stall) return "stalled";
   if (node.corruption) return "corrupt";
   return (["stopping", "disk_low", "draining"] as const).find((state) => node[state]) ?? "up";
@@ -58,8 +58,8 @@ export function NodeTable({ manageable }: { manageable?: boolean }) {
               ],
               [
                 t.cluster.clockOffset,
-                ({ answers, clock_ahead_us: us }) =>
-                  answers && (us < 0 ? "−" : "+") + formatDuration(Math.abs(us) / 1000),
+                ({ reachable, clock_ahead_us: us }) =>
+                  reachable && (us < 0 ? "−" : "+") + formatDuration(Math.abs(us) / 1000),
               ],
               [t.address, (node) => <code>{node.http}</code>, 3],
               [t.version, (node) => node.version, 1.5],
@@ -72,7 +72,7 @@ export function NodeTable({ manageable }: { manageable?: boolean }) {
   );
 }
 
-function Actions({ node: { id, draining, answers } }: { node: Api["Node"] }) {
+function Actions({ node: { id, draining, reachable } }: { node: Api["Node"] }) {
   const undrain = () => call("post /v1/nodes/{id}/undrain", { id }).then(() => t.cluster.undrained);
   const drain = () =>
     call("post /v1/nodes/{id}/drain", { id }).then(() => ({ text: t.cluster.draining, undo: undrain }));
@@ -83,7 +83,7 @@ function Actions({ node: { id, draining, answers } }: { node: Api["Node"] }) {
       ) : (
         <ConfirmButton label={t.drain} question={t.cluster.drainQuestion(id)} run={drain} />
       )}
-      {!answers && (
+      {!reachable && (
         <ConfirmButton
           danger
           label={t.cluster.forget}

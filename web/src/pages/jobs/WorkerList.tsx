@@ -50,7 +50,7 @@ export function WorkerList() {
           ],
           [t.queues, (worker) => worker.profile.queues?.join(", "), 1.8],
           [t.jobs.lastPoll, (worker) => <Time brief at={worker.last_poll} />],
-          [t.jobs.lastHeartbeat, (worker) => <Time brief at={worker.last_beat} />],
+          [t.jobs.lastHeartbeat, (worker) => <Time brief at={worker.last_heartbeat} />],
         ]}
         actions={can.operate && ((worker) => <Actions worker={worker} />)}
         empty={<EmptyState text={t.jobs.noWorkers} command="boomerang-worker --allow-shell" />}

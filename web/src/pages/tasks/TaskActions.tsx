@@ -57,7 +57,7 @@ function RunNow({ task }: { task: Api["Task"] }) {
 function PauseWithNote({ id }: { id: string }) {
   async function submit(values: FormValues) {
     const response = await call("post /v1/tasks/{id}/pause", { id, note: values.text("note") });
-    return { text: t.paused(response.attempt_out), undo: () => call("post /v1/tasks/{id}/resume", { id }) };
+    return { text: t.paused(response.attempt_in_flight), undo: () => call("post /v1/tasks/{id}/resume", { id }) };
   }
   return (
     <FormDialog title={t.pause} submit={submit}>

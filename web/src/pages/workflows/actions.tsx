@@ -18,7 +18,7 @@ export function CancelRun({ id, step }: Target) {
   async function run() {
     const response = await call("post /v1/runs/{id}/cancel", { id }, { step });
     if (response.in_progress) return t.workflows.cancelling;
-    return t.workflows.cancelled(response.not_begun_count, response.may_be_out_count, response.may_be_out.slice(0, 10));
+    return t.workflows.cancelled(response.not_started_count, response.possibly_in_flight_count, response.possibly_in_flight.slice(0, 10));
   }
   return (
     <ConfirmButton
