@@ -477,7 +477,7 @@ impl Node {
         let service = Service::new(ServiceDeps {
             config: Config {
                 limits: settings.service.limits,
-                callback_retry: settings.service.callback_retry,
+                retry: settings.service.retry,
                 history_ms: settings.dispatch.history_ms,
                 frame_bytes_max: settings.server.tcp.frame_bytes_max,
             },

@@ -541,12 +541,12 @@ mod tests {
         let build_with_window = |window: &str| build(&format!("--callback-retry-window {window}"));
         for (window, attempts) in [("0s", 1), ("15s", 5), ("16s", 6), ("24h", 36), ("30d", 732)] {
             assert_eq!(
-                build_with_window(window).unwrap().service.callback_retry.attempts_max,
+                build_with_window(window).unwrap().service.retry.callback.attempts_max,
                 attempts,
                 "{window}"
             );
         }
-        assert_eq!(build("").unwrap().service.callback_retry, boomerang_task::Retry::CALLBACK);
+        assert_eq!(build("").unwrap().service.retry.callback, boomerang_task::Retry::CALLBACK);
         for window in ["31d", "soon"] {
             let error = build_with_window(window).unwrap_err().to_string();
             assert!(error.contains("for '--callback-retry-window "), "{error}");

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use boomerang_base::flags::{DurationMs, InvalidFlag, duration, invalid_flag, range, within};
 use boomerang_schema::sealing::Keyring;
-use boomerang_task::{Limits, Retry};
+use boomerang_task::{Limits, Retry, RetryDefaults};
 
 use crate::audit::AuditLimits;
 use crate::auth::authenticator::PASSWORD_BYTES_MAX;
@@ -89,6 +89,12 @@ pub struct TaskFlags {
     #[arg(default_value = "24h", value_parser = duration("0s", "30d"))]
     // The maximum is 30 days, so that hourly retries stay below the limit of 1,000 attempts.
     pub callback_retry_window: DurationMs,
+    /// Attempts of a job that has no retry policy. Applies to new queues, schedules and workflow
+    /// runs
+    #[arg(long, value_name = "N", env = "BOOMERANG_JOB_ATTEMPTS")]
+    #[arg(default_value_t = RetryDefaults::default().job.attempts_max)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub job_attempts: u32,
     #[arg(long, value_name = "BYTES", env = "BOOMERANG_PAYLOAD_MAX")]
     #[arg(help = format!(
         "Largest payload, in bytes [default: {}, or half of --frame-max if that is less]",
@@ -104,7 +110,7 @@ pub struct ServiceSettings {
     pub sessions_max: usize,
     pub metrics_names_max: usize,
     pub limits: Limits,
-    pub callback_retry: Retry,
+    pub retry: RetryDefaults,
     pub audit: AuditLimits,
     pub logs: LogSettings,
     /// The keys that encrypt webhook secrets. Empty if secrets are stored unencrypted.
@@ -136,7 +142,10 @@ impl ServiceSettings {
             sessions_max: SESSIONS_MAX,
             metrics_names_max: state.metrics_names_max,
             limits,
-            callback_retry: Retry::CALLBACK.spanning(tasks.callback_retry_window.0),
+            retry: RetryDefaults {
+                callback: Retry::CALLBACK.spanning(tasks.callback_retry_window.0),
+                job: Retry { attempts_max: tasks.job_attempts, ..RetryDefaults::default().job },
+            },
             audit: AuditLimits {
                 retention_ms: state.audit_retention.0,
                 rejected_logins_max: state.audit_rejected_logins_max,

@@ -56,6 +56,12 @@ impl Shard<'_, '_> {
                 self.rows.put(Key::namespace(&name), &NamespaceRow { notices, ..row });
                 Reply::Stored
             }
+            AdminAction::PutRetryDefaults(name, retry) => {
+                let existing: Option<NamespaceRow> = self.rows.get(&Key::namespace(&name))?;
+                let Some(row) = existing else { return Ok(Reply::NotFound) };
+                self.rows.put(Key::namespace(&name), &NamespaceRow { retry, ..row });
+                Reply::Stored
+            }
             // Another node changed the encryption key first.
             AdminAction::PutSealing(_, expected_fingerprint)
                 if meta.sealing.as_ref().map(|key| key.wrapped_by) != expected_fingerprint =>
@@ -233,6 +239,7 @@ impl Shard<'_, '_> {
                 note,
                 since_ms: self.meta.now_ms,
                 notices: None,
+                retry: Default::default(),
             },
             None => {
                 meta.last_namespace.0 += 1;
@@ -241,6 +248,7 @@ impl Shard<'_, '_> {
                     note,
                     since_ms: self.meta.now_ms,
                     notices: None,
+                    retry: Default::default(),
                 }
             }
         };

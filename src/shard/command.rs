@@ -6,7 +6,7 @@ use boomerang_schema::codec::stored;
 use boomerang_schema::format::{Format, TestField};
 use boomerang_schema::rows::restore::Resume;
 use boomerang_schema::rows::{
-    ApiKeyRow, Applied, AuditRow, BulkProgress, BulkSpec, RequestHash, Schedule,
+    ApiKeyRow, Applied, AuditRow, BulkProgress, BulkSpec, NamespaceRetry, RequestHash, Schedule,
 };
 use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
 use boomerang_schema::{StoreError, codec};
@@ -439,6 +439,7 @@ pub enum AdminAction {
     /// Sets or removes the callback that notifies a namespace's operators of dead letters and
     /// missed occurrences.
     PutNotices(NamespaceName, Option<Policy>),
+    PutRetryDefaults(NamespaceName, NamespaceRetry),
     Calendar(CalendarChange),
 }
 

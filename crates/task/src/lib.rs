@@ -59,7 +59,8 @@ pub use id::{ClientId, DeadLetterId, DedupHash, TaskId, TaskRef};
 pub use limits::{ClientLimits, Limits};
 pub use owner::{AccessScope, ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner};
 pub use policy::{
-    Backoff, Callback, CallbackOptions, Endpoint, Policy, PolicyId, Protocol, Retry, Secret,
+    Backoff, Callback, CallbackOptions, Endpoint, Policy, PolicyId, Protocol, Retry, RetryDefaults,
+    Secret,
 };
 pub use queue::{JobState, Partition, QueueName, QueueSettings, Resources, WorkerId, WorkflowName};
 pub use quota::{Quota, QuotaResource};

@@ -468,9 +468,23 @@ impl Retry {
     }
 }
 
+/// The retry policies of work that has none, whether a request, a schedule or a step created it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct RetryDefaults {
+    /// For deliveries to a receiver.
+    pub callback: Retry,
+    /// For new queues, and for the jobs of tasks and workflow steps.
+    pub job: Retry,
+}
+
+impl Default for RetryDefaults {
+    fn default() -> Self {
+        Self { callback: Retry::CALLBACK, job: Retry { attempts_max: 3, ..Retry::default() } }
+    }
+}
+
 impl Default for Retry {
-    /// Five attempts in 15 seconds, for tasks that target a queue or a workflow. Callbacks use
-    /// [`Retry::CALLBACK`].
+    /// Five attempts in 15 seconds. For work without a policy, see [`RetryDefaults`].
     fn default() -> Self {
         Self {
             attempts_max: 5,
@@ -506,13 +520,16 @@ const COPY_RETRY: Retry = Retry {
 
 impl Policy {
     /// The retry policy, or the default for this kind of target if it is [`Retry::UNSET`].
-    pub fn effective_retry(&self, callback_default: Retry) -> Retry {
+    pub fn effective_retry(&self, defaults: RetryDefaults) -> Retry {
         if self.retry != Retry::UNSET {
             self.retry
+        } else if self.callback.is_queue() {
+            defaults.job
         } else if self.callback.is_long_running() {
-            Retry::default()
+            // A run's steps have their own retries.
+            Retry { attempts_max: 1, ..Retry::default() }
         } else {
-            callback_default
+            defaults.callback
         }
     }
 

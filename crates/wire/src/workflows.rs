@@ -59,6 +59,7 @@ pub fn nodes(graph: &Graph) -> Vec<proto::WorkflowNode> {
             after: edges.after.clone(),
             when: step.when.name().to_owned(),
             fans_out: step.fan_out.is_some(),
+            compensates: step.compensated_id().unwrap_or_default().to_owned(),
             is_finally: graph.head.finally == Some(number),
         }
     });

@@ -679,6 +679,14 @@ pub struct NamespaceRow {
     pub since_ms: InstantMs,
     /// The callback that alerts the namespace's operators to dead letters and missed occurrences.
     pub notices: Option<Policy>,
+    pub retry: NamespaceRetry,
+}
+
+/// A namespace's default retry policies. `None` uses the node's default.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamespaceRetry {
+    pub callback: Option<boomerang_task::Retry>,
+    pub job: Option<boomerang_task::Retry>,
 }
 
 /// The system shard's counters and the cluster's shared secrets.

@@ -132,8 +132,9 @@ pub struct RunSpec {
     pub concurrency_limit: Option<ConcurrencyLimit>,
     /// The secret from which step tokens are derived. Empty if the run uses no step tokens.
     pub secret: Vec<u8>,
-    /// `step_count`, `finally` and `timeout_ms` are copied from the [`Head`], which can be large.
+    /// This field and the next three are copied from the [`Head`], which can be large.
     pub step_count: u32,
+    pub compensations: Range<StepNumber>,
     pub finally: Option<StepNumber>,
     pub timeout_ms: Option<u64>,
     /// Time limit of the `finally` step, including retries and the wait for a worker.
@@ -212,12 +213,17 @@ pub struct Progress {
     pub phase: Phase,
     pub is_paused: bool,
     /// The run's outcome: succeeded, failed or cancelled. Once it is set, no step starts except
-    /// `finally`.
+    /// compensations and `finally`.
     pub verdict: Option<StepState>,
     /// The reason for the verdict. Until there is a verdict, this describes the first step that
     /// failed or was cancelled.
     pub reason: String,
+    /// The run executes neither its compensations nor `finally`.
     pub skips_finally: bool,
+    /// The latest compensation that was allowed to start.
+    pub compensation: Option<StepNumber>,
+    /// Describes the compensation whose failure stopped the others.
+    pub compensation_failure: Option<String>,
     /// Whether the run counts in [`ConcurrencyLimitRow::running`].
     pub holds_concurrency_permit: bool,
     pub started_ms: InstantMs,
@@ -234,7 +240,7 @@ pub struct Progress {
     pub loaded: u32,
     /// Counts of steps and child steps, indexed by [`StepState`].
     pub counts: [u32; 8],
-    /// Ended steps, excluding child steps and `finally`.
+    /// Ended steps, excluding child steps, compensations and `finally`.
     pub ended: Tally,
     /// Page numbers of the run's [`WorklistRow`]s.
     pub worklist: Range<u32>,
@@ -257,6 +263,16 @@ pub struct Progress {
     pub active_steps: u32,
     /// A range that contains all steps waiting for quota.
     pub waiting_for_quota: Range<StepNumber>,
+}
+
+impl Progress {
+    /// The reason for the verdict, followed by the failure of a compensation if there is one.
+    pub fn full_reason(&self) -> String {
+        match &self.compensation_failure {
+            Some(failure) => format!("{}; compensation is incomplete: {failure}", self.reason),
+            None => self.reason.clone(),
+        }
+    }
 }
 
 /// The quotas that a run counts against.

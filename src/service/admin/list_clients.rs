@@ -79,9 +79,7 @@ fn to_proto(node: &Node, client_id: String, row: &ClientRow, roles: Vec<String>)
             interval_min_ms: limits.interval_min_ms.unwrap_or_default(),
         }),
         callback: policy.as_ref().map(|policy| redacted_callback(&policy.callback)),
-        retry: policy
-            .as_ref()
-            .map(|policy| retry_to(&policy.effective_retry(node.config.callback_retry))),
+        retry: policy.as_ref().map(|policy| retry_to(&policy.effective_retry(node.config.retry))),
         dlq: policy
             .as_ref()
             .and_then(|policy| policy.dead_letter.as_deref())

@@ -48,6 +48,12 @@ fn list(node: &Node, session: &Session) -> Result<ListNamespacesResponse, Proble
                     retry: Some(retry_to(&policy.retry)),
                 }
             }),
+            retry: (row.retry != Default::default()).then(|| {
+                boomerang_wire::proto::RetryDefaults {
+                    callbacks: row.retry.callback.as_ref().map(retry_to),
+                    jobs: row.retry.job.as_ref().map(retry_to),
+                }
+            }),
             roles: roles.iter().map(|role| role.to_string()).collect(),
         })
     });
@@ -64,8 +70,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn caller_sees_namespaces_where_it_has_a_role() {
         let fixture = TestNode::start().await;
-        let shop =
-            NamespaceRequest { name: "shop".into(), note: "what is sold".into(), notices: None };
+        let shop = NamespaceRequest {
+            name: "shop".into(),
+            note: "what is sold".into(),
+            ..Default::default()
+        };
         fixture.call(&fixture.admin(), shop).await.unwrap();
         let list_for = async |session: &Arc<Session>| {
             let namespaces =

@@ -1,10 +1,12 @@
-//! Creates a namespace, or updates its note and the callback that receives its notices (alerts).
+//! Creates a namespace, or updates its note, its default retry policies and the callback that
+//! receives its notices (alerts).
 
 use std::sync::Arc;
 
+use boomerang_schema::rows::NamespaceRetry;
 use boomerang_shard::AdminAction;
 use boomerang_task::{Invalid, NamespaceName, Policy};
-use boomerang_wire::convert::redacted_url;
+use boomerang_wire::convert::{redacted_url, retry_from};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::{NamespaceRequest, NamespaceResponse};
@@ -30,7 +32,7 @@ async fn put(
     session: &Session,
     request: NamespaceRequest,
 ) -> Result<NamespaceResponse, Problem> {
-    let NamespaceRequest { name, note, notices } = request;
+    let NamespaceRequest { name, note, notices, retry } = request;
     let name: NamespaceName = name.parse()?;
     if note.len() > NOTE_BYTES_MAX {
         return Err(Invalid::new(format!("note: must be at most {NOTE_BYTES_MAX} bytes")).into());
@@ -45,8 +47,14 @@ async fn put(
     }
     // Validate the notice settings before storing anything.
     let notices = notices.map(|notices| notice_policy(node, &notices)).transpose()?;
+    let retry = retry.as_ref().map(retry_defaults).transpose()?;
     let change = AdminAction::PutNamespace(name.clone(), note.clone());
     administer(node, session, change, "namespace.put", &name, note).await?;
+    if let Some(retry) = retry {
+        let change = AdminAction::PutRetryDefaults(name.clone(), retry);
+        administer(node, session, change, "namespace.retry", &name, "").await?;
+        node.directory.clear_retry_cache();
+    }
     if let Some(policy) = notices {
         let note = match &policy {
             Some(policy) => format!("to {}", redacted_url(&policy.callback)),
@@ -58,15 +66,19 @@ async fn put(
     Ok(NamespaceResponse::default())
 }
 
+fn retry_defaults(defaults: &proto::RetryDefaults) -> Result<NamespaceRetry, Invalid> {
+    Ok(NamespaceRetry {
+        callback: defaults.callbacks.as_ref().map(retry_from).transpose()?,
+        job: defaults.jobs.as_ref().map(retry_from).transpose()?,
+    })
+}
+
 /// Builds the policy for notices, which alert operators to dead letters and missed occurrences.
 /// `None` disables them.
 fn notice_policy(node: &Node, notices: &proto::Notices) -> Result<Option<Policy>, Problem> {
     let policy =
         node.merge_policy(None, notices.callback.as_ref(), notices.retry.as_ref(), None)?;
-    Ok(policy.map(|policy| Policy {
-        retry: policy.effective_retry(node.config.callback_retry),
-        ..policy
-    }))
+    Ok(policy.map(|policy| Policy { retry: policy.effective_retry(node.config.retry), ..policy }))
 }
 
 #[cfg(test)]
@@ -79,7 +91,40 @@ mod tests {
     use crate::test_util::{DISK_FULL_REASON, TestNode, assert_problem};
 
     fn put_request(name: &str, note: &str) -> NamespaceRequest {
-        NamespaceRequest { name: name.into(), note: note.into(), notices: None }
+        NamespaceRequest { name: name.into(), note: note.into(), ..Default::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retry_defaults_apply_to_new_tasks_and_queues() {
+        let fixture = TestNode::start().await;
+        let attempts = async |protocol: proto::callback_config::Protocol, endpoint: &str| {
+            let callback = Some(proto::CallbackConfig {
+                protocol: protocol.into(),
+                endpoint: endpoint.into(),
+                ..Default::default()
+            });
+            let task = proto::Task { callback, delay_ms: 3_600_000, ..Default::default() };
+            let task_id = fixture.call(&fixture.client(), task).await.unwrap().task_id;
+            let get = proto::GetTaskRequest { task_id, ..Default::default() };
+            let task = fixture.call(&fixture.client(), get).await.unwrap().task.unwrap();
+            task.retry.unwrap().max_attempts
+        };
+        let policy = |max_attempts| Some(proto::RetryPolicy { max_attempts, ..Default::default() });
+        for (name, retry, callbacks, jobs) in [
+            ("a", proto::RetryDefaults { callbacks: policy(7), jobs: policy(9) }, 7, 9),
+            ("b", proto::RetryDefaults::default(), 36, 3),
+        ] {
+            let request = NamespaceRequest { retry: Some(retry), ..put_request("default", "") };
+            fixture.call(&fixture.admin(), request).await.unwrap();
+            assert_eq!(
+                attempts(proto::callback_config::Protocol::Http, "http://h/").await,
+                callbacks
+            );
+            assert_eq!(attempts(proto::callback_config::Protocol::Queue, name).await, jobs);
+            let put = proto::PutQueueRequest { name: name.into(), ..Default::default() };
+            let queue = fixture.call(&fixture.admin(), put).await.unwrap().queue.unwrap();
+            assert_eq!(queue.settings.unwrap().retry.unwrap().max_attempts, jobs);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,16 +1,19 @@
 //! Looks up clients, API keys and namespaces in the local replica of the system shard.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use boomerang_dispatch::failure_log::NamespaceNames;
 use boomerang_schema::keys::{Key, Parsed, parse_state};
 use boomerang_schema::overlay::get_row;
-use boomerang_schema::rows::{ApiKeyRow, ClientRow, NamespaceRow};
+use boomerang_schema::rows::{ApiKeyRow, ClientRow, NamespaceRetry, NamespaceRow};
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::Store;
+use boomerang_task::locks::Mutex;
 use boomerang_task::{
     AccessScope, ClientId, ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner, Permission,
 };
+use tokio::time::Instant;
 
 use super::authenticator::OPEN_MODE_ISSUER;
 use super::sessions::Session;
@@ -18,14 +21,41 @@ use crate::problem::Problem;
 
 const NAMESPACES_PER_READ: usize = 256;
 
+/// How long a node may use a namespace's old retry defaults after another node has changed them.
+const RETRY_CACHE_LIFETIME: Duration = Duration::from_secs(1);
+
 pub struct Directory {
     store: Store,
     namespace_names: NamespaceNames,
+    /// The retry defaults of all namespaces, and when they were read.
+    retries: Mutex<Option<(Instant, BTreeMap<NamespaceId, NamespaceRetry>)>>,
 }
 
 impl Directory {
     pub(crate) fn new(store: Store) -> Self {
-        Self { namespace_names: NamespaceNames::new(store.clone()), store }
+        Self {
+            namespace_names: NamespaceNames::new(store.clone()),
+            store,
+            retries: Mutex::default(),
+        }
+    }
+
+    /// A namespace's own retry defaults. They are cached, because most new tasks need them.
+    pub(crate) fn retry(&self, id: NamespaceId) -> Result<NamespaceRetry, StoreError> {
+        if let Some((read_at, retries)) = &*self.retries.lock()
+            && read_at.elapsed() < RETRY_CACHE_LIFETIME
+        {
+            return Ok(retries.get(&id).copied().unwrap_or_default());
+        }
+        let retries: BTreeMap<_, _> =
+            self.namespaces()?.into_values().map(|row| (row.id, row.retry)).collect();
+        let retry = retries.get(&id).copied().unwrap_or_default();
+        *self.retries.lock() = Some((Instant::now(), retries));
+        Ok(retry)
+    }
+
+    pub(crate) fn clear_retry_cache(&self) {
+        *self.retries.lock() = None;
     }
 
     /// The name of a namespace, for a log line.
@@ -67,6 +97,7 @@ impl Directory {
             note: String::new(),
             since_ms: 0,
             notices: None,
+            retry: NamespaceRetry::default(),
         };
         let mut namespaces = BTreeMap::from([(NamespaceName::default(), default)]);
         let (mut from, until) = Key::namespace_range();

@@ -13,7 +13,9 @@ use boomerang_cluster::Cluster;
 use boomerang_dispatch::propose::{DispatchTracker, ProposeError, Proposer};
 use boomerang_schema::sealing::Keyring;
 use boomerang_store::Store;
-use boomerang_task::{Due, GroupId, InstantMs, Invalid, Limits, Policy, Retry, Slot, Slots};
+use boomerang_task::{
+    Due, GroupId, InstantMs, Invalid, Limits, NamespaceId, Policy, RetryDefaults, Slot, Slots,
+};
 use boomerang_wire::convert::merge_policy;
 use boomerang_wire::proto::{CallbackConfig, DlqPolicy, RetryPolicy};
 use boomerang_wire::routing::Access;
@@ -31,9 +33,9 @@ const SLOT_MIGRATING_RETRY: Duration = Duration::from_millis(50);
 /// Limits and defaults for requests.
 pub struct Config {
     pub limits: Limits,
-    /// Default retry policy for callbacks. The policy is copied into each proposal, so replicas
-    /// stay consistent even if nodes are configured with different defaults.
-    pub callback_retry: Retry,
+    /// Default retry policies. The policy is copied into each proposal, so replicas stay consistent
+    /// even if nodes are configured with different defaults.
+    pub retry: RetryDefaults,
     /// How long task history is retained. 0 disables history.
     pub history_ms: u64,
     /// Maximum size of a request or response.
@@ -46,7 +48,7 @@ impl Config {
         let frame_bytes_max = boomerang_wire::FRAME_BYTES_MAX;
         Self {
             limits: Limits::default(),
-            callback_retry: Retry::CALLBACK,
+            retry: RetryDefaults::default(),
             history_ms,
             frame_bytes_max,
         }
@@ -73,6 +75,15 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    /// The retry policies for a namespace's work that has none: the namespace's, or else this node's.
+    pub(crate) fn retry_defaults(&self, namespace: NamespaceId) -> Result<RetryDefaults, Problem> {
+        let (own, node) = (self.directory.retry(namespace)?, self.config.retry);
+        Ok(RetryDefaults {
+            callback: own.callback.unwrap_or(node.callback),
+            job: own.job.unwrap_or(node.job),
+        })
+    }
+
     /// Returns the request dispatcher. Fails once the node has shut down.
     pub(crate) fn dispatcher(&self) -> Result<Arc<dyn Dispatcher>, Problem> {
         self.dispatcher.upgrade().ok_or_else(|| ProposeError::Stopping.into())

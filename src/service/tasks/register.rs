@@ -442,7 +442,7 @@ fn build_proposal(
                 .filter(|every| every.count != Some(1))
                 .map(|every| retry_limit_ms(every.interval_ms, every.overlap)),
         };
-        policy = with_default_retry(node, session, policy, limit_ms);
+        policy = with_default_retry(node, session, policy, limit_ms)?;
     }
     let tags = (!tags.is_empty()).then_some(tags);
     let (owner, client) = (session.caller.owner, session.caller.client.clone());
@@ -471,25 +471,31 @@ pub(crate) fn retry_limit_ms(interval_ms: u64, may_overlap: bool) -> u64 {
     interval_ms.saturating_mul(if may_overlap { CHILD_TASKS_MAX as u64 } else { 1 })
 }
 
-/// Fills in the node's default retry settings, limited by `limit_ms` (see [`retry_limit_ms`]). The
+/// Fills in the default retry settings, limited by `limit_ms` (see [`retry_limit_ms`]). The
 /// result for the session's own policy is cached in the session.
 fn with_default_retry(
     node: &Node,
     session: &Session,
     mut policy: Arc<Policy>,
     limit_ms: Option<u64>,
-) -> Arc<Policy> {
+) -> Result<Arc<Policy>, Problem> {
     let is_shared = limit_ms.is_none()
         && session.policy.as_ref().is_some_and(|shared| Arc::ptr_eq(shared, &policy));
-    let resolve = || {
-        let default = node.config.callback_retry;
-        let retry = policy.effective_retry(
-            limit_ms.map_or(default, |limit_ms| default.limited_to_interval(limit_ms)),
-        );
-        Arc::make_mut(&mut policy).retry = retry;
-        policy
-    };
-    if is_shared { session.resolved_policy.get_or_init(resolve).clone() } else { resolve() }
+    let mut defaults = node.retry_defaults(session.caller.owner.namespace)?;
+    if let Some(limit_ms) = limit_ms {
+        defaults.callback = defaults.callback.limited_to_interval(limit_ms);
+    }
+    let retry = policy.effective_retry(defaults);
+    if is_shared
+        && let Some(cached) = session.resolved_policy.get().filter(|cached| cached.retry == retry)
+    {
+        return Ok(cached.clone());
+    }
+    Arc::make_mut(&mut policy).retry = retry;
+    if is_shared {
+        session.resolved_policy.get_or_init(|| policy.clone());
+    }
+    Ok(policy)
 }
 
 /// Hashes the task's request fields and its policy.

@@ -4,18 +4,19 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use boomerang_shard::workflows::ChunkedDefinition;
-use boomerang_task::NamespaceId;
 use boomerang_task::locks::Mutex;
+use boomerang_task::{NamespaceId, RetryDefaults};
 
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Identifies a workflow version by its namespace and the serial number of the change that stored
-/// it. Unlike a version number, a serial number is not reused after a deletion.
-type CacheKey = (NamespaceId, u64);
+/// it. Unlike a version number, a serial number is not reused after a deletion. The compiled
+/// definition also contains the retry defaults.
+type CacheKey = (NamespaceId, u64, RetryDefaults);
 
 #[derive(Default)]
 pub(crate) struct DefinitionCache {
-    entries: Mutex<BTreeMap<CacheKey, Arc<ChunkedDefinition>>>,
+    entries: Mutex<HashMap<CacheKey, Arc<ChunkedDefinition>>>,
     /// One lock per namespace, held during compilation, so that a burst of starts compiles only
     /// once.
     compiling: Mutex<HashMap<NamespaceId, Arc<tokio::sync::Mutex<()>>>>,
@@ -42,7 +43,7 @@ impl DefinitionCache {
         let definition = Arc::new(boomerang_base::blocking::in_place(compile)?);
         let mut entries = self.entries.lock();
         let mut usage = BTreeMap::<NamespaceId, usize>::new();
-        for ((namespace, _), cached) in entries.iter() {
+        for ((namespace, ..), cached) in entries.iter() {
             *usage.entry(*namespace).or_default() += cached.bytes;
         }
         // Evict whole namespaces, starting with the one that uses the most bytes, so that one
@@ -51,7 +52,7 @@ impl DefinitionCache {
             && let Some((&largest, _)) = usage.iter().max_by_key(|(_, bytes)| **bytes)
         {
             usage.remove(&largest);
-            entries.retain(|(namespace, _), _| *namespace != largest);
+            entries.retain(|(namespace, ..), _| *namespace != largest);
         }
         entries.insert(key, definition.clone());
         Ok(definition)
@@ -71,13 +72,16 @@ mod tests {
         let add = async |namespace, serial, bytes| {
             let graph = document.compile(&"w".parse().unwrap(), None);
             let compile = || graph.map(|graph| ChunkedDefinition { bytes, ..graph.into() });
-            cache.get_or_compile((NamespaceId(namespace), serial), compile).await.unwrap();
+            cache
+                .get_or_compile((NamespaceId(namespace), serial, RetryDefaults::default()), compile)
+                .await
+                .unwrap();
         };
         add(1, 0, 1_000).await;
         for serial in 0..4 {
             add(2, serial, BYTES_MAX / 3).await;
         }
-        assert!(cache.get((NamespaceId(1), 0)).is_some());
-        assert!(cache.get((NamespaceId(2), 0)).is_none());
+        assert!(cache.get((NamespaceId(1), 0, RetryDefaults::default())).is_some());
+        assert!(cache.get((NamespaceId(2), 0, RetryDefaults::default())).is_none());
     }
 }

@@ -87,8 +87,7 @@ fn compile_version(
     let is_same = find_version(node, namespace, name, retained.version)?.0 == retained;
     let row = row.filter(|_| is_same).ok_or(RunRejection::Busy)?;
     let graph = Document::from_json(&row.document)?.compile(name, row.secret.as_ref())?;
-    let graph =
-        graph.with_callback_retry(node.config.callback_retry).with_approvers(&row.approvers);
+    let graph = graph.with_approvers(&row.approvers);
     Ok((row, graph))
 }
 
@@ -101,12 +100,16 @@ pub(super) async fn load_definition(
     version: u64,
 ) -> Result<(Arc<ChunkedDefinition>, RetainedVersion), Problem> {
     let (retained, _) = find_version(&service.node, namespace, name, version)?;
+    let defaults = service.node.retry_defaults(namespace)?;
     let compile = || {
         compile_version(&service.node, namespace, name, retained)
-            .map(|(_, graph)| ChunkedDefinition::from(graph))
+            .map(|(_, graph)| ChunkedDefinition::from(graph.with_retry_defaults(defaults)))
     };
     Ok((
-        service.definition_cache.get_or_compile((namespace, retained.serial), compile).await?,
+        service
+            .definition_cache
+            .get_or_compile((namespace, retained.serial, defaults), compile)
+            .await?,
         retained,
     ))
 }

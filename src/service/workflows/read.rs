@@ -56,7 +56,7 @@ pub(crate) fn run_summary(
         workflow: spec.workflow.to_string(),
         version: spec.version,
         state: state.into(),
-        reason: run.reason,
+        reason: run.full_reason(),
         client_id: spec.client.to_string(),
         created_ms: id.created_at(),
         started_ms: run.started_ms,
@@ -238,6 +238,7 @@ fn step_to_proto(
         task_id: text(row.task),
         job_id: text(row.link.filter(|_| kind != "workflow")),
         child_run_id: text(row.link.filter(|_| kind == "workflow")),
+        compensates: definition.step.compensated_id().unwrap_or_default().to_owned(),
         is_finally: run.row.spec.finally == Some(step_ref.step),
         may_decide: is_open_approval && access::may_decide(caller, &run.row.spec, work),
     })

@@ -461,6 +461,7 @@ async fn store(
         concurrency_limit,
         secret: if definition.has_tokens { random_bytes(SECRET_BYTES) } else { Vec::new() },
         step_count: head.head.step_count,
+        compensations: head.head.compensations.clone(),
         finally: head.head.finally,
         timeout_ms: head.head.timeout_ms,
         traceparent: Some(request.traceparent).filter(|text| !text.is_empty() && !request.recalled),

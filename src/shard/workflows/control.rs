@@ -82,7 +82,7 @@ impl Shard<'_, '_> {
     }
 
     /// Cancels a run because its main task was cancelled, either directly or by removing the run's
-    /// client. The `finally` step is skipped. Returns `None` if `id` is not a live run within the
+    /// client. Compensations and `finally` are skipped. Returns `None` if `id` is not a live run within the
     /// access scope.
     pub(crate) fn abort_run(
         &mut self,
@@ -180,6 +180,20 @@ impl Driver<'_, '_, '_> {
         if phase != Phase::Ended {
             return Ok(Some(RunRejection::Conflict("the run has not ended")));
         }
+        let compensation = from.filter(|from| self.spec.compensations.contains(from));
+        if let Some(step) = compensation
+            && !matches!(self.step(step)?.state, StepState::Failed | StepState::Cancelled)
+        {
+            return Ok(Some(RunRejection::Conflict(
+                "step: a compensation can be retried only if it failed or was cancelled",
+            )));
+        }
+        if from.is_none() && self.run.compensation_failure.is_some() {
+            return Ok(Some(RunRejection::Conflict(
+                "a compensation has failed, so its step may not be undone; set `step` to that \
+                 compensation to finish undoing the run, or to another step to retry regardless",
+            )));
+        }
         if retries == RETRIES_MAX {
             return Ok(Some(RunRejection::Limit(RETRIES_MAX.into(), "retries of a run")));
         }
@@ -187,6 +201,7 @@ impl Driver<'_, '_, '_> {
             return Ok(Some(rejection));
         }
         let (rewind, retries) = (Some(Rewind { from, ..Rewind::default() }), retries + 1);
+        let previous = std::mem::take(&mut self.run);
         self.run = Progress {
             rewind,
             retries,
@@ -199,6 +214,13 @@ impl Driver<'_, '_, '_> {
             quotas,
             ..Progress::default()
         };
+        if compensation.is_some() {
+            // The ordinary steps keep their results, and the run keeps its outcome.
+            let step = self.spec.compensations.start;
+            self.run.rewind = Some(Rewind { from, step, ..Rewind::default() });
+            (self.run.verdict, self.run.reason, self.run.ended) =
+                (previous.verdict, previous.reason, previous.ended);
+        }
         self.delete(RunRowKind::Result, 0);
         self.record(from.map(StepRef::from), "retried", "", Some(caller));
         self.activate()?;

@@ -323,7 +323,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
                 end: run
                     .verdict
                     .filter(|_| run.phase == Phase::Ended)
-                    .map(|verdict| (verdict, run.reason.clone())),
+                    .map(|verdict| (verdict, run.full_reason())),
                 trace: spec.traceparent.clone().map(|traceparent| RunTrace {
                     traceparent,
                     retries: run.retries,

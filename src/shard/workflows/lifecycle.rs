@@ -78,7 +78,7 @@ impl Driver<'_, '_, '_> {
 
     /// Performs one iteration of the driver loop. Returns false if there is no work left.
     fn iterate(&mut self) -> Result<bool, StoreError> {
-        let ordinary_steps = self.spec.step_count - u32::from(self.spec.finally.is_some());
+        let ordinary_steps = self.spec.compensations.start;
         if let Some(rewind) = self.run.rewind {
             self.run.rewind = self.rewind(rewind)?;
         } else if let Some(step_ref) = self.worklist.pop_front() {
@@ -94,7 +94,10 @@ impl Driver<'_, '_, '_> {
             && let Some(step) = self.run.waiting_for_quota.next()
         {
             self.evaluate_step(step.into())?;
-        } else if self.run.phase == Phase::Running && self.run.ended.ended() == ordinary_steps {
+        } else if self.run.phase == Phase::Running
+            && self.run.ended.ended() == ordinary_steps
+            && !self.is_compensation_active()?
+        {
             self.close()?;
         } else {
             if self.run.phase == Phase::Closing {
@@ -127,13 +130,18 @@ impl Driver<'_, '_, '_> {
         Ok(())
     }
 
-    /// Determines the run's outcome after all ordinary steps have ended, and schedules `finally`.
+    /// Determines the run's outcome after all ordinary steps have ended, and schedules the next
+    /// compensation or else `finally`.
     fn close(&mut self) -> Result<(), StoreError> {
         let outcome = *self.run.verdict.get_or_insert(outcome_of(&self.run.ended));
         if outcome == StepState::Succeeded
+            && self.run.compensation.is_none()
             && let Some(reason) = failure_reason(self.store_result())?
         {
             (self.run.verdict, self.run.reason) = (Some(StepState::Failed), reason);
+        }
+        if self.next_compensation() {
+            return Ok(());
         }
         (self.run.phase, self.run.closing_ms) = (Phase::Closing, self.now_ms);
         if let Some(finally) = self.spec.finally {
@@ -171,7 +179,7 @@ impl Driver<'_, '_, '_> {
         }
         (self.run.phase, self.run.ended_ms, self.run.is_paused) =
             (Phase::Ended, self.now_ms, false);
-        let reason = self.run.reason.clone();
+        let reason = self.run.full_reason();
         self.record(None, self.run.verdict.map_or("", StepState::name), &reason, None);
         self.set_expiry(Some(self.now_ms.saturating_add(RETENTION_MS)));
         self.release_concurrency_key()

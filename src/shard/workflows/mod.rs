@@ -16,10 +16,12 @@
 //! - [`lifecycle`]: a run's state transitions
 //! - [`step`]: a step's state transitions
 //! - [`fan_out`]: child steps
+//! - [`compensation`]: undoing the steps of a run that did not succeed
 //! - [`rewind`]: resetting steps for a retry, and deleting an expired run
 //! - [`quota`]: quota enforcement
 
 mod catalog;
+mod compensation;
 mod control;
 mod driver;
 mod fan_out;
@@ -119,7 +121,8 @@ pub enum RunAction {
     /// `true` pauses the run and `false` resumes it.
     Pause(bool),
     /// Runs the failed and cancelled steps of a finished run again, along with the steps that
-    /// depend on them. If a step is given, it runs again even if it succeeded.
+    /// depend on them. If a step is given, it runs again even if it succeeded. If that step is a
+    /// compensation, only the unfinished compensations and `finally` run again.
     Retry(Option<StepNumber>, RunQuotas),
     /// Completes a waiting step with an output, or fails it with a reason.
     Resolve(StepRef, Wait, Result<Bytes, String>),

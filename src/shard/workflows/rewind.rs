@@ -30,11 +30,24 @@ impl Driver<'_, '_, '_> {
         }
         let mut row = self.step(step)?;
         // An outdated step runs again even if it succeeded. A step is outdated if one of its
-        // predecessors was reset, if the retry starts from it, or if it is `finally`.
-        let is_outdated = predecessors.ended() < definition.step.waits_for
-            || [from, self.spec.finally].contains(&Some(step));
-        if !is_outdated && !matches!(row.state, StepState::Failed | StepState::Cancelled) {
-            self.run.ended.add(row.state, definition.step.on_failure);
+        // predecessors was reset, if it was compensated, or if the retry starts from it. So are
+        // `finally` and the compensations, except those that a retry of a compensation keeps.
+        let keeps_compensations = from.is_some_and(|from| self.spec.compensations.contains(&from));
+        let is_outdated = if keeps_compensations {
+            self.spec.finally == Some(step) || row.state == StepState::Omitted
+        } else {
+            predecessors.ended() < definition.step.waits_for
+                || from == Some(step)
+                || self.is_cleanup(step)
+                || self.is_compensated(&definition.step)?
+        };
+        // A client cancels a compensation to skip it, so it runs again only if it is named.
+        let is_unfinished = row.state == StepState::Failed
+            || row.state == StepState::Cancelled && (!keeps_compensations || from == Some(step));
+        if !is_outdated && !is_unfinished {
+            if !self.is_cleanup(step) {
+                self.run.ended.add(row.state, definition.step.on_failure);
+            }
             row.notified = u32::try_from(definition.edges.next.len())
                 .expect("the successor count is at most the step count");
         } else if self.reset_last_child(step, &mut row, !is_outdated)? {

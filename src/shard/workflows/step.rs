@@ -74,6 +74,20 @@ impl Driver<'_, '_, '_> {
         if is_running || step_ref.child.is_some() || self.run.phase != required_phase {
             return Ok(());
         }
+        if let Some(target) = step.compensates {
+            if self.run.compensation != Some(step_ref.step) {
+                return Ok(());
+            }
+            if let Some(reason) = self.reason_to_omit(target)? {
+                return Ok(self.end_step(
+                    step_ref,
+                    step,
+                    row,
+                    StepState::Omitted,
+                    reason.into(),
+                )?);
+            }
+        }
         match step.when.decide(&row.predecessors, waits_for(step)) {
             None => {}
             Some(false) => {
@@ -112,7 +126,7 @@ impl Driver<'_, '_, '_> {
         step_ref: StepRef,
         row: &StepRow,
     ) -> Result<Option<String>, StoreError> {
-        let is_exempt = self.spec.finally == Some(step_ref.step) && !self.run.skips_finally;
+        let is_exempt = self.is_cleanup(step_ref.step) && !self.run.skips_finally;
         Ok(match self.run.verdict.filter(|_| !is_exempt) {
             _ if row.cancel.is_some() => row.cancel.clone(),
             Some(StepState::Failed) => Some("the run has failed".to_owned()),
@@ -173,7 +187,8 @@ impl Driver<'_, '_, '_> {
         if state != StepState::Succeeded {
             self.delete(RunRowKind::Output, step_ref);
         }
-        if self.spec.finally == Some(step_ref.step) {
+        if self.is_cleanup(step_ref.step) {
+            self.end_compensation(step_ref, step, row);
             return Ok(());
         }
         if step_ref.child.is_none() {

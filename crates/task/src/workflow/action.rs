@@ -51,7 +51,7 @@ const KINDS: [(&str, &[&[&str]]); 11] = [
 /// The work of a step or child step, with references such as `{{input.id}}` still unresolved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Work {
-    /// Defaults to [`Retry::UNSET`] for a callback, and to a single attempt otherwise.
+    /// Defaults to [`Retry::UNSET`] for a callback or job, and to a single attempt otherwise.
     pub retry: Retry,
     /// Timeout in milliseconds. It applies to each attempt of a callback or job, and to the whole
     /// step for other kinds.
@@ -179,8 +179,9 @@ impl Work {
         }
         let is_callback = kind == "callback";
         let retry = step.read("retry", |reader| read_retry(reader, is_callback))?;
+        let has_default = is_callback || matches!(action, Action::Job(_));
         Ok(Self {
-            retry: retry.unwrap_or(if is_callback { Retry::UNSET } else { NO_RETRY }),
+            retry: retry.unwrap_or(if has_default { Retry::UNSET } else { NO_RETRY }),
             timeout_ms,
             action,
             payload: step.read(if kind == "workflow" { "input" } else { "payload" }, |reader| {

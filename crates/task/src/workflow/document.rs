@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::action::Work;
 use super::condition::Condition;
-use super::graph::{Concurrency, Edges, FanOutSpec, Graph, Head, StarterAction, Step};
+use super::graph::{
+    COMPENSATION_SUFFIX, Compensates, Concurrency, Edges, FanOutSpec, Graph, Head, StarterAction,
+    Step,
+};
 use super::json::{Json, check_size};
 use super::order;
 use super::reader::{DURATION_MS_MAX, Fields, Reader, excerpt};
@@ -91,8 +94,17 @@ impl Document {
         let resolver = || Resolver::new(&input, &declarations);
 
         let finally = top.read(FINALLY, |step| Ok((FINALLY.to_owned(), step.fields()?)))?;
+        let (mut compensations, mut targets) = (Vec::new(), Vec::new());
+        for (number, (id, step)) in step_fields.iter().enumerate().rev() {
+            if let Some(fields) = step.read("compensate", Reader::fields)? {
+                let include_failed = fields.or_default("include_failed", Reader::boolean)?;
+                targets.push(Compensates { step: number as StepNumber, include_failed });
+                compensations.push((format!("{id}{COMPENSATION_SUFFIX}"), fields));
+            }
+        }
         let (mut steps, mut referenced_outputs) = (Vec::new(), Vec::new());
-        for (number, (id, step)) in step_fields.iter().chain(&finally).enumerate() {
+        let all_fields = step_fields.iter().chain(&compensations).chain(&finally);
+        for (number, (id, step)) in all_fields.enumerate() {
             let mut resolver = resolver();
             steps.push(read_step(
                 id,
@@ -102,6 +114,12 @@ impl Document {
                 &mut resolver,
             )?);
             referenced_outputs.extend(resolver.outputs());
+        }
+        let first_compensation = step_fields.len() as StepNumber;
+        let compensations = first_compensation..first_compensation + targets.len() as StepNumber;
+        for (number, target) in compensations.clone().zip(targets) {
+            steps[target.step as usize].compensation = Some(number);
+            steps[number as usize].compensates = Some(target);
         }
         check_across_steps(&steps, &after)?;
 
@@ -125,7 +143,8 @@ impl Document {
                 all.each(STARTER_ACTIONS.len(), |action| action.one_of(&STARTER_ACTIONS))
             })?,
             step_count: steps.len() as u32,
-            finally: finally.map(|_| step_fields.len() as StepNumber),
+            finally: finally.map(|_| compensations.end),
+            compensations,
             timeout_ms: top.read("timeout", |timeout| timeout.duration(1..=DURATION_MS_MAX))?,
             concurrency: top.read("concurrency", |reader| read_concurrency(reader, resolver()))?,
             reads: output_resolver.reads(),
@@ -246,15 +265,17 @@ fn read_step(
 ) -> Result<Step, Invalid> {
     let after_bytes = step.get("after").map_or(0, |after| after.node.text().len());
     check_size(&step.object.path, step.object.node.text().len() - after_bytes, VALUE_BYTES_MAX)?;
-    resolver.is_finally = id == FINALLY;
-    let keys: &[&str] = if resolver.is_finally {
+    let (is_finally, is_compensation) = (id == FINALLY, id.ends_with(COMPENSATION_SUFFIX));
+    resolver.is_cleanup = is_finally || is_compensation;
+    let keys: &[&str] = if is_finally {
         &["if", "on_failure"]
+    } else if is_compensation {
+        &["if", "on_failure", "include_failed"]
     } else {
-        &["id", "after", "when", "if", "on_failure"]
+        &["id", "after", "when", "if", "on_failure", "compensate"]
     };
     let condition = step.read("if", |reader| Condition::read(reader, resolver))?;
-    let (fan_out, work) = if !resolver.is_finally && (step.has("for_each") || step.has("children"))
-    {
+    let (fan_out, work) = if !is_finally && (step.has("for_each") || step.has("children")) {
         read_fan_out(step, keys, secret, resolver).map(|(fan_out, work)| (Some(fan_out), work))?
     } else {
         (None, vec![Work::read(step, keys, secret, resolver)?])
@@ -271,6 +292,8 @@ fn read_step(
         tokens: resolver.tokens(),
         fan_out,
         work,
+        compensation: None,
+        compensates: None,
         condition,
     })
 }
@@ -313,7 +336,7 @@ fn read_fan_out(
     Ok((fan_out, work))
 }
 
-/// Runs the checks that involve more than one step. `after` has no entry for `finally`.
+/// Runs the checks that involve more than one step. `after` covers only the ordinary steps.
 fn check_across_steps(steps: &[Step], after: &[Vec<usize>]) -> Result<(), Invalid> {
     let reject =
         |step: &Step, reason: &str| Err(Invalid::new(format!("steps.{}: {reason}", step.id)));

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,27 +14,31 @@ use super::rules::{OnFailure, When};
 use super::schema::Schema;
 use super::template::{Scope, Template, Text};
 use super::{CHILDREN_MAX, StepNumber};
-use crate::{ClientNumber, Invalid, Retry};
+use crate::{ClientNumber, Invalid, Retry, RetryDefaults};
 
 const KEY_BYTES_MAX: usize = 256;
+pub(super) const COMPENSATION_SUFFIX: &str = ".compensate";
 
 /// A validated workflow definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Graph {
     /// Settings that apply to the whole run.
     pub head: Head,
-    /// Indexed by step number, in topological order with ties in document order. `finally` is last.
+    /// Indexed by step number, in topological order with ties in document order. The
+    /// compensations follow in the reverse order, and `finally` is last.
     pub steps: Vec<Step>,
     /// Indexed by step number. Separate from `steps`, because one step can have thousands of edges.
     pub edges: Vec<Edges>,
 }
 
 impl Graph {
-    /// Sets the retry policy of the callback steps that have none. Call it before starting a run.
-    pub fn with_callback_retry(mut self, retry: Retry) -> Self {
+    /// Sets the retry policy of the callback and job steps that have none. Call it before starting
+    /// a run.
+    pub fn with_retry_defaults(mut self, defaults: RetryDefaults) -> Self {
         for work in self.steps.iter_mut().flat_map(|step| &mut step.work) {
             if work.retry == Retry::UNSET {
-                work.retry = retry;
+                work.retry =
+                    if work.kind() == "callback" { defaults.callback } else { defaults.job };
             }
         }
         self
@@ -87,8 +92,11 @@ pub struct Head {
     pub events: Vec<String>,
     /// What the client that started a run may do with it, besides viewing it.
     pub allow_starter: Vec<StarterAction>,
-    /// Number of steps, including `finally`.
+    /// Number of steps, including compensations and `finally`.
     pub step_count: u32,
+    /// The steps that undo other steps. The range starts after the last ordinary step, even if it
+    /// is empty.
+    pub compensations: Range<StepNumber>,
     /// The step that runs after all others have finished, whatever their outcome.
     pub finally: Option<StepNumber>,
     /// A run fails if it is still active this many milliseconds after its start.
@@ -142,7 +150,7 @@ impl Head {
 /// as the reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// 1 to 64 letters, digits, `_` and `-`.
+    /// 1 to 64 letters, digits, `_` and `-`. A compensation has its step's ID and `.compensate`.
     pub id: String,
     /// Number of steps that this step directly depends on.
     pub waits_for: u32,
@@ -161,7 +169,20 @@ pub struct Step {
     /// Has exactly one entry, unless the step uses `children`. It then has one entry for each of
     /// the step's `templates`, and each child step selects one.
     pub work: Vec<Work>,
+    /// The step that undoes this one.
+    pub compensation: Option<StepNumber>,
+    /// Set if this step is a compensation.
+    pub compensates: Option<Compensates>,
     pub(super) condition: Option<Condition>,
+}
+
+/// The step that a compensation undoes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Compensates {
+    /// An ordinary step.
+    pub step: StepNumber,
+    /// Whether the step is also undone if it failed.
+    pub include_failed: bool,
 }
 
 /// How a step creates its child steps.
@@ -188,6 +209,11 @@ pub struct Child {
 }
 
 impl Step {
+    /// If this step is a compensation, the ID of the step that it undoes.
+    pub fn compensated_id(&self) -> Option<&str> {
+        self.id.strip_suffix(COMPENSATION_SUFFIX)
+    }
+
     /// The kind of step, for display.
     pub fn kind(&self) -> &'static str {
         if self.fan_out.as_ref().is_some_and(|fan_out| !fan_out.templates.is_empty()) {

@@ -44,7 +44,9 @@ mod tests;
 pub use action::{ResolvedWork, Work, approval_output};
 pub use budget::Budget;
 pub use document::Document;
-pub use graph::{Child, Concurrency, Edges, FanOutSpec, Graph, Head, StarterAction, Step};
+pub use graph::{
+    Child, Compensates, Concurrency, Edges, FanOutSpec, Graph, Head, StarterAction, Step,
+};
 pub use job::{Job, Pull};
 pub use json::Json;
 pub use rules::{OnFailure, StepState, Tally, When};
@@ -53,7 +55,7 @@ pub use template::{Scope, StepResult};
 /// Index of a step in [`Graph::steps`].
 pub type StepNumber = u32;
 
-/// Maximum number of steps in a definition, not counting `finally`.
+/// Maximum number of steps in a definition, not counting compensations and `finally`.
 pub const STEPS_MAX: usize = 10_000;
 /// Maximum number of child steps in one fan-out.
 pub const CHILDREN_MAX: usize = 10_000;

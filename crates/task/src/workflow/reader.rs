@@ -102,18 +102,14 @@ impl<'a> Reader<'a> {
 
     /// Reads a duration in milliseconds, written as a number or as a string such as `1h30m`.
     pub fn duration(&self, range: RangeInclusive<u64>) -> Result<u64, Invalid> {
-        let ms = self
-            .node
-            .as_u64()
-            .or_else(|| parse_duration(&self.node.unquoted()).ok()?.as_millis().try_into().ok());
+        let duration = self.string().ok().and_then(|text| parse_duration(&text).ok());
+        let ms = duration.and_then(|duration| duration.as_millis().try_into().ok());
         match ms {
             Some(ms) if range.contains(&ms) => Ok(ms),
             Some(_) => {
                 Err(self.invalid(format!("must be from {} to {} ms", range.start(), range.end())))
             }
-            None => Err(self.invalid(
-                "must be a duration like 250ms, 5s or 1h30m, or a number of milliseconds",
-            )),
+            None => Err(self.invalid("must be a duration with a unit, like 250ms, 5s or 1h30m")),
         }
     }
 

@@ -29,7 +29,8 @@ pub(super) struct Resolver<'a> {
     steps: &'a BTreeMap<&'a str, StepDeclaration>,
     /// The shape of `{{item}}`. Set only while parsing the work of a fan-out step.
     pub item: Option<Shape<'a>>,
-    pub is_finally: bool,
+    /// Whether the step is a compensation or `finally`, which run once the outcome is known.
+    pub is_cleanup: bool,
     /// The source of each reference parsed so far.
     pub used: Vec<Source>,
     /// The shape of the most recently parsed reference.
@@ -42,7 +43,7 @@ impl<'a> Resolver<'a> {
             input,
             steps,
             item: None,
-            is_finally: false,
+            is_cleanup: false,
             used: Vec::new(),
             last_shape: Shape::default(),
         }
@@ -196,8 +197,8 @@ impl<'a> Resolver<'a> {
             ["item", ..] => (Source::Item, item?, 1),
             ["index", ..] => (Source::Index, item.map(|_| Shape::of(Types::INTEGER))?, 1),
             ["run", "id", ..] => (Source::RunId, text, 2),
-            ["run", "state" | "reason", ..] if !self.is_finally => {
-                return Err("is available only in finally".into());
+            ["run", "state" | "reason", ..] if !self.is_cleanup => {
+                return Err("is available only in finally and compensate".into());
             }
             ["run", "state", ..] => (Source::RunState, text, 2),
             ["run", "reason", ..] => (Source::RunReason, text, 2),

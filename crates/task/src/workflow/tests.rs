@@ -518,16 +518,17 @@ fn condition_limits_compared_bytes() {
 }
 
 #[test]
-fn retry_defaults_apply_only_to_callback_steps() {
+fn retry_defaults_depend_on_the_kind_of_step() {
     for (step, expected) in [
         (json!({"id": "s", "callback": "http://h/"}), (36, 20)),
         (json!({"id": "s", "callback": "http://h/", "retry": {"attempts": 2}}), (2, 20)),
-        (json!({"id": "s", "queue": "q"}), (1, 0)),
+        (json!({"id": "s", "queue": "q"}), (3, 0)),
         (json!({"id": "s", "queue": "q", "retry": {"attempts": 2}}), (2, 0)),
         (json!({"id": "s", "workflow": "child"}), (1, 0)),
     ] {
-        let graph =
-            compile(&json!({"steps": [step]})).unwrap().with_callback_retry(Retry::CALLBACK);
+        let graph = compile(&json!({"steps": [step]}))
+            .unwrap()
+            .with_retry_defaults(crate::RetryDefaults::default());
         let retry = graph.steps[0].work[0].retry;
         assert_eq!((retry.attempts_max, retry.jitter_percent), expected, "{step}");
     }

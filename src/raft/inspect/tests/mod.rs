@@ -483,6 +483,7 @@ pub fn fill(store: &Store) {
         note: String::new(),
         since_ms: 1,
         notices: Some(policy()),
+        retry: Default::default(),
     };
     put(store, Key::namespace(&"shop".parse().unwrap()), &row);
     let mut logouts = LogoutsRow::default();

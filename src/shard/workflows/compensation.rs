@@ -1,0 +1,85 @@
+//! Undoes the work of a run that failed or was cancelled.
+//!
+//! A step's `compensate` is compiled to a step of its own. Compensations are numbered after the
+//! ordinary steps, in reverse topological order. They have no edges: once the ordinary steps have
+//! ended, [`Progress::compensation`] visits them one at a time.
+//!
+//! [`Progress::compensation`]: boomerang_schema::rows::workflows::Progress::compensation
+
+use boomerang_schema::StoreError;
+use boomerang_schema::keys::workflows::StepRef;
+use boomerang_schema::rows::workflows::StepRow;
+use boomerang_task::workflow::{Compensates, OnFailure, Step, StepNumber, StepState};
+
+use super::driver::Driver;
+
+impl Driver<'_, '_, '_> {
+    /// Whether `step` runs after the outcome is decided: a compensation or `finally`.
+    pub fn is_cleanup(&self, step: StepNumber) -> bool {
+        step >= self.spec.compensations.start
+    }
+
+    /// Whether the run must wait for its current compensation.
+    pub fn is_compensation_active(&self) -> Result<bool, StoreError> {
+        let Some(step) = self.run.compensation else { return Ok(false) };
+        Ok(!self.step(step)?.state.has_ended())
+    }
+
+    /// Schedules the next compensation. Returns false if none is left.
+    pub fn next_compensation(&mut self) -> bool {
+        let next = self.run.compensation.map_or(self.spec.compensations.start, |step| step + 1);
+        let exists = self.spec.compensations.contains(&next);
+        if exists {
+            // Compensations get a byte budget of their own, so that a run that failed by exceeding
+            // its budget can still be undone.
+            if self.run.compensation.is_none() {
+                self.run.bytes = 0;
+            }
+            self.run.compensation = Some(next);
+            self.worklist.push_back(next.into());
+        }
+        exists
+    }
+
+    /// Why a compensation must not run, or `None` if it must.
+    pub fn reason_to_omit(&self, target: Compensates) -> Result<Option<&'static str>, StoreError> {
+        let row = self.step(target.step)?;
+        let children = row.fan_out.map(|fan_out| fan_out.ended).unwrap_or_default();
+        // An attempt that was cancelled in flight may still have taken effect.
+        let may_have_effect = children.succeeded + children.cancelled > 0
+            || match row.state {
+                StepState::Succeeded => true,
+                StepState::Cancelled => row.attempts > 0,
+                StepState::Failed => target.include_failed && row.started_ms > 0,
+                _ => false,
+            };
+        Ok(if self.run.verdict == Some(StepState::Succeeded) {
+            Some("the run has succeeded")
+        } else if !may_have_effect {
+            Some("there is nothing to undo")
+        } else if self.run.compensation_failure.is_some() {
+            Some("an earlier compensation has failed")
+        } else {
+            None
+        })
+    }
+
+    /// Stops the remaining compensations if `step_ref` is one that has failed. Running them would
+    /// undo a step before a step that depends on it.
+    pub fn end_compensation(&mut self, step_ref: StepRef, step: &Step, row: &StepRow) {
+        if step.compensates.is_some()
+            && step_ref.child.is_none()
+            && row.state == StepState::Failed
+            && step.on_failure != OnFailure::Continue
+        {
+            self.run.compensation_failure =
+                Some(format!("step '{}' failed: {}", step.id, row.reason));
+        }
+    }
+
+    /// Whether `step` may have been undone, so that a retry of the run must repeat it.
+    pub fn is_compensated(&self, step: &Step) -> Result<bool, StoreError> {
+        let Some(compensation) = step.compensation else { return Ok(false) };
+        Ok(self.step(compensation)?.started_ms > 0)
+    }
+}
