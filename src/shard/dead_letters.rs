@@ -5,7 +5,7 @@
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{DeadLetterRow, TaskKind, TaskRow};
-use boomerang_task::{AccessScope, DeadLetterId};
+use boomerang_task::{AccessScope, DeadLetterId, Tags};
 
 use crate::{Purge, Replay, Reply, Shard};
 
@@ -31,7 +31,7 @@ impl Shard<'_, '_> {
             first_occurrence: 0,
             recurrence: None,
             version: 1,
-            tags,
+            tags: tags.and_then(Tags::without_key),
             kind: TaskKind::ChildTask { task: dead_letter_id.task, occurrence, due_ms },
             payload,
             headers,

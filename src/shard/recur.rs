@@ -18,7 +18,7 @@
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{ChildTasksRow, CursorRow, NEVER, OccurrenceEnd, TaskKind, TaskRow};
-use boomerang_task::{InstantMs, Missed, Recurrence, TaskId};
+use boomerang_task::{InstantMs, Missed, Recurrence, Tags, TaskId};
 
 use crate::{
     CatchUp, Detach, Plan, Reply, Shard, first_attempt, occurrence_due, timing_of, withheld_by,
@@ -30,7 +30,7 @@ pub const CHILD_TASKS_MAX: usize = 100;
 /// An occurrence that is late by less than this starts normally, however short the interval.
 const LATE_MS_MAX: u64 = 1_000;
 
-/// Returns a one-shot copy of `task` that is due at `due_ms`.
+/// Returns a one-shot copy of `task` that is due at `due_ms`. The copy has no key.
 pub(crate) fn one_shot_copy(task: &TaskRow, due_ms: InstantMs) -> TaskRow {
     let kind = if task.timetable().is_some() { TaskKind::Registered } else { task.kind.clone() };
     TaskRow {
@@ -39,6 +39,7 @@ pub(crate) fn one_shot_copy(task: &TaskRow, due_ms: InstantMs) -> TaskRow {
         first_occurrence: 0,
         recurrence: None,
         version: 1,
+        tags: task.tags.clone().and_then(Tags::without_key),
         schedule: None,
         ..task.clone()
     }

@@ -11,7 +11,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{
     CopyOf, CopyState, CursorRow, DeadLetterRow, NEVER, OccurrenceEnd, TaskKind, TaskRow,
 };
-use boomerang_task::{DeadLetterId, Failure, Outcome, TaskId};
+use boomerang_task::{DeadLetterId, Failure, Outcome, Tags, TaskId};
 
 use crate::{
     DeadLetterInfo, Effect, InFlightAttempts, Incident, Reply, Settle, Shard, delivered_as,
@@ -192,6 +192,7 @@ impl Shard<'_, '_> {
                 first_occurrence: 0,
                 recurrence: None,
                 version: 1,
+                tags: task.tags.clone().and_then(Tags::without_key),
                 kind: TaskKind::Copy(Box::new(copy_of)),
                 schedule: None,
                 ..task.clone()

@@ -1,4 +1,4 @@
-//! A task's human-readable name and searchable labels.
+//! A task's human-readable name, searchable labels and key.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,12 +6,15 @@ use super::Invalid;
 
 const TEXT_BYTES_MAX: usize = 128;
 const LABELS_MAX: usize = 16;
+const KEY_BYTES_MAX: usize = 256;
 
-/// A validated name and labels. The labels are sorted by key.
+/// A validated name, labels and key. The labels are sorted by key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tags {
     name: Option<String>,
     labels: Vec<(String, String)>,
+    /// The application's own name for the task. At most one unfinished task of a client holds it.
+    pub key: Option<String>,
 }
 
 impl Tags {
@@ -31,17 +34,28 @@ impl Tags {
         if labels.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             return Err(Invalid::new("labels: duplicate key; use each key once"));
         }
-        check_text("name", name)?;
+        check_text("name", name, TEXT_BYTES_MAX)?;
         for (key, value) in &labels {
-            check_text("labels", key)?;
-            check_text("labels", value)?;
+            check_text("labels", key, TEXT_BYTES_MAX)?;
+            check_text("labels", value, TEXT_BYTES_MAX)?;
             if key.is_empty() || key.contains('=') {
                 return Err(Invalid::new(format!(
                     "labels: the key '{key}' is empty or contains '='"
                 )));
             }
         }
-        Ok(Self { name: (!name.is_empty()).then(|| name.to_owned()), labels })
+        Ok(Self { name: (!name.is_empty()).then(|| name.to_owned()), labels, key: None })
+    }
+
+    /// Validates and sets the key. An empty `key` means that the task has no key.
+    pub fn with_key(self, key: &str) -> Result<Self, Invalid> {
+        check_text("key", key, KEY_BYTES_MAX)?;
+        Ok(Self { key: (!key.is_empty()).then(|| key.to_owned()), ..self })
+    }
+
+    /// The tags for a copy of the task, which does not hold the key. `None` if they would be empty.
+    pub fn without_key(self) -> Option<Self> {
+        Some(Self { key: None, ..self }).filter(|tags| !tags.is_empty())
     }
 
     /// The name that the client gave the task, if any.
@@ -58,19 +72,21 @@ impl Tags {
     pub fn bytes(&self) -> usize {
         let labels: usize =
             self.labels.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
-        labels + self.name.as_ref().map_or(0, String::len)
+        labels
+            + self.name.as_ref().map_or(0, String::len)
+            + self.key.as_ref().map_or(0, String::len)
     }
 
-    /// Whether there is neither a name nor a label.
+    /// Whether there is no name, label or key.
     pub fn is_empty(&self) -> bool {
-        self.name.is_none() && self.labels.is_empty()
+        self.name.is_none() && self.labels.is_empty() && self.key.is_none()
     }
 }
 
-fn check_text(field: &str, text: &str) -> Result<(), Invalid> {
-    if text.len() > TEXT_BYTES_MAX {
+fn check_text(field: &str, text: &str, bytes_max: usize) -> Result<(), Invalid> {
+    if text.len() > bytes_max {
         return Err(Invalid::new(format!(
-            "{field}: {} bytes, the limit is {TEXT_BYTES_MAX}",
+            "{field}: {} bytes, the limit is {bytes_max}",
             text.len()
         )));
     }
@@ -98,5 +114,15 @@ mod tests {
         }
         assert!(Tags::new("", [pair("a", "1"), pair("a", "2")]).is_err());
         assert!(Tags::new("", (0..17).map(|n| pair(&n.to_string(), ""))).is_err());
+    }
+
+    #[test]
+    fn key_is_validated_and_not_copied() {
+        let keyed = Tags::default().with_key(&"k".repeat(256)).unwrap();
+        assert!(!keyed.is_empty());
+        assert_eq!(keyed.without_key(), None);
+        assert!(Tags::default().with_key("").unwrap().is_empty());
+        assert!(Tags::default().with_key(&"k".repeat(257)).is_err());
+        assert!(Tags::default().with_key("a\nb").is_err());
     }
 }
